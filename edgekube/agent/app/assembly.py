@@ -247,7 +247,7 @@ async def build_agent(
         policies=policies,
         dns=dns,
         localhost_ports=LocalhostNodePorts(link.cache),
-        service_addresses=ServiceAddressAnnouncer(link.cache, name),
+        service_addresses=ServiceAddressAnnouncer(link.cache, name, problems=problems),
     )
 
 

@@ -9,6 +9,7 @@ from functools import partial
 from edgekube.agent.app import health, nameservers
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.kubelet_api.activation import KubeletPort
+from edgekube.agent.app.listeners import report_closed_ports
 from edgekube.agent.app.network import NodeNetwork
 from edgekube.agent.app.sites import AgentParts
 from edgekube.agent.joining import node_certificates
@@ -133,6 +134,7 @@ class Agent:
         yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
         yield after_network("nameservers", self._follow_nameservers)
         yield after_network("localhost-ports", self.localhost_ports.run)
+        yield after_network("listeners", partial(report_closed_ports, kubelet.workers, link.cache.services))
         yield after_network("announcer", self.service_addresses.send_packets)
         yield after_network("service-addresses", self.service_addresses.run)
         if self.kubelet_port is not None:

@@ -21,7 +21,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
-from edgekube.lib.problems import expected_if
+from edgekube.lib.problems import Subject, expected_if
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 from edgekube.lib.tasks import TaskGroup
 
@@ -70,6 +70,11 @@ class InvolvedObject(Object, Protocol):
     def kind(self) -> str:
         """The kind of the object that an event is about."""
         ...
+
+
+def subject_of(about: InvolvedObject) -> Subject:
+    """Return an object as the subject of a problem."""
+    return Subject(kind=about.kind, namespace=about.metadata.namespace, name=about.metadata.name)
 
 
 class EventKey(msgspec.Struct, frozen=True, gc=False):

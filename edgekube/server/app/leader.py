@@ -31,6 +31,7 @@ from edgekube.server.app.config import component_client, controller_options, sch
 from edgekube.server.app.dashboards.leader import Dashboards
 from edgekube.server.app.signing import board_renewer
 from edgekube.server.app.tunnel_relay import RelayProcess
+from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.controllers.all_controllers import build_controllers
 from edgekube.server.health.history_file import HistoryFile
 from edgekube.server.health.servers import ServerChecks
@@ -166,6 +167,7 @@ class Leader:
         self._scheduler = Scheduler(
             component_client(api, "system:kube-scheduler"), informers, profiles=scheduler_profiles(options)
         )
+        objects = ObjectChecks(manager, informers)
         controllers = build_controllers(
             manager,
             informers,
@@ -173,12 +175,19 @@ class Leader:
                 controller_options(options, secret, api.scheme),
                 is_connected=hub.presence.is_connected,
                 pod_lease_age=hub.pod_leases.age,
+                problems=objects.reported,
+                on_object_change=objects.inspector.observe,
             ),
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
         self.dashboards = Dashboards(
-            api, informers, options=options, history_file=history_file, servers=servers
+            api,
+            informers,
+            options=options,
+            history_file=history_file,
+            servers=servers,
+            object_checks=objects.checks(),
         )
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)
@@ -187,6 +196,7 @@ class Leader:
             self._scheduler,
             hub,
             relay,
+            objects,
             self.dashboards,
             backups,
         ]

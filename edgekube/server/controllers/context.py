@@ -4,13 +4,16 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import tzinfo
+from typing import Any
 
+from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.cloud.base import CloudProvider
 
@@ -72,6 +75,10 @@ class ControllerOptions:
     """
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
     """Returns the seconds since a node last renewed the lease of any pod with `when-offline: stop`."""
+    problems: dict[Subject, Problem] = field(default_factory=dict)
+    """The lasting failures that no object's status shows. A controller removes an entry when it succeeds."""
+    on_object_change: Callable[[AnyResource, Any, Any], None] = field(default=lambda _kind, _old, _new: None)
+    """Receives each change of an object of any kind. The objects may have only their metadata."""
     scheme: Scheme = field(default_factory=Scheme)
 
 

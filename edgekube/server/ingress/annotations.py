@@ -47,15 +47,15 @@ class BackendSettings:
 class IngressAnnotations:
     """The settings that result from the annotations of an Ingress.
 
-    `closed` is true if the Ingress requests an access control that cannot be enforced. Its backends then
-    return 503.
+    `closed` lists the annotations that request an access control that cannot be enforced. The backends then
+    return 503. `problems` has a message for each invalid or unsupported annotation.
     """
 
     backend: BackendSettings
     redirect: bool
     tls: bool
-    closed: bool
-    problems: tuple[str, ...]
+    closed: frozenset[str]
+    problems: Mapping[str, str]
 
 
 def _amount(text: str, units: Mapping[str, int]) -> int:
@@ -149,10 +149,10 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
         BackendSettings(**fields),
         redirect,
         tls="websecure" in entries or values.get("router.tls") == "true",
-        closed=bool(unsupported_security),
-        problems=tuple(
-            f"{key}: {reason}; {outcome[key in unsupported_security]}" for key, reason in errors.items()
-        ),
+        closed=frozenset(unsupported_security),
+        problems={
+            key: f"{key}: {reason}; {outcome[key in unsupported_security]}" for key, reason in errors.items()
+        },
     )
 
 

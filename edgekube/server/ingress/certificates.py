@@ -5,9 +5,9 @@ The check loads the certificate with OpenSSL, as HAProxy does, and then performs
 
 import os
 import ssl
-from typing import NamedTuple
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import Problem
 
 MAX_CHAIN_BYTES = 64 << 10
 """The maximum size of a PEM certificate chain. Go clients accept 64 KiB, and OpenSSL accepts 100 KiB."""
@@ -25,30 +25,20 @@ _REASONS = {
     "CA_MD_TOO_WEAK": "the certificate uses MD5 or SHA-1: reissue it with a stronger hash",
 }
 """The message for the user, by OpenSSL error reason."""
-
-
-class CertificateProblem(NamedTuple):
-    """A problem with a certificate.
-
-    If `usable` is true, the certificate is still served, but clients will report an error.
-    """
-
-    message: str
-    usable: bool = False
+STILL_SERVED = "StillServed"
+"""The variant of a problem whose certificate is served, although clients will report an error."""
 
 
 class _PassPhraseNeeded(EdgekubeError):
     """The private key is encrypted."""
 
 
-def check_certificate(certificate: bytes, key: bytes) -> CertificateProblem | None:
+def check_certificate(certificate: bytes, key: bytes) -> Problem | None:
     """Check a PEM certificate chain and its private key. Return None if there is no problem."""
     if len(certificate) > MAX_CHAIN_BYTES:
-        return CertificateProblem(
-            f"tls.crt has {len(certificate)} bytes, but clients accept at most {MAX_CHAIN_BYTES}"
-        )
+        return _problem(f"tls.crt has {len(certificate)} bytes, but clients accept at most {MAX_CHAIN_BYTES}")
     if len(key) > MAX_KEY_BYTES:
-        return CertificateProblem(
+        return _problem(
             f"tls.key is too large ({len(key)} bytes). Use an RSA key of at most 4096 bits, or an ECDSA key"
         )
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -56,13 +46,17 @@ def check_certificate(certificate: bytes, key: bytes) -> CertificateProblem | No
         _load(server, certificate + b"\n" + key)
         _handshake(server, certificate)
     except _PassPhraseNeeded:
-        return CertificateProblem("tls.key has a pass phrase: store it without one (openssl pkey -in FILE)")
+        return _problem("tls.key has a pass phrase: store it without one (openssl pkey -in FILE)")
     except ssl.SSLCertVerificationError as error:
-        return CertificateProblem(f"clients will refuse the certificate: {error.verify_message}", usable=True)
+        return _problem(f"clients will refuse the certificate: {error.verify_message}", variant=STILL_SERVED)
     except (ssl.SSLError, ValueError) as error:
         message = f"tls.crt and tls.key are not a certificate and its key in PEM: {error}"
-        return CertificateProblem(_REASONS.get(getattr(error, "reason", None) or "", message))
+        return _problem(_REASONS.get(getattr(error, "reason", None) or "", message))
     return None
+
+
+def _problem(message: str, variant: str = "") -> Problem:
+    return Problem(reason="BadCertificate", message=message, variant=variant)
 
 
 def _load(context: ssl.SSLContext, pem: bytes) -> None:

@@ -25,7 +25,7 @@ from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1, networking_v1
-from edgekube.client.control.events import EventBroadcaster, EventRecorder
+from edgekube.client.control.events import EventBroadcaster, EventRecorder, subject_of
 from edgekube.client.control.index import Index
 from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.control.overwrites import CONFLICT_REASON, OverwriteBackoff
@@ -34,19 +34,21 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import Problem
 from edgekube.lib.supervisor import supervise
-from edgekube.server.ingress.certificates import CertificateProblem, check_certificate
+from edgekube.server.ingress.certificates import check_certificate
 from edgekube.server.ingress.external_names import ExternalNames, Resolve
 from edgekube.server.ingress.plan import (
     CONTROLLER,
     DEFAULT_CLASS,
     IngressInputs,
-    IngressProblem,
     RoutingTable,
+    backends_of,
     certificate_parts,
     ingresses_to_serve,
     is_for_this_controller,
     plan,
+    published_entries,
 )
 from edgekube.server.ingress.rejected import RefusedIngresses
 
@@ -62,6 +64,8 @@ RESOLVE_SECONDS = 30.0
 """The interval between DNS lookups of ExternalName Services."""
 RETRY_SECONDS = 10.0
 """The delay before the proxy is configured again after a failure."""
+FAILED_PORT = networking_v1.IngressPortStatus(port=80, protocol="TCP", error="NotServed")
+"""Marks an address in the status of an Ingress at which the proxy fails, so that the leader can report it."""
 _KEY = "everything"
 
 Addresses = Callable[[], Sequence[str]]
@@ -101,7 +105,7 @@ async def withdraw_address(client: Client, address: str) -> None:
     """Remove an address that is no longer served from the status of this controller's Ingresses."""
     classes = (await client.list(networking.INGRESS_CLASSES)).items
     for ingress in (await client.list(networking.INGRESSES)).items:
-        published = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
+        published = published_entries(ingress)
         remaining = [item for item in published if item.ip != address]
         if len(remaining) != len(published) and is_for_this_controller(ingress, classes):
             patch = {"status": {"loadBalancer": {"ingress": msgspec.to_builtins(remaining) or None}}}
@@ -154,12 +158,20 @@ class IngressController:
         self._broadcaster = EventBroadcaster(client, clock)
         self._events = self._broadcaster.recorder("edgekube-ingress")
         self._table: RoutingTable | None = None
-        self._reported_problems: frozenset[IngressProblem] = frozenset()
+        self._reported_problems: set[tuple[Key, str, str]] = set()
+        self._unserved: set[Key] = set()
         self._refusals = RefusedIngresses(proxy.check)
-        self._certificates = _CheckedCertificates(clock)
+        self._certificates = CheckedCertificates(clock)
         self._status: Controller[Key] = Controller(
             "ingress-status",
-            IngressStatus(client, self.ingresses, self.classes, addresses=addresses, events=self._events),
+            IngressStatus(
+                client,
+                self.ingresses,
+                self.classes,
+                addresses=addresses,
+                events=self._events,
+                is_served=lambda key: key not in self._unserved,
+            ),
             workers=STATUS_WORKERS,
         )
         controller: Controller[str] = Controller("ingress", self)
@@ -196,14 +208,11 @@ class IngressController:
                 self._table = table
         except IngressFailed as error:
             self._report_problems(
-                IngressProblem(key_of(each), "NotServed", str(error)) for each in ingresses_to_serve(inputs)
+                Problem(subject=subject_of(each), reason="NotServed", message=str(error))
+                for each in ingresses_to_serve(inputs)
             )
             return RETRY_SECONDS
         self._report_problems(table.problems)
-        # This also covers a new address of this machine, which changes the endpoints of the Service
-        # `kubernetes`.
-        for each in inputs.ingresses:
-            self._status.queue.add(key_of(each))
         return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
 
     async def _table_for(self, inputs: IngressInputs) -> RoutingTable:
@@ -230,15 +239,20 @@ class IngressController:
             secrets={key_of(item): item for item in self.secrets},
         )
 
-    def _report_problems(self, problems: Iterable[IngressProblem]) -> None:
-        current = frozenset(problems)
-        for problem in sorted(
-            current - self._reported_problems, key=lambda item: (item.ingress, item.message)
-        ):
-            ingress = self.ingresses.get(problem.ingress)
-            if ingress is not None:
-                self._events.warning(ingress, problem.reason, problem.message)
+    def _report_problems(self, problems: Iterable[Problem]) -> None:
+        """Record an event for each new problem, and update the status of all Ingresses."""
+        current = {
+            (Key(each.subject.namespace, each.subject.name), each.reason, each.message) for each in problems
+        }
+        for key, reason, message in sorted(current - self._reported_problems):
+            if ingress := self.ingresses.get(key):
+                self._events.warning(ingress, reason, message)
         self._reported_problems = current
+        self._unserved = {key for key, reason, _ in current if reason == "NotServed"}
+        # This also covers a new address of this machine, which changes the endpoints of the Service
+        # `kubernetes`.
+        for each in self.ingresses:
+            self._status.queue.add(key_of(each))
 
 
 class IngressStatus:
@@ -252,7 +266,9 @@ class IngressStatus:
         *,
         addresses: Addresses,
         events: EventRecorder,
+        is_served: Callable[[Key], bool],
     ) -> None:
+        self._is_served = is_served
         self._events = events
         self._overwrites = OverwriteBackoff(time.monotonic)
         self._ingresses = ingresses
@@ -271,12 +287,13 @@ class IngressStatus:
         ):
             self._overwrites.forget(key)
             return None
-        published = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
+        published = published_entries(ingress)
         listed = {item.ip for item in published}
         own = set(self._addresses())
-        if own <= listed:
+        ports = () if self._is_served(key) else (FAILED_PORT,)
+        if own <= {item.ip for item in published if item.ports == ports}:
             return None
-        if delay := self._overwrites.delay(key, (ingress.metadata.uid, own)):
+        if delay := self._overwrites.delay(key, (ingress.metadata.uid, own, ports)):
             self._events.warning(
                 ingress,
                 CONFLICT_REASON,
@@ -291,22 +308,24 @@ class IngressStatus:
         others = listed & {each.address for node in nodes for each in node.status.addresses}
         if listed - others:
             await asyncio.sleep(DEBOUNCE_SECONDS)
-        entries = [{"ip": address} for address in sorted(own | others)]
+        by_address = {item.ip: item for item in published if item.ip in others}
+        by_address |= {ip: networking_v1.IngressLoadBalancerIngress(ip=ip, ports=ports) for ip in own}
+        entries = msgspec.to_builtins([by_address[ip] for ip in sorted(by_address)])
         await self._writer.patch(
             key, {"status": {"loadBalancer": {"ingress": entries}}}, subresource="status"
         )
-        self._overwrites.record(key, (ingress.metadata.uid, own))
+        self._overwrites.record(key, (ingress.metadata.uid, own, ports))
         return None
 
 
-class _CheckedCertificates:
+class CheckedCertificates:
     """Checks the certificates that Ingresses refer to, and caches each result for a limited time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._known: dict[tuple[bytes, bytes, int], CertificateProblem | None] = {}
+        self._known: dict[tuple[bytes, bytes, int], Problem | None] = {}
 
-    async def problems(self, inputs: IngressInputs) -> dict[Key, CertificateProblem]:
+    async def problems(self, inputs: IngressInputs) -> dict[Key, Problem]:
         """Return the problem with each invalid TLS certificate, keyed by the Secret that holds it."""
         period = int(self._clock() // CERTIFICATE_CHECK_SECONDS)
         known = self._known
@@ -329,9 +348,8 @@ def _external_names(inputs: IngressInputs) -> set[str]:
     """Return the externalName of each ExternalName Service that an Ingress uses as a backend."""
     names = set()
     for ingress in ingresses_to_serve(inputs):
-        paths = (path for rule in ingress.spec.rules if rule.http for path in rule.http.paths)
-        for backend in (ingress.spec.default_backend, *(path.backend for path in paths)):
-            key = Key(ingress.metadata.namespace, backend.service.name if backend and backend.service else "")
+        for backend in backends_of(ingress):
+            key = Key(ingress.metadata.namespace, backend.name)
             if (service := inputs.services.get(key)) and service.spec.type == "ExternalName":
                 names.add(service.spec.external_name)
     return names

@@ -7,7 +7,7 @@ import base64
 import binascii
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 
@@ -16,9 +16,11 @@ from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
+from edgekube.client.control.events import subject_of
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.problems import Problem
 from edgekube.server.ingress.annotations import BackendSettings, for_port, read_annotations
-from edgekube.server.ingress.certificates import CertificateProblem
+from edgekube.server.ingress.certificates import STILL_SERVED
 from edgekube.server.ingress.host_certificates import CertificateOffer, plan_certificates
 
 CONTROLLER = "edgekube.io/ingress"
@@ -67,15 +69,6 @@ class VirtualHost:
 
 
 @dataclass(frozen=True, slots=True)
-class IngressProblem:
-    """An error in an Ingress, which is reported as a Warning event."""
-
-    ingress: Key
-    reason: str
-    message: str
-
-
-@dataclass(frozen=True, slots=True)
 class RoutingTable:
     """The virtual hosts, backends and certificates that the proxy is configured with."""
 
@@ -87,7 +80,7 @@ class RoutingTable:
 
     The first certificate without hosts is the default for hosts that have no certificate.
     """
-    problems: tuple[IngressProblem, ...] = ()
+    problems: tuple[Problem, ...] = ()
     settings: Mapping[str, BackendSettings] = field(default_factory=dict)
     """The settings of each backend, by backend name."""
 
@@ -103,7 +96,7 @@ class IngressInputs:
     """The EndpointSlices of each Service, by the key of the Service."""
     secrets: Mapping[Key, core_v1.Secret] = field(default_factory=dict)
     """The Secrets of type kubernetes.io/tls."""
-    certificate_problems: Mapping[Key, CertificateProblem] = field(default_factory=dict)
+    certificate_problems: Mapping[Key, Problem] = field(default_factory=dict)
     """The problem of each faulty certificate, by the key of its Secret."""
     external_names: Mapping[str, str] = field(default_factory=dict)
     """The IP address of each externalName that resolved to an allowed address."""
@@ -111,12 +104,30 @@ class IngressInputs:
     """The PEM certificate and key for the hosts that have none, if any Ingress requests TLS."""
 
 
+def class_name(ingress: networking_v1.Ingress) -> str:
+    """Return the class that an Ingress names, or "" if it uses the default class."""
+    return ingress.spec.ingress_class_name or ingress.metadata.annotations.get(INGRESS_CLASS_ANNOTATION, "")
+
+
+def backends_of(ingress: networking_v1.Ingress) -> Iterator[networking_v1.IngressServiceBackend]:
+    """Yield the Services and ports to which an Ingress routes requests."""
+    paths = (path for rule in ingress.spec.rules if rule.http for path in rule.http.paths)
+    for backend in (ingress.spec.default_backend, *(path.backend for path in paths)):
+        if backend and backend.service:
+            yield backend.service
+
+
+def published_entries(ingress: networking_v1.Ingress) -> Sequence[networking_v1.IngressLoadBalancerIngress]:
+    """Return the addresses in the status of an Ingress."""
+    return ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
+
+
 def is_for_this_controller(
     ingress: networking_v1.Ingress, classes: Iterable[networking_v1.IngressClass]
 ) -> bool:
     """Return whether an Ingress belongs to this controller, by its class or the default class."""
     own_classes = [item for item in classes if item.spec.controller == CONTROLLER]
-    name = ingress.spec.ingress_class_name or ingress.metadata.annotations.get(INGRESS_CLASS_ANNOTATION)
+    name = class_name(ingress)
     if name == K3S_CLASS and all(item.metadata.name != name for item in classes):
         return bool(own_classes)
     if name:
@@ -194,15 +205,18 @@ class _TableBuilder:
         """The first offer for each host and namespace. Later offers have no effect."""
         self._secret_by_host: dict[str, Key] = {}
         """The Secret that provides the certificate of each host."""
-        self._problems: dict[IngressProblem, None] = {}
+        self._problems: dict[tuple[Key, str], Problem] = {}
         """The problems in the order in which they were found, without duplicates."""
 
     def add_ingress(self, ingress: networking_v1.Ingress) -> None:
         """Add the routes and certificates of one Ingress."""
         self._annotations = annotations = read_annotations(ingress.metadata.annotations)
         self._needs_tls |= annotations.tls or bool(ingress.spec.tls)
-        for problem in annotations.problems:
-            self._add_problem(ingress, "BadAnnotation", problem)
+        for name, message in annotations.problems.items():
+            if name in annotations.closed:
+                self._add_problem(ingress, "BadAnnotation", message, annotation=name)
+            else:
+                self._add_problem(ingress, "UnsupportedAnnotation", message, annotation=name)
         hosts = self._allowed_hosts(ingress)
         rules = [rule for rule in ingress.spec.rules if rule.host in hosts]
         if annotations.redirect and annotations.tls:
@@ -231,7 +245,7 @@ class _TableBuilder:
             tuple(VirtualHost(host, self._routes_of(host), host in self._redirects) for host in hosts),
             self._backends,
             plan_certificates(tuple(self._offers.values()), hosts, owners=self._owners, built_in=built_in),
-            tuple(self._problems),
+            tuple(self._problems.values()),
             self._settings,
         )
 
@@ -361,9 +375,11 @@ class _TableBuilder:
         if external and not ports and desired.number:
             ports = [core_v1.ServicePort(port=desired.number)]
         if not ports:
-            self._add_problem(
-                ingress, "BadBackend", f"Service {key} has no port {desired.name or desired.number}"
+            known = ", ".join(
+                f"{p.port} ({p.name})" if p.name else str(p.port) for p in service.spec.ports[:10]
             )
+            message = f"Service {key} has no port {desired.name or desired.number}. It has {known or 'none'}"
+            self._add_problem(ingress, "BadBackend", message)
             return ()
         self._settings[backend] = for_port(self._annotations.backend, service, port=ports[0])
         if external:
@@ -372,7 +388,7 @@ class _TableBuilder:
             if address is None:
                 self._add_problem(
                     ingress,
-                    "BadBackend",
+                    "NotServed",
                     (
                         f"Service {key}: the externalName {external} does not resolve to an address "
                         "outside the cluster"
@@ -395,16 +411,19 @@ class _TableBuilder:
                     f"there is no Secret {key} of type kubernetes.io/tls, so the hosts that use it "
                     "have no certificate"
                 ),
+                secret=key.name,
             )
             return
         pem = self._planner.pem_of(key)
         if not pem:
-            self._add_problem(ingress, "BadSecret", f"Secret {key} has no tls.crt or no tls.key")
+            self._add_problem(
+                ingress, "BadSecret", f"Secret {key} has no tls.crt or no tls.key", secret=key.name
+            )
             return
         problem = self._inputs.certificate_problems.get(key)
         if problem is not None:
-            self._add_problem(ingress, "BadCertificate", f"Secret {key}: {problem.message}")
-            if not problem.usable:
+            self._add_problem(ingress, "BadCertificate", f"Secret {key}: {problem.message}", secret=key.name)
+            if problem.variant != STILL_SERVED:
                 return
         # An entry without hosts applies to the hosts of the rules. If those have none either, it becomes the
         # default.
@@ -438,8 +457,9 @@ class _TableBuilder:
             )
         return owner == secret
 
-    def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str) -> None:
-        self._problems[IngressProblem(key_of(ingress), reason, message)] = None
+    def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str, **values: str) -> None:
+        problem = Problem(subject=subject_of(ingress), reason=reason, message=message, values=values)
+        self._problems[key_of(ingress), message] = problem
 
 
 def _describe(hosts: set[str]) -> str:

@@ -9,9 +9,10 @@ from dataclasses import replace
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import networking_v1
+from edgekube.client.control.events import subject_of
+from edgekube.lib.problems import Problem
 from edgekube.server.ingress.plan import (
     IngressInputs,
-    IngressProblem,
     Planner,
     RoutingTable,
     ingresses_to_serve,
@@ -31,7 +32,7 @@ class RefusedIngresses:
         self._check = check
         self._accepted: RoutingTable | None = None
         """The last table that the proxy accepted, which does not need to be checked again."""
-        self._refused: dict[Key, tuple[RoutingTable, IngressProblem]] = {}
+        self._refused: dict[Key, tuple[RoutingTable, Problem]] = {}
         """For each rejected Ingress, the table built from only that Ingress and the problem to report."""
 
     async def table(self, inputs: IngressInputs) -> RoutingTable:
@@ -81,7 +82,7 @@ class RefusedIngresses:
             message = f"the Ingress is not served because HAProxy rejects it: {error[-500:]}"
             self._refused[key_of(candidates[0])] = (
                 planner.plan(candidates),
-                IngressProblem(key_of(candidates[0]), "Refused", message),
+                Problem(subject=subject_of(candidates[0]), reason="NotServed", message=message),
             )
             return before
         half = len(candidates) // 2

@@ -93,6 +93,8 @@ class WorkerState:
     shutdown_grace: float | None = None
     """The grace period in seconds while the pod is suspended, for example during a node shutdown."""
     update: UpdateState | None = None
+    listeners: str | None = None
+    """The listening sockets if a Service leads to a closed port, and otherwise None."""
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False

@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.pod.container_view import (
     PodSnapshot,
 )
 from edgekube.agent.kubelet.pod.state import Failure
+from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
@@ -173,6 +174,8 @@ def _conditions(
         )
     if phase not in TERMINAL_PHASES:
         condition_values |= resize.conditions(snapshot)
+        if worker_state.listeners is not None:
+            condition_values[PORT_CLOSED] = (True, "ListensOnlyOn", worker_state.listeners)
         if worker_state.update is not None:
             condition_values.update(worker_state.update.conditions)
     old = {condition.type: condition for condition in previous_status.conditions}

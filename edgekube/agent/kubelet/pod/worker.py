@@ -265,6 +265,17 @@ class PodWorker:
         conditions = self.state.status.conditions if self.state.status else ()
         return has_condition(conditions, "Ready")
 
+    @property
+    def pids(self) -> list[int]:
+        """The IDs of the main processes of the pod's running containers."""
+        return [info.pid for info in self._observer.containers_of(self.pod) if info.pid]
+
+    def set_listeners(self, message: str | None) -> None:
+        """Set the message of the condition PORT_CLOSED. None removes the condition."""
+        if message != self.state.listeners:
+            self.state.listeners = message
+            self.wake()
+
     def set_update_state(self, update: UpdateState | None) -> None:
         """Replace the state of the pod's update to a new version. None means that there is no update."""
         if update != self.state.update:

@@ -5,15 +5,22 @@ The cloud controller assigns the addresses.
 
 import asyncio
 from functools import cached_property
+from ipaddress import ip_address
 
 from edgekube.agent.network.services.endpoints import FAMILIES
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
+from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
+from edgekube.lib.problems import Problem, Problems, Subject
 
 _KEY = "addresses"
+POOLS = Subject(kind="ConfigMap", namespace="kube-system", name="cloud-config")
+CHECK_SECONDS = 15.0
+CONFLICT_SECONDS = 70.0
+"""The time after which a yielded address is a problem. After a failover, the next probe regains it."""
 
 
 def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
@@ -34,7 +41,9 @@ class ServiceAddressAnnouncer:
     It passes the addresses to an `AddressAnnouncer`, which sends the packets.
     """
 
-    def __init__(self, cache: ClusterCache, node_name: str) -> None:
+    def __init__(self, cache: ClusterCache, node_name: str, *, problems: Problems) -> None:
+        self._problems = problems
+        self._last_held: dict[str, float] = {}
         self._cache = cache
         self._has_had_address = asyncio.Event()
         self._node_name = node_name
@@ -61,7 +70,7 @@ class ServiceAddressAnnouncer:
     def _keys(self, service: core_v1.Service) -> list[str]:
         return [_KEY] if announced_addresses(service, self._node_name) else []
 
-    async def reconcile(self, key: str) -> None:
+    async def reconcile(self, key: str) -> float | None:
         """Update the load balancer addresses that this node announces with ARP and NDP, if changed."""
         del key
         desired = frozenset(
@@ -73,3 +82,29 @@ class ServiceAddressAnnouncer:
             self._announcer.set_addresses(desired)
             self._has_had_address.set()
             self._last = desired
+        self._report_problems()
+        return CHECK_SECONDS if desired else None
+
+    def _report_problems(self) -> None:
+        """Report the addresses at which the LAN cannot reach this node."""
+        now = asyncio.get_running_loop().time()
+        self._last_held = {
+            each: now if self._announcer.is_held(each) else self._last_held.get(each, now)
+            for each in self._last
+        }
+        if taken := sorted(each for each, time in self._last_held.items() if now - time > CONFLICT_SECONDS):
+            message = f"Another device on the LAN uses the load balancer address {', '.join(taken)}."
+            self._problems.report(Problem(reason="PoolAddressInUse", subject=POOLS, message=message))
+        else:
+            self._problems.clear("PoolAddressInUse")
+        # An IPv6 pool often has a prefix of its own, so only IPv4 addresses are compared.
+        ipv4 = sorted(each for each in self._last if ":" not in each)
+        interfaces = lan_interfaces().values() if ipv4 else ()
+        subnets = {each.network for addresses in interfaces for each in addresses if each.version == 4}
+        outside = [each for each in ipv4 if not any(ip_address(each) in subnet for subnet in subnets)]
+        if outside and subnets:
+            own = ", ".join(sorted(map(str, subnets)))
+            message = f"The load balancer address {', '.join(outside)} is not in the node's subnet {own}."
+            self._problems.report(Problem(reason="PoolOutsideSubnet", subject=POOLS, message=message))
+        else:
+            self._problems.clear("PoolOutsideSubnet")

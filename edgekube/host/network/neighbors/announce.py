@@ -56,6 +56,10 @@ class AddressAnnouncer:
         self._claims.set_addresses(addresses, _now())
         self._changed.set()
 
+    def is_held(self, address: str) -> bool:
+        """Return whether this node answers for an address. It does not while another machine does."""
+        return self._claims.is_held(address)
+
     def _on_conflict(self, address: str) -> None:
         if self._claims.conflict(address, _now()):
             log.warning(

@@ -1,5 +1,6 @@
 """The problems that an agent reports about its node."""
 
+from edgekube.lib.problems.catalog.objects import EDIT_POOLS
 from edgekube.lib.problems.entry import (
     DISK_COMMAND,
     DISK_REMEDY,
@@ -11,6 +12,18 @@ from edgekube.lib.problems.entry import (
 )
 
 ENTRIES = {
+    "PoolOutsideSubnet": Entry(
+        summary="has a load balancer address outside the LAN",
+        remedy="Unless your router has a route to the pool, move the pool to unused addresses of the subnet:",
+        command=EDIT_POOLS,
+        docs="network.md#a-load-balancer-address-does-not-respond",
+    ),
+    "PoolAddressInUse": Entry(
+        summary="has a load balancer address that another device uses",
+        remedy="Move the pool to unused addresses outside your router's DHCP range:",
+        command=EDIT_POOLS,
+        docs="network.md#a-load-balancer-address-does-not-respond",
+    ),
     "NotConnected": Entry(
         summary="cannot exchange messages with the server",
         remedy="Check the server with `edgekube status`. To find other causes, read the log:",

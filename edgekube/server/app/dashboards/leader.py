@@ -19,6 +19,7 @@ from edgekube.server.app.dashboards.broker import dashboard_broker_options
 from edgekube.server.app.dashboards.mqtt import MqttDashboards
 from edgekube.server.health.api_publisher import ApiPublisher, differs_in_metrics_only
 from edgekube.server.health.boards import BoardController
+from edgekube.server.health.check import Check
 from edgekube.server.health.history import UsageHistory
 from edgekube.server.health.history_file import HistoryFile
 from edgekube.server.health.history_recorder import HistoryRecorder
@@ -49,6 +50,7 @@ class Dashboards:
         options: ServerOptions,
         history_file: HistoryFile,
         servers: ServerChecks,
+        object_checks: Iterable[Check] = (),
     ) -> None:
         self._api = api
         self._history_file = history_file
@@ -67,6 +69,7 @@ class Dashboards:
             *self.controller.checks(),
             volumes.check(),
             workloads.check(),
+            *object_checks,
         ]
         self.problems = ProblemMonitor(checks, informers.of(CONFIG_MAPS, fields=f"metadata.name={SILENCES}"))
         self._parts: tuple[Runnable, ...] = (

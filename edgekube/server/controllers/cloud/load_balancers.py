@@ -17,6 +17,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.client.control.events import subject_of
 from edgekube.client.control.index import Index
 from edgekube.client.control.overwrites import (
     CONFLICT_REASON,
@@ -27,6 +28,7 @@ from edgekube.client.control.overwrites import (
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter, guarded_patch
 from edgekube.client.typed import Client
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.cloud.base import (
     AddressUnavailable,
     CloudError,
@@ -35,7 +37,7 @@ from edgekube.server.cloud.base import (
     LoadBalancerProvider,
     LoadBalancerStatus,
 )
-from edgekube.server.controllers.cloud.config import CloudConfig
+from edgekube.server.controllers.cloud import config
 from edgekube.server.controllers.cloud.plan import (
     FINALIZER,
     choose_announcer,
@@ -69,7 +71,7 @@ class LoadBalancerReconciler:
         self.services = context.informers.of(core.SERVICES)
         self.nodes = context.informers.of(core.NODES)
         self.slices = context.informers.of(discovery.ENDPOINT_SLICES)
-        self.config = CloudConfig(context, cloud) if cloud else None
+        self.config = config.CloudConfig(context, cloud) if cloud else None
         self._client = Client(context.client.transport, field_manager=FIELD_MANAGER)
         self._writer = ObjectWriter(self._client, self.services)
         self._slices_of = Index(self.slices, service_keys)
@@ -80,6 +82,7 @@ class LoadBalancerReconciler:
         self._server_ports = context.options.server_ports
         self._overwrites = OverwriteBackoff(context.tick)
         self._owners: dict[Key, FieldOwners] = {}
+        self._problems = context.options.problems
         self._adopted = False
         self._managed_uids: dict[Key, str] = {}
         """The UID of each Service that may have a load balancer.
@@ -109,6 +112,8 @@ class LoadBalancerReconciler:
             self.config.apply()
         self._adopt()
         service = self.services.get(key)
+        if service is None or not wants_load_balancer(service, self._provider_name):
+            self._problems.pop(Subject(kind="Service", namespace=key.namespace, name=key.name), None)
         if key in self._managed_uids and (service is None or service.metadata.uid != self._managed_uids[key]):
             await self._delete_balancer(key, self._managed_uids[key])
         if service is None or not any(self.keys(service)):
@@ -121,6 +126,7 @@ class LoadBalancerReconciler:
             await self._release(service, owners)
             return None
         if others := _other_managers(owners, _STATUS_FIELD):
+            self._problems.pop(subject_of(service), None)
             if key in self._managed_uids:
                 self._events.warning(
                     service,
@@ -165,10 +171,17 @@ class LoadBalancerReconciler:
                 "SyncLoadBalancerFailed",
                 f"Error syncing load balancer: failed to ensure load balancer: {error}",
             )
+            self._problems[subject_of(service)] = Problem(
+                subject=subject_of(service),
+                reason="LoadBalancerPending",
+                message=str(error),
+                caused_by=(config.SUBJECT,),
+            )
             # Keep the status after other errors. A load balancer still works while the cloud API is down.
             if isinstance(error, AddressUnavailable):
                 await self._update_status(service, LoadBalancerStatus(()), nodes)
             return RETRY_SECONDS
+        self._problems.pop(subject_of(service), None)
         status = load_balancer_status(assigned)
         if _status_of(service) != status and (delay := self._overwrites.delay(key, status)):
             self._events.warning(
@@ -292,7 +305,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(reconciler.slices, service_keys)
     controller.watch(reconciler.nodes, reconciler.all_keys, size=lambda _key: len(reconciler.nodes))
     if reconciler.config:
-        controller.watch(reconciler.config.maps, reconciler.all_keys)
+        # The extra key makes the controller parse the configuration even if there is no load balancer.
+        controller.watch(reconciler.config.maps, lambda changed: [KUBERNETES, *reconciler.all_keys(changed)])
     return controller
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from edgekube.api.edge.listeners import target_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
@@ -59,31 +60,14 @@ def pod_endpoints(
 
 def endpoint_ports(service: core_v1.Service, pod: core_v1.Pod) -> Ports:
     """Resolve a Service's target ports for one pod, skipping named ports that the pod does not have."""
-    found = []
-    for port in service.spec.ports:
-        number = _target_port_number(port, pod)
-        if number is not None:
-            found.append(
-                discovery_v1.EndpointPort(
-                    name=port.name,
-                    protocol=port.protocol or "TCP",
-                    port=number,
-                    app_protocol=port.app_protocol,
-                )
-            )
+    found = (
+        discovery_v1.EndpointPort(
+            name=port.name, protocol=target.protocol, port=target.port, app_protocol=port.app_protocol
+        )
+        for port in service.spec.ports
+        if (target := target_of(port, pod))
+    )
     return _shared_ports(tuple(found))
-
-
-def _target_port_number(port: core_v1.ServicePort, pod: core_v1.Pod) -> int | None:
-    target = port.port if port.target_port is None else port.target_port
-    if isinstance(target, int):
-        return target or port.port
-    sidecars = (c for c in pod.spec.init_containers if c.restart_policy == "Always")
-    for container in (*pod.spec.containers, *sidecars):
-        for named in container.ports:
-            if named.name == target and (named.protocol or "TCP") == (port.protocol or "TCP"):
-                return named.container_port
-    return None
 
 
 def _address(pod: core_v1.Pod, family: str) -> str:

@@ -20,7 +20,7 @@ Label = tuple[str, str, str]
 _EndpointCache = dict[str, tuple[core_v1.Pod, Sequence[PodEndpoint]]]
 
 
-def _labels(pod: core_v1.Pod) -> Iterable[Label]:
+def indexed_labels(pod: core_v1.Pod) -> Iterable[Label]:
     """Return a pod's labels for indexing.
 
     The result is empty if the pod has no IP address, because such a pod cannot be a Service endpoint.
@@ -52,7 +52,7 @@ class SelectedPods:
 
     def __init__(self, informers: Informers) -> None:
         self._services = informers.of(core.SERVICES)
-        self._pods_with = informers.index(core.PODS, _labels)
+        self._pods_with = informers.index(core.PODS, indexed_labels)
         self._pods_on = informers.index(core.PODS, node_of)
         self._services_with = Index(self._services, lambda service: _selector(service)[:1])
         self._by_topology = Index(
@@ -65,7 +65,7 @@ class SelectedPods:
 
     def services_of(self, pod: core_v1.Pod) -> Iterator[Key]:
         """Yield the keys of the Services that select a pod."""
-        for label in _labels(pod):
+        for label in indexed_labels(pod):
             for service in self._services_with.of(label):
                 if has_labels(service.spec.selector, pod.metadata.labels):
                     yield key_of(service)

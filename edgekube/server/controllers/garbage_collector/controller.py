@@ -6,6 +6,7 @@ starts informers that keep only metadata.
 
 import logging
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -204,6 +205,7 @@ class GarbageCollector:
 
     def _subscribe(self, informer: Informer[Any]) -> None:
         informer.subscribe(lambda old, new: self._on_change(informer.resource, old, new))
+        informer.subscribe(partial(self._context.options.on_object_change, informer.resource))
 
     def _on_change(self, resource: AnyResource, old: Any, new: Any) -> None:
         if new is None or (old is not None and old.metadata.uid != new.metadata.uid):

@@ -154,6 +154,8 @@ class HorizontalPodAutoscalerReconciler:
                 "FailedRescale",
                 f"New size: {planned.desired}; reason: {planned.reason}; error: {error}",
             )
+            failed = with_failed_scale(owner, self._clock(), "FailedUpdateScale", str(error))
+            await self._writer.update_status(owner, failed)
             raise
         self._events.normal(
             owner, "SuccessfulRescale", f"New size: {planned.desired}; reason: {planned.reason}"

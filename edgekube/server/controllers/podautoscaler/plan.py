@@ -110,7 +110,7 @@ class _Conditions:
 def with_failed_scale(
     owner: v2.HorizontalPodAutoscaler, now: float, reason: str, message: str
 ) -> v2.HorizontalPodAutoscalerStatus:
-    """Return the status of an autoscaler whose target's scale could not be read.
+    """Return the status of an autoscaler whose target's scale could not be read or changed.
 
     Args:
         owner: The HorizontalPodAutoscaler.

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
+from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_rollouts import SWITCHED, UPDATE_READY
@@ -43,6 +44,7 @@ KUBELET_CONDITIONS = frozenset(
         "AllContainersRestarting",
         UPDATE_READY,
         SWITCHED,
+        PORT_CLOSED,
     }
 )
 """Pod conditions that the node reports itself."""

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from edgekube.server.ingress.certificates import check_certificate
+from edgekube.server.ingress.certificates import STILL_SERVED, check_certificate
 from tests.support.ingress.certificates import GOOD, NOW, openssl, pair, with_pass_phrase
 
 
@@ -36,4 +36,4 @@ def test_ingress_certificate_check_reports_the_problem_and_whether_the_certifica
 ):
     problem = check_certificate(certificate, key)
     assert expected_text in problem.message
-    assert problem.usable is usable
+    assert (problem.variant == STILL_SERVED) is usable

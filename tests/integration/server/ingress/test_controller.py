@@ -32,7 +32,7 @@ async def test_rejected_ingress_and_encrypted_tls_key_do_not_affect_other_ingres
     async def events_are_emitted():
         events = (await api_client.list(core.EVENTS)).items
         return {(event.involved_object.name, event.reason) for event in events} >= {
-            ("b", "Refused"),
+            ("b", "NotServed"),
             ("c", "BadCertificate"),
         }
 
@@ -42,7 +42,13 @@ async def test_rejected_ingress_and_encrypted_tls_key_do_not_affect_other_ingres
             INGRESS_NAMES
         ) - {"a"}
 
+    async def marked_as_failed(*names):
+        found = (await api_client.list(networking.INGRESSES)).items
+        failed = [item for item in found if any(each.ports for each in item.status.load_balancer.ingress)]
+        return tuple(item.metadata.name for item in failed) == names
+
     await until(others_are_served)
+    await until(lambda: marked_as_failed("b"))
     await until(events_are_emitted)
     await until(statuses_are_written)
     assert not proxy.served.certificates
@@ -55,6 +61,7 @@ async def test_rejected_ingress_and_encrypted_tls_key_do_not_affect_other_ingres
     fixed = {"spec": {"rules": [{"host": "b.example.com"}]}}
     await api_client.patch(networking.INGRESSES, Key("default", "b"), fixed)
     await until(lambda: _is(proxy.hosts, {f"{name}.example.com" for name in "abcd"}))
+    await until(marked_as_failed)
 
 
 async def _is(value, expected):

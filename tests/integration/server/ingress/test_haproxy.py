@@ -353,9 +353,9 @@ async def test_ingress_supports_external_https_backend_and_nginx_annotations(pro
         assert [(await get(proxy, host))[0] for host in annotations_by_host] == ["200", "403", "503"]
         assert (await get(proxy, "small", extra="Content-Length: 2000\r\n", body="x" * 2000))[0] == "413"
     assert "timeout server 90s" in (tmp_path / "haproxy.cfg").read_text()
-    assert [(each.ingress.name, each.reason) for each in table.problems] == [
+    assert [(each.subject.name, each.reason) for each in table.problems] == [
         ("login", "BadAnnotation"),
-        ("small", "BadAnnotation"),
+        ("small", "UnsupportedAnnotation"),
     ]
 
 

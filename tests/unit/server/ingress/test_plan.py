@@ -75,7 +75,11 @@ def test_older_ingress_wins_path_conflict():
     ("item", "reason", "message"),
     [
         (("/", "Prefix", to("gone")), "BadBackend", "Service default/gone does not exist"),
-        (("/", "Prefix", to(port=99)), "BadBackend", "Service default/web has no port 99"),
+        (
+            ("/", "Prefix", to(port=99)),
+            "BadBackend",
+            "Service default/web has no port 99. It has 80 (http), 81 (x)",
+        ),
         (
             ("/a'b", "Prefix", to()),
             "BadPath",
@@ -90,7 +94,11 @@ def test_older_ingress_wins_path_conflict():
 )
 def test_invalid_ingress_backend_or_path_is_reported_with_a_reason_and_message(item, reason, message):
     (problem,) = plan(ingress_inputs(ingress(rule("h", item)))).problems
-    assert (problem.ingress, problem.reason, problem.message) == (Key("default", "i"), reason, message)
+    assert (Key(problem.subject.namespace, problem.subject.name), problem.reason, problem.message) == (
+        Key("default", "i"),
+        reason,
+        message,
+    )
 
 
 def test_ingress_controller_loads_a_valid_tls_secret_and_reports_a_secret_without_a_key():
@@ -127,7 +135,7 @@ def test_newer_ingress_cannot_replace_certificate_of_existing_host():
             "a.b" in hosts for name, (_, hosts) in table.certificates.items() if "mine" not in name
         )
         assert all(len(f"{name}.pem") < 255 for name in table.certificates)
-        assert [(item.ingress.name, item.reason) for item in table.problems] == [("a", "HostTaken")]
+        assert [(item.subject.name, item.reason) for item in table.problems] == [("a", "HostTaken")]
 
 
 def test_conflicting_denylist_annotations_block_all_clients():

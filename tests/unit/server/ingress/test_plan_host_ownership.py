@@ -59,7 +59,7 @@ def certificates_for(table, host):
 
 
 def conflicts(table):
-    return {(each.ingress.namespace, each.reason) for each in table.problems if "Host" in each.reason}
+    return {(each.subject.namespace, each.reason) for each in table.problems if "Host" in each.reason}
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_newer_ingress_in_another_namespace_changes_nothing_and_both_get_an_even
     assert table.virtual_hosts == alone.virtual_hosts
     assert "attic_tls" not in table.certificates
     assert conflicts(table) == {("attic", "HostTaken"), ("shop", "HostContested")}
-    assert not any("attic" in each.message for each in table.problems if each.ingress.namespace == "shop")
+    assert not any("attic" in each.message for each in table.problems if each.subject.namespace == "shop")
 
     shared = table_of(attack, owner(rule(host, APP), annotations={SHARE: "other, attic"}))
     assert not conflicts(shared)

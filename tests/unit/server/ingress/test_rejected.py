@@ -18,5 +18,5 @@ async def test_host_ownership_is_computed_once_for_all_rejected_ingresses():
         with patch("edgekube.server.ingress.plan.HostOwners", wraps=HostOwners) as owners:
             table = await refusals.table(inputs)
         assert [site.host for site in table.virtual_hosts] == ["good"]
-        assert [problem.reason for problem in table.problems].count("Refused") == 20
+        assert [problem.reason for problem in table.problems].count("NotServed") == 20
         assert owners.call_count == 1

@@ -1,0 +1,100 @@
+"""Reports the listening sockets of a ready pod, but only if a Service leads to a port that is closed.
+
+The sockets are read from /proc/PID/net (see proc_net(5)), so the pod receives no connection. The server
+decides whether a closed port is a problem.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from edgekube.agent.kubelet.pod.worker import PodWorker
+from edgekube.api.edge.listeners import Listener, target_of
+from edgekube.api.helpers.selectors import has_labels
+from edgekube.api.types import core_v1
+
+INTERVAL_SECONDS = 10.0
+RECHECK_ROUNDS = 4
+"""The number of intervals after which a pod whose state has settled is examined again."""
+STARTUP_ROUNDS = 7
+"""The number of intervals that a pod gets to open its first port. Without a probe, it is ready at once."""
+MAX_SOCKETS = 256
+MAX_UNLISTED = 10
+FIRST_EPHEMERAL_PORT = 32768
+_LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
+"""Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
+
+
+def read_listeners(folder: Path) -> Iterator[Listener]:
+    """Yield the listening sockets of the network namespace that a folder such as /proc/1/net describes.
+
+    Raises:
+        OSError: The process has exited, or has too many sockets.
+    """
+    for name in ("tcp", "udp", *(("tcp6", "udp6") if (folder / "tcp6").exists() else ())):
+        with (folder / name).open(encoding="ascii") as table:
+            for count, line in enumerate(itertools.islice(table, 1, None)):
+                _, local, _, state, _ = line.split(maxsplit=4)
+                if name.startswith("tcp") and state != "0A":
+                    break  # The kernel lists the listening sockets before the connections.
+                if count == MAX_SOCKETS:
+                    raise OSError(f"{table.name} has too many sockets")
+                address, _, port = local.partition(":")
+                yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
+
+
+def describe(targets: set[Listener | None], sockets: set[Listener]) -> str | None:
+    """Return the message of the pod's condition, or None if all targets of its Services are open."""
+    sockets = sockets | {each for each in targets if each and each.protocol == "SCTP"}  # They are not read.
+    if targets <= sockets:
+        return None
+    # The sockets of UDP clients come and go, and each change of the message costs a write.
+    others = (
+        each for each in sockets - targets if each.protocol == "TCP" or each.port < FIRST_EPHEMERAL_PORT
+    )
+    return ", ".join(map(str, [*sorted(sockets & targets), *sorted(others)[:MAX_UNLISTED]]))
+
+
+def _examine(worker: PodWorker, services: Iterable[core_v1.Service]) -> str | None:
+    pod = worker.pod
+    targets = {
+        target_of(port, pod)
+        for service in services
+        if service.metadata.namespace == pod.metadata.namespace
+        and service.spec.selector
+        and has_labels(service.spec.selector, pod.metadata.labels)
+        for port in service.spec.ports
+    }
+    attachment = worker.state.attachment
+    # The runtime of a RuntimeClass may have its own network stack.
+    for pid in worker.pids if targets and worker.ready and not pod.spec.runtime_class_name else ():
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/ns/net").samefile(attachment.netns if attachment else "/proc/self/ns/net"):
+                return describe(targets, set(read_listeners(Path(f"/proc/{pid}/net"))))
+    return None
+
+
+async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterable[core_v1.Service]) -> None:
+    """Keep the condition PORT_CLOSED of all pods up to date, until canceled."""
+    closed_rounds: dict[str, int] = {}
+    for number in itertools.count():
+        await asyncio.sleep(INTERVAL_SECONDS)
+        previous = closed_rounds
+        closed_rounds = {}
+        for uid, worker in tuple(workers.items()):
+            is_settled = uid in previous and not 0 < previous[uid] <= STARTUP_ROUNDS
+            if is_settled and number % RECHECK_ROUNDS:
+                closed_rounds[uid] = previous[uid]
+                continue
+            message = _examine(worker, services)
+            rounds = 0 if message is None else previous.get(uid, 0) + 1
+            if worker.ready:
+                closed_rounds[uid] = rounds
+            # An open port shows that the app has started, unless it can belong to another program.
+            has_started = message and len(worker.pids) == 1 and not worker.pod.spec.host_network
+            if message is None or rounds > (1 if has_started else STARTUP_ROUNDS):
+                worker.set_listeners(message)
+            await asyncio.sleep(0)

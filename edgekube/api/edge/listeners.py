@@ -1,0 +1,39 @@
+"""Describes the ports on which a pod listens, which its node reports if a Service leads to another port."""
+
+import re
+from typing import NamedTuple
+
+from edgekube.api.types import core_v1
+
+PORT_CLOSED = "edgekube.io/PortClosed"
+"""The pod condition whose message lists the listening sockets, as in `80/TCP, 127.0.0.1:9000/TCP`."""
+
+
+class Listener(NamedTuple):
+    """A listening socket. `is_loopback` means that only the pod itself can connect to it."""
+
+    port: int
+    protocol: str
+    is_loopback: bool = False
+
+    def __str__(self) -> str:
+        return f"{'127.0.0.1:' if self.is_loopback else ''}{self.port}/{self.protocol}"
+
+
+def parse_listeners(text: str) -> set[Listener]:
+    """Return the sockets in the message of the condition PORT_CLOSED."""
+    found = re.findall(r"(:?)([0-9]{1,5})/(TCP|UDP|SCTP)", text)
+    return {Listener(int(port), protocol, bool(colon)) for colon, port, protocol in found}
+
+
+def target_of(port: core_v1.ServicePort, pod: core_v1.Pod) -> Listener | None:
+    """Return the socket to which a Service port leads, or None if the pod has no port of that name."""
+    protocol = port.protocol or "TCP"
+    if not isinstance(port.target_port, str):
+        return Listener(port.target_port or port.port, protocol)
+    sidecars = (each for each in pod.spec.init_containers if each.restart_policy == "Always")
+    for container in (*pod.spec.containers, *sidecars):
+        for named in container.ports:
+            if named.name == port.target_port and (named.protocol or "TCP") == protocol:
+                return Listener(named.container_port, protocol)
+    return None

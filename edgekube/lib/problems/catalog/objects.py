@@ -1,0 +1,246 @@
+"""Problems of Services, Ingresses and other objects."""
+
+from edgekube.lib.problems.entry import Entry, Fix
+
+_EDIT = "kubectl -n {namespace} edit {kind}/{name}"
+_DESCRIBE = "kubectl -n {namespace} describe {kind}/{name}"
+_PATCH = "kubectl -n {namespace} patch {kind}/{name} --type=json -p {patch}"
+_REMOVE_ANNOTATION = "kubectl -n {namespace} annotate {kind}/{name} {annotation}-"
+_NEW_SECRET = "kubectl -n {namespace} create secret tls {secret} --cert=tls.crt --key=tls.key"  # noqa: S105
+_REMOVE_FINALIZERS = """patch {resource}/{name} --type=merge -p '{"metadata":{"finalizers":null}}'"""
+_FINALIZER_REMEDY = "Start the program that owns the finalizer. If you have uninstalled it, skip its cleanup:"
+_ANNOTATION_REMEDY = "Correct or remove it:"
+_CONDITION_REMEDY = "Fix the cause in the message. Show the object's conditions and events:"
+EDIT_POOLS = "kubectl -n kube-system edit configmap/cloud-config"
+
+_SERVICE = "network.md#a-service-does-not-respond"
+_BALANCER = "network.md#a-load-balancer-stays-pending"
+_INGRESS = "network.md#an-ingress-does-not-work"
+_NO_EFFECT = "server.md#an-object-has-no-effect"
+
+ENTRIES = {
+    "ServiceSelectsNoPod": Entry(
+        summary="selects no pod",
+        remedy="Correct its selector or its namespace, or delete it. List the labels of all pods:",
+        command="kubectl get pods -A --show-labels",
+        docs=_SERVICE,
+        variants={"NearMiss": Fix("If the Service is meant for {workload}, select its pods:", _PATCH)},
+    ),
+    "ServiceWithoutEndpoints": Entry(
+        summary="has no endpoints",
+        remedy="For a backend outside the cluster, create an EndpointSlice. Otherwise, add spec.selector:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "ServiceTargetPortWrong": Entry(
+        summary="leads to a closed port",
+        remedy="Unless the app is still starting, set targetPort to the port on which it listens:",
+        command=_EDIT,
+        docs=_SERVICE,
+        variants={"Known": Fix("Use the port and the protocol on which the app listens:", _PATCH)},
+    ),
+    "ServiceTargetOnLoopback": Entry(
+        summary="leads to an app that accepts only local connections",
+        remedy="Set the listen address in the app's own configuration to 0.0.0.0.",
+        docs=_SERVICE,
+    ),
+    "ServiceBlockedByPolicy": Entry(
+        summary="is blocked by a NetworkPolicy",
+        remedy="Add an ingress rule with an ipBlock for your clients. To open the port to all clients, run:",
+        command="kubectl -n {namespace} patch networkpolicy/{policy} --type=json -p {patch}",
+        docs=_SERVICE,
+    ),
+    "PolicyBlocksDns": Entry(
+        summary="blocks DNS",
+        remedy="Allow connections to the cluster DNS:",
+        command=_PATCH,
+        docs="network.md#dns-does-not-work-in-pods",
+    ),
+    "LoadBalancerPending": Entry(
+        summary="gets no load balancer address",
+        remedy="Add a free address to a pool, or change the Service's port, pool or loadBalancerIP:",
+        command=_EDIT,
+        docs=_BALANCER,
+        variants={
+            "Class": Fix("Install that load balancer, or recreate the Service without loadBalancerClass."),
+            "Unserved": Fix(
+                "If the server's setting `disable` lists servicelb, check your own load balancer. Otherwise, "
+                "check that not all nodes are excluded:",
+                "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers",
+            ),
+        },
+    ),
+    "PortTaken": Entry(
+        summary="needs a port that the built-in ingress uses",
+        remedy="Use an Ingress or an address pool for the Service, or change its port:",
+        command=_EDIT,
+        docs=_INGRESS,
+    ),
+    "BadCloudConfig": Entry(
+        summary="has an invalid address pool or zone",
+        remedy="Write each pool like `pool.default: 192.168.1.240-192.168.1.250`:",
+        command=EDIT_POOLS,
+        docs=_BALANCER,
+    ),
+    "IngressClassNotServed": Entry(
+        summary="has a class that no controller serves",
+        remedy="Install that ingress controller, or use the built-in one:",
+        command="kubectl -n {namespace} patch {kind}/{name} --type=merge -p {patch}",
+        docs=_INGRESS,
+        variants={"Disabled": Fix("Install a controller, or remove traefik from the setting `disable`.")},
+    ),
+    "NotServed": Entry(
+        summary="is not served",
+        remedy="The server must be a node, with HAProxy and with free ports 80 and 443. Show the events:",
+        command=_DESCRIBE,
+        docs=_INGRESS,
+    ),
+    "BadBackend": Entry(
+        summary="has a backend that cannot be used",
+        remedy="Name a Service of the namespace {namespace} and its port (not its targetPort):",
+        command=_EDIT,
+        docs=_INGRESS,
+    ),
+    "BadAnnotation": Entry(
+        summary="rejects all requests because of an annotation",
+        remedy="If the annotation restricts access, protect the app in another way. Then remove it:",
+        command=_REMOVE_ANNOTATION,
+        docs=_INGRESS,
+    ),
+    "UnsupportedAnnotation": Entry(
+        severity="Warning",
+        summary="has an annotation that the built-in ingress ignores",
+        remedy="If the app needs it, install the controller that it was written for. Otherwise, remove it:",
+        command=_REMOVE_ANNOTATION,
+        docs=_INGRESS,
+    ),
+    "BadPath": Entry(
+        summary="has an unsupported path", remedy="Use a plain prefix:", command=_EDIT, docs=_INGRESS
+    ),
+    "PathTaken": Entry(
+        summary="has a path that is in use", remedy="Use another host or path:", command=_EDIT, docs=_INGRESS
+    ),
+    "HostTaken": Entry(
+        summary="has a host that is in use", remedy="Use another host:", command=_EDIT, docs=_INGRESS
+    ),
+    "BadSecret": Entry(
+        summary="has no TLS certificate",
+        remedy="Correct secretName, or create the Secret from your certificate and key:",
+        command=_NEW_SECRET,
+        docs=_INGRESS,
+    ),
+    "BadCertificate": Entry(
+        summary="has a TLS certificate that clients reject",
+        remedy="Get a valid certificate for the hosts, and store it with its key:",
+        command=f"{_NEW_SECRET} --dry-run=client -o yaml | kubectl -n {{namespace}} apply -f -",
+        docs=_INGRESS,
+    ),
+    "ClaimWithoutVolume": Entry(
+        summary="has no volume",
+        remedy="Provide the volume, or recreate the claim with a class that works. List the classes:",
+        command="kubectl get storageclasses",
+        docs="pods.md#a-volume-claim-stays-pending",
+    ),
+    "VolumeNotReclaimed": Entry(
+        summary="cannot be reclaimed",
+        remedy="Save or delete its data yourself. Then delete the object:",
+        command="kubectl delete {kind}/{name}",
+        docs=_NO_EFFECT,
+    ),
+    "AutoscalerFailing": Entry(
+        summary="cannot scale its workload",
+        remedy="Correct scaleTargetRef, which names {target}, or the metrics:",
+        command=_EDIT,
+        docs=_NO_EFFECT,
+        variants={
+            "Resources": Fix(
+                "Each container needs a request for the measured resource. For example, run:",
+                "kubectl -n {namespace} set resources {target} --requests=cpu=100m,memory=64Mi",
+            )
+        },
+    ),
+    "DrainBlocked": Entry(
+        summary="blocks the drain of a node",
+        remedy="Add a replica, uncordon the node, or let the budget allow one unavailable pod:",
+        command=_EDIT,
+        docs=_NO_EFFECT,
+    ),
+    "CronJobNotRunning": Entry(
+        summary="has missed a run",
+        remedy="Fix the cause in the message. If there is none, raise or remove startingDeadlineSeconds:",
+        command=_EDIT,
+        docs=_NO_EFFECT,
+    ),
+    "WaveSelectsNoNode": Entry(
+        summary="has a wave that selects no node",
+        remedy="Correct the selector, or label a node. List the labels:",
+        command="kubectl get nodes --show-labels",
+        docs=_NO_EFFECT,
+    ),
+    "RolloutPaused": Entry(
+        severity="Warning",
+        summary="has a paused rollout",
+        remedy="Continue the rollout:",
+        command="edgekube rollout resume {kind}/{name} -n {namespace}",
+        docs=_NO_EFFECT,
+    ),
+    "UpdateNotApplied": Entry(
+        summary="cannot be updated on a node",
+        remedy="Fix the cause in the message, or undo the change. Show the events:",
+        command=_DESCRIBE,
+        docs=_NO_EFFECT,
+    ),
+    "JoinRequestWaiting": Entry(
+        severity="Warning",
+        summary="has a board that waits for approval",
+        remedy="If the board is yours, pass its code to `edgekube node approve`. List the waiting boards:",
+        command="edgekube node list",
+        docs=_NO_EFFECT,
+    ),
+    "AnnotationIgnored": Entry(
+        summary="has an annotation or a label that has no effect",
+        remedy=_ANNOTATION_REMEDY,
+        command=_EDIT,
+        docs=_NO_EFFECT,
+        variants={"ClusterScoped": Fix(_ANNOTATION_REMEDY, "kubectl edit {kind}/{name}")},
+    ),
+    "AddOnMissing": Entry(
+        summary="has no controller",
+        remedy="Install the add-on, or replace its objects, for example with Ingresses. List them:",
+        command="kubectl get {resource} -A",
+        docs=_NO_EFFECT,
+    ),
+    "ObjectNotReady": Entry(
+        summary="is not ready",
+        remedy=_CONDITION_REMEDY,
+        command="kubectl -n {namespace} describe {resource}/{name}",
+        docs=_NO_EFFECT,
+        variants={
+            "ClusterScoped": Fix(_CONDITION_REMEDY, "kubectl describe {resource}/{name}"),
+            "APIService": Fix(
+                "Start its add-on. If you have uninstalled that, run:", "kubectl delete {kind}/{name}"
+            ),
+        },
+    ),
+    "WebhookWithoutService": Entry(
+        summary="rejects requests because its webhook does not run",
+        remedy="Start its add-on. If you have uninstalled that, run:",
+        command="kubectl delete {kind}/{name}",
+        docs=_NO_EFFECT,
+    ),
+    "DeletionStuck": Entry(
+        summary="cannot be deleted",
+        remedy=_FINALIZER_REMEDY,
+        command=f"kubectl -n {{namespace}} {_REMOVE_FINALIZERS}",
+        docs="server.md#an-object-cannot-be-deleted",
+        variants={
+            "ClusterScoped": Fix(_FINALIZER_REMEDY, f"kubectl {_REMOVE_FINALIZERS}"),
+            "Namespace": Fix("Its conditions name the cause:", "kubectl describe {kind}/{name}"),
+            "PersistentVolume": Fix("It is deleted together with its claim. Save any data that you need."),
+            "PersistentVolumeClaim": Fix(
+                "It is deleted when no pod uses it, so save any data that you need now. Show those pods:",
+                _DESCRIBE,
+            ),
+        },
+    ),
+}

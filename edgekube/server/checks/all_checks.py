@@ -1,0 +1,194 @@
+"""Lists the checks of API objects, and runs the few that must send requests to the API server."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
+from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
+from edgekube.api.kinds.batch_v1 import CRON_JOBS
+from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
+from edgekube.api.kinds.core_v1 import (
+    NAMESPACES,
+    NODES,
+    PERSISTENT_VOLUME_CLAIMS,
+    PERSISTENT_VOLUMES,
+    PODS,
+    SECRETS,
+    SERVICES,
+)
+from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
+from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
+from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES
+from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
+from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
+from edgekube.api.types import authorization_v1
+from edgekube.client.control.access_review import is_allowed
+from edgekube.client.control.informer import Informers
+from edgekube.client.control.object_cache import ObjectCache
+from edgekube.client.typed import Client
+from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.checks import network_policies, services, states
+from edgekube.server.checks.any_kind import ADD_ONS, ObjectInspector
+from edgekube.server.checks.cluster import WORKLOADS, Cluster
+from edgekube.server.checks.ingresses import check_ingresses
+from edgekube.server.health.check import Check
+from edgekube.server.ingress.controller import CheckedCertificates
+from edgekube.server.ingress.plan import IngressInputs, is_for_this_controller
+
+T = TypeVar("T", bound=Object)
+
+INTERVAL_SECONDS = 10.0
+"""The interval of the checks that depend on the time, or on something other than a cache."""
+GRACE_SECONDS = 30.0
+"""The time in which an owner can apply related objects one after another without causing a problem."""
+SETTLE_SECONDS = 1.0
+"""The time that the controllers get to report their problems after a start."""
+SLOW_GRACE_SECONDS = 80.0
+"""The grace time of the states that a controller normally ends by itself."""
+
+
+class ObjectChecks:
+    """The checks of all kinds of objects.
+
+    Attributes:
+        reported: The problems that controllers report. Pass it as `ControllerOptions.problems`.
+        inspector: Pass its `observe` method as `ControllerOptions.on_object_change`.
+    """
+
+    name = "object-checks"
+
+    def __init__(self, client: Client, informers: Informers, *, clock: Clock = time.time) -> None:
+        self._client = client
+        self._informers = informers
+        self._cluster = Cluster(informers, clock)
+        self.reported: dict[Subject, Problem] = {}
+        self.inspector = ObjectInspector(client, self._cluster)
+        self._certificates = CheckedCertificates(clock)
+        self._polled: list[Problem] = []
+        self._first_poll = ObjectCache[Object]()
+        """An empty input, which keeps the list of problems incomplete until `poll` has run."""
+        self._controller_pods: dict[str, Key] = {}
+        """The pod that was last found to be the controller of each API group."""
+
+    def checks(self) -> Iterator[Check]:
+        """Yield the checks for the server's list of problems."""
+        each = self._check_each
+        yield each(SERVICES, services.check_service, PODS, ENDPOINT_SLICES, INGRESSES, *WORKLOADS)
+        yield each(
+            SERVICES, network_policies.check_exposure, PODS, NETWORK_POLICIES, INGRESSES, INGRESS_CLASSES
+        )
+        yield each(NETWORK_POLICIES, network_policies.check_dns, PODS, NAMESPACES)
+        yield each(PERSISTENT_VOLUMES, states.check_volume)
+        yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)
+        yield each(ROLLOUT_POLICIES, states.check_rollout_policy, NODES)
+        yield each(CERTIFICATE_SIGNING_REQUESTS, states.check_join_request)
+        yield replace(each(CRON_JOBS, states.check_cron_job), interval_seconds=GRACE_SECONDS)
+        polled = partial(Check, inputs=(self._first_poll,), interval_seconds=INTERVAL_SECONDS)
+        yield polled(name="objects", find=self._findings, grace_seconds=GRACE_SECONDS)
+        for slow in (
+            each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, STORAGE_CLASSES),
+            each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler),
+            each(DEPLOYMENTS, states.check_deployment),
+            each(STAGED_ROLLOUTS, states.check_rollout),
+            polled(name="stalled-objects", find=self.inspector.stalls),
+        ):
+            yield replace(slow, grace_seconds=SLOW_GRACE_SECONDS)
+
+    def _check_each(
+        self, resource: Resource[T], check: Callable[[T, Cluster], Iterable[Problem]], *inputs: Resource[Any]
+    ) -> Check:
+        return Check(
+            name=f"{resource.plural}/{check.__name__}",
+            find=partial(self._cluster.check_each, resource, check),
+            inputs=tuple(map(self._cluster.of, (resource, *inputs))),
+            grace_seconds=GRACE_SECONDS,
+        )
+
+    def _findings(self) -> list[Problem]:
+        pending = self._cluster.check_each(SERVICES, services.check_load_balancer)
+        unexplained = (each for each in pending if each.subject not in self.reported)
+        return [*self.reported.values(), *unexplained, *self.inspector.mistakes(), *self._polled]
+
+    async def run(self) -> None:
+        """Repeat the checks that need requests, until canceled. A healthy, idle cluster needs no request."""
+        for informer in self._informers:
+            await informer.synced.wait()
+        await asyncio.sleep(SETTLE_SECONDS)
+        while True:
+            await self.poll()
+            self._first_poll.synced.set()
+            await asyncio.sleep(INTERVAL_SECONDS)
+
+    async def poll(self) -> None:
+        """Run the checks that need requests once."""
+        await self.inspector.read_changed()
+        self._polled = [*await self._ingress_problems(), *await self._add_on_problems()]
+
+    async def _ingress_problems(self) -> Iterable[Problem]:
+        cluster = self._cluster
+        if not (ingresses := tuple(cluster.of(INGRESSES))):
+            return ()
+        secrets = cluster.of(SECRETS, fields="type=kubernetes.io/tls")
+        await secrets.synced.wait()
+        inputs = IngressInputs(
+            ingresses=ingresses,
+            classes=tuple(cluster.of(INGRESS_CLASSES)),
+            services={key_of(each): each for each in cluster.of(SERVICES)},
+            secrets={key_of(each): each for each in secrets},
+            # Only the controller resolves these names. It records a failure in the status of the Ingress.
+            external_names={each.spec.external_name: "" for each in cluster.of(SERVICES)},
+        )
+        inputs = replace(inputs, certificate_problems=await self._certificates.problems(inputs))
+        foreign = [each for each in ingresses if not is_for_this_controller(each, inputs.classes)]
+        is_served = bool(foreign) and await self._has_controller(INGRESSES, foreign[0].metadata.namespace)
+        return check_ingresses(inputs, cluster, has_other_controller=is_served)
+
+    async def _add_on_problems(self) -> Iterable[Problem]:
+        """Return one problem for each add-on that has objects, but no pod that may read any of them."""
+        samples = {
+            name: (resource, subject) for (name, subject), resource in self.inspector.add_on_objects.items()
+        }
+        served = {
+            resource.group
+            for resource, subject in samples.values()
+            if await self._has_controller(resource, subject.namespace)
+        }
+        return {
+            resource.group: Problem(
+                reason="AddOnMissing",
+                subject=subject,
+                message=f"The object needs {ADD_ONS[resource.group]}, which does not run in this cluster.",
+                values={"resource": resource.group_resource},
+            )
+            for resource, subject in samples.values()
+            if resource.group not in served
+        }.values()
+
+    async def _has_controller(self, resource: AnyResource, namespace: str) -> bool:
+        """Return whether any pod has the permission that a controller of a resource needs."""
+        pods = self._cluster.of(PODS)
+        if (known := self._controller_pods.get(resource.group)) and pods.get(known):
+            return True
+        # Monitoring programs watch Ingresses too.
+        verb, subresource = ("update", "status") if resource is INGRESSES else ("watch", "")
+        attributes = authorization_v1.ResourceAttributes(
+            verb=verb,
+            group=resource.group,
+            resource=resource.plural,
+            subresource=subresource,
+            namespace=namespace,
+        )
+        accounts = {f"{pod.metadata.namespace}:{pod.spec.service_account_name}": pod for pod in pods}
+        for account, pod in accounts.items():
+            user = f"system:serviceaccount:{account}"
+            spec = authorization_v1.SubjectAccessReviewSpec(user=user, resource_attributes=attributes)
+            if await is_allowed(self._client, spec):
+                self._controller_pods[resource.group] = key_of(pod)
+                return True
+        return False

@@ -1,0 +1,52 @@
+"""Finds edgekube's annotations that have no effect, because they are misspelled or in the wrong place."""
+
+from collections.abc import Mapping
+from difflib import get_close_matches
+from functools import lru_cache
+
+from edgekube.api.types import meta_v1
+
+DOMAIN = "edgekube.io"
+SETTINGS: Mapping[str, tuple[str, ...]] = {
+    "address-pool": ("Service",),
+    "address-sharing-key": ("Service",),
+    "balance": ("Service",),
+    "connection": ("Node",),
+    "data-budget": ("Node",),
+    "flash-budget": ("Node",),
+    "inline-volumes": ("Namespace",),
+    "metered-hours": ("Node",),
+    "rollout-policy": ("DaemonSet", "Deployment", "StatefulSet"),
+    "share-hosts-with": ("Ingress",),
+    "when-offline": ("Pod",),
+}
+"""The annotations that owners set, without the domain, and the kinds on which each has an effect."""
+COPYING_KINDS = frozenset({"ControllerRevision", "EndpointSlice", "Endpoints", "ReplicaSet"})
+"""The kinds that get a copy of another object's labels or annotations."""
+
+
+def find_mistake(kind: str, meta: meta_v1.ObjectMeta) -> str:
+    """Describe the first of an object's annotations and labels that is ignored. Return "" if none is."""
+    for key in () if kind in COPYING_KINDS else (*meta.annotations, *meta.labels):
+        if not (name := _intended_setting(key)):
+            continue
+        if key != f"{DOMAIN}/{name}":
+            return f"{key} is not known. Did you mean the annotation {DOMAIN}/{name}?"
+        if kind not in SETTINGS[name]:
+            places = " or ".join(SETTINGS[name]).replace("Pod", "Pod or pod template")
+            return f"{key} has no effect on a {kind}. It belongs in the annotations of a {places}."
+        if key not in meta.annotations:
+            return f"{key} is set as a label, but it must be an annotation."
+        if name == "balance" and meta.annotations[key] != "random":
+            return f'The only value of {key} is "random".'
+    return ""
+
+
+@lru_cache(maxsize=512)
+def _intended_setting(key: str) -> str:
+    """Return the entry of SETTINGS that a key resembles, or "". This runs for each change of any object."""
+    domain, _, name = key.lower().rpartition("/")
+    if not get_close_matches(domain, [DOMAIN], cutoff=0.75):
+        return ""
+    shortened = (each for each in SETTINGS if name in each.split("-"))
+    return next(iter(get_close_matches(name, SETTINGS, cutoff=0.75) or shortened), "")

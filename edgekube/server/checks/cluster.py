@@ -1,0 +1,92 @@
+"""Gives the checks read access to the caches that the controllers keep anyway."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, TypeVar
+
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.selectors import has_labels
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
+from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
+from edgekube.api.kinds.core_v1 import EVENTS, PODS, REPLICATION_CONTROLLERS
+from edgekube.api.resource import Object, Resource
+from edgekube.api.types import core_v1
+from edgekube.client.control.events import subject_of
+from edgekube.client.control.index import namespace_of
+from edgekube.client.control.informer import Informers
+from edgekube.lib.clock import Clock
+from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.time_zone import local_time_zone
+from edgekube.server.controllers.endpoints.selected_pods import indexed_labels
+from edgekube.server.health.pod_failures import workload_of
+
+T = TypeVar("T", bound=Object)
+WORKLOADS: tuple[Resource[Any], ...] = (
+    DEPLOYMENTS,
+    STATEFUL_SETS,
+    DAEMON_SETS,
+    CRON_JOBS,
+    JOBS,
+    REPLICA_SETS,
+    REPLICATION_CONTROLLERS,
+)
+
+
+def workload_subject(pod: core_v1.Pod) -> Subject:
+    """Return the subject under which the problems of a pod are listed."""
+    key = workload_of(pod)
+    return Subject(kind=key.kind, namespace=key.namespace, name=key.name)
+
+
+class Cluster:
+    """The cached objects of the cluster, and the lookups that several checks need."""
+
+    def __init__(self, informers: Informers, clock: Clock) -> None:
+        self.of = informers.of
+        self.now = clock
+        self.time_zone = local_time_zone()
+        self._informers = informers
+        self._warnings = informers.of(EVENTS, fields="type=Warning")
+
+    def check_each(
+        self, resource: Resource[T], check: Callable[[T, "Cluster"], Iterable[Problem]]
+    ) -> list[Problem]:
+        """Return the problems of all objects of a resource, except for those that are being deleted."""
+        found: list[Problem] = []
+        for obj in self.of(resource):
+            if not obj.metadata.deletion_timestamp:
+                with self._informers.errors.isolate(obj, component="checks"):
+                    found += check(obj, self)
+        return found
+
+    def within(self, resource: Resource[T], namespace: str) -> tuple[T, ...]:
+        """Return the objects of a resource in one namespace."""
+        return self._informers.index(resource, namespace_of).of(namespace)
+
+    def pods_of(self, service: core_v1.Service) -> Iterator[core_v1.Pod]:
+        """Yield the pods that a Service selects, and that have an address and have not ended."""
+        index = self._informers.index(PODS, indexed_labels)
+        labels = [(service.metadata.namespace, *pair) for pair in service.spec.selector.items()]
+        for pod in index.of(min(labels, key=index.count)) if labels else ():
+            has_ended = pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES
+            if not has_ended and has_labels(service.spec.selector, pod.metadata.labels):
+                yield pod
+
+    def pod_labels(self, namespace: str) -> Iterator[tuple[Subject, Mapping[str, str]]]:
+        """Yield each workload of a namespace with the labels that its pods have or would have."""
+        for resource in WORKLOADS:
+            for owner in self.within(resource, namespace):
+                spec = owner.spec.job_template.spec if resource is CRON_JOBS else owner.spec
+                is_revision = resource is REPLICA_SETS and owner.metadata.owner_references
+                if not is_revision and spec.template.metadata:
+                    yield subject_of(owner), spec.template.metadata.labels
+        for pod in self.within(PODS, namespace):
+            yield workload_subject(pod), pod.metadata.labels
+
+    def last_warning(self, obj: Object, *reasons: str) -> str:
+        """Return the message of an object's newest Warning event with one of these reasons, or ""."""
+        found = (
+            (each.last_timestamp, each.message)
+            for each in self._warnings
+            if each.involved_object.uid == obj.metadata.uid and each.reason in reasons
+        )
+        return max(found, default=("", ""))[1]

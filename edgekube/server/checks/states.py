@@ -1,0 +1,178 @@
+"""Checks the kinds whose status shows that they are stuck. The functions in this module do no I/O."""
+
+from collections.abc import Iterator
+
+from edgekube.api import cron
+from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
+from edgekube.api.edge.offline_pods import pinned_node
+from edgekube.api.edge.pod_rollouts import DOWNLOAD_FAILED
+from edgekube.api.edge.problems import CLUSTER
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
+from edgekube.api.helpers.pod_references import pod_claims
+from edgekube.api.helpers.selectors import matches
+from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.edgekube_rollouts_v1 import RolloutPolicy, StagedRollout
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import apps_v1, autoscaling_v2, batch_v1, certificates_v1, core_v1, policy_v1
+from edgekube.client.control.events import subject_of
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.checks.cluster import Cluster, workload_subject
+
+MAX_OVERLAP_SECONDS = 3600.0
+"""The time for which a running Job may delay the next run of a CronJob with `concurrencyPolicy: Forbid`."""
+
+
+def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a claim has no volume, unless a waiting pod already reports that."""
+    if failure := find_condition(claim.status.conditions, "NodeResizeError"):
+        yield Problem(
+            subject=subject_of(claim),
+            reason="ObjectNotReady",
+            message=failure.message,
+            values={"resource": "pvc"},
+        )
+    if claim.status.phase == "Bound":
+        return
+    waiting = (pod for pod in cluster.within(PODS, claim.metadata.namespace) if not pod.spec.node_name)
+    if any(key == key_of(claim) for pod in waiting for key, _ in pod_claims(pod)):
+        return
+    classes = {each.metadata.name: each for each in cluster.of(STORAGE_CLASSES)}
+    name = storage_class_name(claim)
+    if claim.spec.volume_name:
+        message = f"The PersistentVolume {claim.spec.volume_name} is missing, in use or of another class."
+    elif waits_for_first_consumer(claim, classes):
+        return
+    elif name in classes:
+        message = f"The provisioner {classes[name].provisioner} has created no volume. "
+        message += cluster.last_warning(claim, "ProvisioningFailed")
+    else:
+        known = ", ".join(sorted(classes)) or "none"
+        message = f'No volume matches, and there is no StorageClass "{name}". Existing classes: {known}.'
+    yield Problem(subject=subject_of(claim), reason="ClaimWithoutVolume", message=message.strip())
+
+
+def check_volume(volume: core_v1.PersistentVolume, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a released PersistentVolume cannot be reclaimed."""
+    if volume.status.phase == "Failed":
+        yield Problem(subject=subject_of(volume), reason="VolumeNotReclaimed", message=volume.status.message)
+
+
+def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if an autoscaler cannot read its target or its metrics."""
+    target = scaler.spec.scale_target_ref
+    for kind in ("AbleToScale", "ScalingActive"):
+        found = find_condition(scaler.status.conditions if scaler.status else (), kind)
+        if found and found.status == "False" and found.reason != "ScalingDisabled":
+            yield Problem(
+                subject=subject_of(scaler),
+                reason="AutoscalerFailing",
+                message=found.message,
+                variant="Resources" if found.reason.endswith("ResourceMetric") else "",
+                values={"target": f"{target.kind.lower()}/{target.name}"},
+                caused_by=(Subject(kind=target.kind, namespace=scaler.metadata.namespace, name=target.name),),
+            )
+            return
+
+
+def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a budget keeps a pod on a cordoned node, and waiting will not change that."""
+    status = budget.status
+    if status.disruptions_allowed or status.desired_healthy < status.expected_pods:
+        return
+    for pod in cluster.within(PODS, budget.metadata.namespace):
+        node = cluster.of(NODES).get(Key("", pod.spec.node_name))
+        if node and node.spec.unschedulable and matches(budget.spec.selector, pod.metadata.labels):
+            message = (
+                f"Pod {pod.metadata.name} cannot be evicted from the cordoned node {node.metadata.name}, "
+                f"because the budget requires {status.desired_healthy} of {status.expected_pods} pods."
+            )
+            yield Problem(subject=subject_of(budget), reason="DrainBlocked", message=message)
+            return
+
+
+def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a run is overdue."""
+    spec = owner.spec
+    if spec.suspend:
+        return
+    last = parse_time(owner.status.last_schedule_time or owner.metadata.creation_timestamp)
+    try:
+        due = cron.parse(spec.schedule, spec.time_zone, local=cluster.time_zone).next(last)
+    except cron.CronError as error:
+        yield Problem(
+            subject=subject_of(owner), reason="CronJobNotRunning", message=f"The schedule is invalid: {error}"
+        )
+        return
+    blocking = owner.status.active if spec.concurrency_policy == "Forbid" else ()
+    # A run that is just starting must not count, or a frequent CronJob could be overdue at every check.
+    if due is None or cluster.now() - due < (MAX_OVERLAP_SECONDS if blocking else 5.0):
+        return
+    cause = (
+        f"Job {blocking[0].name} is still active."
+        if blocking
+        else cluster.last_warning(owner, "FailedCreate")
+    )
+    causes = [Subject(kind="Job", namespace=owner.metadata.namespace, name=each.name) for each in blocking]
+    if spec.job_template.spec and (node := pinned_node(spec.job_template.spec.template.spec)):
+        causes.append(Subject.node(node))
+    yield Problem(
+        subject=subject_of(owner),
+        reason="CronJobNotRunning",
+        message=f"The run at {format_time(due)} has not started. {cause}".strip(),
+        caused_by=tuple(causes),
+    )
+
+
+def check_rollout_policy(policy: RolloutPolicy, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a wave selects no node, so that other nodes would be updated in its place."""
+    nodes = cluster.of(NODES)
+    for wave in policy.spec.waves:
+        if wave.node_selector and not any(
+            matches(wave.node_selector, each.metadata.labels) for each in nodes
+        ):
+            message = f"No node matches the nodeSelector of the wave {wave.name}."
+            yield Problem(subject=subject_of(policy), reason="WaveSelectsNoNode", message=message)
+
+
+def check_deployment(owner: apps_v1.Deployment, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a pause holds back a new version."""
+    if owner.spec.paused and (owner.status.updated_replicas or 0) < (owner.status.replicas or 0):
+        yield Problem(
+            subject=subject_of(owner), reason="RolloutPaused", message="Old pods are still running."
+        )
+
+
+def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a staged rollout is paused, or has continued without a node on which it failed."""
+    status = rollout.status
+    subject = Subject(
+        kind=status.workload_kind, namespace=rollout.metadata.namespace, name=status.workload_name
+    )
+    if rollout.spec.paused and status.phase == "Paused":
+        yield Problem(subject=subject, reason="RolloutPaused", message=status.message)
+    failed = next((each for each in status.nodes if each.state == "Failed"), None)
+    if failed and status.phase in {"Progressing", "Complete"}:
+        yield Problem(
+            subject=subject, reason="UpdateNotApplied", message=f"Node {failed.name}: {failed.message}"
+        )
+
+
+def unapplied_update(pod: core_v1.Pod) -> Problem | None:
+    """Return a problem if a pod keeps running because its node cannot resize it or download its update."""
+    for each in pod.status.conditions:
+        if each.reason == DOWNLOAD_FAILED or each.type in {"PodResizePending", "PodResizeInProgress"}:
+            message = f"Pod {pod.metadata.name}: {each.message or each.type}"
+            return Problem(subject=workload_subject(pod), reason="UpdateNotApplied", message=message)
+    return None
+
+
+def check_join_request(
+    request: certificates_v1.CertificateSigningRequest, _cluster: Cluster
+) -> Iterator[Problem]:
+    """Yield a problem if a board waits for approval. All share one, because any host can send requests."""
+    if request.spec.username == JOIN_USER and not request.status.conditions:
+        message = f"The board {request.metadata.annotations.get(NAME_ANNOTATION, '')} has requested to join."
+        yield Problem(reason="JoinRequestWaiting", subject=CLUSTER, message=message)

@@ -1,0 +1,51 @@
+"""Tests the report of a pod's listening sockets."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from edgekube.agent.app.listeners import read_listeners, report_closed_ports
+from edgekube.api.edge.listeners import Listener
+from edgekube.api.types import core_v1, meta_v1
+from tests.support.served_api import tasks_of
+
+
+def test_loopback_sockets_are_marked_and_connections_are_skipped(tmp_path):
+    tables = {
+        "tcp": ["00000000:0050 0:0 0A", "0100007F:0051 0:0 0A", "02002A0A:0052 1:1 01"],
+        "tcp6": [f"{'0' * 32}:0053 0:0 0A", f"{'0' * 24}01000000:0054 0:0 0A"],
+        "udp": ["7F002A0A:0035 0:0 07"],
+        "udp6": [f"{'0' * 16}FFFF00000100007F:0036 0:0 07"],
+    }
+    for name, rows in tables.items():
+        (tmp_path / name).write_text("header\n" + "".join(f" 0: {row} rest\n" for row in rows))
+    found = " ".join(map(str, sorted(read_listeners(tmp_path))))
+    assert found == "53/UDP 127.0.0.1:54/UDP 80/TCP 127.0.0.1:81/TCP 83/TCP 127.0.0.1:84/TCP"
+
+
+@pytest.mark.looptime
+async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens(monkeypatch):
+    sockets = []
+    monkeypatch.setattr("edgekube.agent.app.listeners.read_listeners", lambda _folder: sockets)
+    reports = [None]
+    worker = SimpleNamespace(
+        pod=core_v1.Pod(
+            metadata=meta_v1.ObjectMeta(labels={"app": "web"}), spec=core_v1.PodSpec(containers=())
+        ),
+        state=SimpleNamespace(attachment=None),
+        pids=[os.getpid()],
+        ready=True,
+        set_listeners=reports.append,
+    )
+    spec = core_v1.ServiceSpec(selector={"app": "web"}, ports=(core_v1.ServicePort(port=80),))
+    async with tasks_of(report_closed_ports({"uid": worker}, [core_v1.Service(spec=spec)])):
+        await asyncio.sleep(65)
+        assert set(reports) == {None}
+        await asyncio.sleep(20)
+        assert reports[-1] == ""
+        for port, expected in ((8080, "8080/TCP"), (80, None)):
+            sockets.append(Listener(port, "TCP"))
+            await asyncio.sleep(40)
+            assert reports[-1] == expected

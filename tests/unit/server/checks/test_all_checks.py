@@ -1,0 +1,311 @@
+"""Tests the checks of objects. The cases share one API server, and each has its own namespace."""
+
+import asyncio
+import json
+import time
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from edgekube.api.resource import Key
+from edgekube.client.control.events import EventBroadcaster
+from edgekube.client.control.informer import Informers
+from edgekube.lib.json_types import JsonObject
+from edgekube.server.checks.all_checks import ObjectChecks
+from edgekube.server.cloud.edge import EdgeCloud
+from edgekube.server.controllers.cloud import load_balancers
+from edgekube.server.controllers.context import ControllerContext, ControllerOptions
+from edgekube.server.controllers.garbage_collector.controller import GarbageCollector
+from edgekube.server.ingress.controller import ensure_class
+from tests.support.ingress.certificates import GOOD, NOW, pair
+from tests.support.served_api import tasks_of
+
+pytestmark = pytest.mark.looptime
+
+WEB = {"app": "web"}
+CONTAINERS = [{"name": "c", "image": "i", "ports": [{"name": "http", "containerPort": 80}]}]
+TEMPLATE = {"metadata": {"labels": WEB}, "spec": {"containers": CONTAINERS}}
+
+
+def obj(kind, meta=None, **fields):
+    return {"kind": kind, "metadata": {"name": "web", **(meta or {})}, **fields}
+
+
+def condition(kind, status, **fields):
+    return {"conditions": [{"type": kind, "status": status, **fields}]}
+
+
+def pod(listens=None, **meta):
+    status = {"phase": "Running", "podIP": "10.42.0.2", "hostIP": "192.0.2.2", **condition("Ready", "True")}
+    if listens is not None:
+        status["conditions"].append({"type": "edgekube.io/PortClosed", "status": "True", "message": listens})
+    return obj(
+        "Pod", {"labels": WEB, **meta}, spec={"nodeName": "pi", "containers": CONTAINERS}, status=status
+    )
+
+
+def service(*targets, meta=None, **spec):
+    ports = [{"name": f"p{n}", "port": 80 + n, "targetPort": each} for n, each in enumerate(targets or [80])]
+    return obj("Service", meta, spec={"selector": WEB, "ports": ports, **spec})
+
+
+def deployment(**meta):
+    return obj(
+        "Deployment", meta, spec={"replicas": 0, "selector": {"matchLabels": WEB}, "template": TEMPLATE}
+    )
+
+
+def cron_job(**spec):
+    job = {"template": {**TEMPLATE, "spec": {"containers": CONTAINERS, "restartPolicy": "Never"}}}
+    return obj("CronJob", spec={"schedule": "* * * * *", "jobTemplate": {"spec": job}, **spec})
+
+
+def ingress(host, *, port=80, entry=None, annotations=None, **spec):
+    path = {
+        "path": "/",
+        "pathType": "Prefix",
+        "backend": {"service": {"name": "web", "port": {"number": port}}},
+    }
+    spec["rules"] = [{"host": f"{host}.example.com", "http": {"paths": [path]}}]
+    status = {"loadBalancer": {"ingress": [{"ip": "192.0.2.1", **(entry or {})}]}}
+    return obj("Ingress", {"annotations": annotations or {}}, spec=spec, status=status)
+
+
+def secret(certificate, key):
+    return obj(
+        "Secret",
+        type="kubernetes.io/tls",
+        stringData={"tls.crt": certificate.decode(), "tls.key": key.decode()},
+    )
+
+
+def policy(direction, **rules):
+    return obj("NetworkPolicy", spec={"podSelector": {}, "policyTypes": [direction], **rules})
+
+
+def claim(name):
+    resources = {"requests": {"storage": "1Gi"}}
+    return obj(
+        "PersistentVolumeClaim",
+        spec={"storageClassName": name, "accessModes": ["ReadWriteOnce"], "resources": resources},
+    )
+
+
+def autoscaler(reason):
+    spec = {
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+        "maxReplicas": 2,
+    }
+    status = {"desiredReplicas": 1, **condition("ScalingActive", "False", reason=reason)}
+    return obj("HorizontalPodAutoscaler", spec=spec, status=status)
+
+
+def budget(expected):
+    status = {"disruptionsAllowed": 0, "currentHealthy": 1, "desiredHealthy": 1, "expectedPods": expected}
+    return obj(
+        "PodDisruptionBudget", spec={"minAvailable": 1, "selector": {"matchLabels": WEB}}, status=status
+    )
+
+
+def waves(ring):
+    return obj(
+        "RolloutPolicy", spec={"waves": [{"name": "a", "nodeSelector": {"matchLabels": {"ring": ring}}}]}
+    )
+
+
+ACCOUNT = obj("ServiceAccount", {"name": "default"})
+APP = (pod(), service())
+TLS = [{"secretName": "web"}]
+HELM = {"labels": {"app.kubernetes.io/managed-by": "Helm"}}
+MIDDLEWARE = "traefik.ingress.kubernetes.io/router.middlewares"
+FAILED = {"ports": [{"port": 80, "protocol": "TCP", "error": "NotServed"}]}
+CASES = {
+    "working": ("", "", *APP, secret(*GOOD), ingress("a", tls=TLS), waves("canary"), budget(2)),
+    "scaled-to-zero": ("", "", deployment(), service(), autoscaler("ScalingDisabled")),
+    "suspended": ("", "", cron_job(suspend=True), service(), claim("local-path")),
+    "external": ("", "", service(type="ExternalName", externalName="example.com"), ingress("b")),
+    "chart": ("", "", service(meta=HELM)),
+    "undeclared-port": ("", "", pod(), service(8080)),
+    "optional-port": ("", "", pod("80/TCP, 9000/TCP"), service("http", 443, "metrics")),
+    "isolated": ("", "", *APP, policy("Egress")),
+    "ingress-on-own-node": ("", "", *APP, policy("Ingress"), ingress("c", entry={"ip": "192.0.2.2"})),
+    "typo": (
+        "ServiceSelectsNoPod",
+        "Deployment web, with app=web",
+        deployment(),
+        service(selector={"app": "wbe"}),
+    ),
+    "exposed-chart": ("ServiceSelectsNoPod", "app=web", service(meta=HELM), ingress("d")),
+    "no-selector": ("ServiceWithoutEndpoints", "no selector", service(selector={})),
+    "port-number": ("ServiceTargetPortWrong", '"value":8080', pod("8080/TCP"), service()),
+    "port-name": ("ServiceTargetPortWrong", "htp", pod(), service("htp")),
+    "protocol": ("ServiceTargetPortWrong", '"value":"UDP"', pod("80/UDP"), service()),
+    "routed-port": ("ServiceTargetPortWrong", "443", pod("80/TCP"), service(80, 443), ingress("e", port=81)),
+    "loopback": ("ServiceTargetOnLoopback", "0.0.0.0", pod("127.0.0.1:80/TCP"), service()),
+    "denied": ("ServiceBlockedByPolicy", "80/TCP", *APP, policy("Ingress"), ingress("f")),
+    "no-dns": ("PolicyBlocksDns", "53/UDP", pod(), policy("Egress", egress=[{"ports": [{"port": 53}]}])),
+    "lb-class": (
+        "LoadBalancerPending",
+        "a.io/b",
+        pod(),
+        service(type="LoadBalancer", loadBalancerClass="a.io/b"),
+    ),
+    "lb-address": (
+        "LoadBalancerPending",
+        "192.0.2.9",
+        pod(),
+        service(type="LoadBalancer", loadBalancerIP="192.0.2.9"),
+    ),
+    "backend": ("BadBackend", "did you mean webb", pod(), service(meta={"name": "webb"}), ingress("g")),
+    "nginx": ("IngressClassNotServed", "nginx", *APP, ingress("h", ingressClassName="nginx")),
+    "middleware": ("BadAnnotation", f"{MIDDLEWARE}-", *APP, ingress("i", annotations={MIDDLEWARE: "a"})),
+    "no-secret": ("BadSecret", "secret tls web", *APP, ingress("j", tls=TLS)),
+    "other-host": ("BadCertificate", "not for k.example.com", *APP, secret(*GOOD), ingress("k", tls=TLS)),
+    "expired": (
+        "BadCertificate",
+        "expired",
+        *APP,
+        secret(*pair(NOW - timedelta(days=400))),
+        ingress("l", tls=TLS),
+    ),
+    "proxy": ("NotServed", "No proxy", *APP, ingress("m", entry=FAILED)),
+    "class": ("ClaimWithoutVolume", "classes: local-path", claim("longhorn")),
+    "requests": ("AutoscalerFailing", "set resources deployment/web", autoscaler("FailedGetResourceMetric")),
+    "drain": ("DrainBlocked", "node pi", pod(), budget(1)),
+    "resize": ("UpdateNotApplied", "Pod web", {**pod(), "status": condition("PodResizePending", "True")}),
+    "overdue": ("CronJobNotRunning", "has not started", cron_job()),
+    "wave": ("WaveSelectsNoNode", "wave a", waves("canery")),
+    "misspelled": (
+        "AnnotationIgnored",
+        "edgekube.io/when-offline",
+        pod(annotations={"edgekube.io/whenOffline": "stop"}),
+    ),
+}
+"""The expected reason, a part of the expected text, and the objects, by namespace."""
+
+
+class Harness:
+    def __init__(self, client, scheme, objects):
+        self.client = client
+        self.scheme = scheme
+        self.objects = objects
+        self.checks = list(objects.checks())
+
+    def locate(self, kind, namespace="default", name="web"):
+        resource = max((each for each in self.scheme if each.kind == kind), key=lambda each: each.version)
+        return replace(resource, type=JsonObject), Key(namespace if resource.namespaced else "", name)
+
+    async def create(self, *trees, namespace="default"):
+        for tree in trees:
+            meta = tree["metadata"]
+            resource, key = self.locate(tree["kind"], meta.get("namespace", namespace), meta["name"])
+            await self.client.post(
+                resource, Key(key.namespace, ""), "", {"apiVersion": resource.api_version, **tree}
+            )
+            if "status" in tree and not resource.custom:
+                await self.client.patch(resource, key, {"status": tree["status"]}, subresource="status")
+
+    async def problems(self):
+        await asyncio.sleep(2)
+        await self.objects.poll()
+        return [problem for check in self.checks for problem in check.find()]
+
+    async def reasons(self):
+        return sorted(each.reason for each in await self.problems())
+
+
+@pytest.fixture
+async def cluster(api_server, api_client):
+    informers = Informers(api_client)
+    objects = ObjectChecks(api_client, informers, clock=lambda: time.time() + 600)
+    harness = Harness(api_client, api_server.scheme, objects)
+    options = ControllerOptions(
+        cloud=EdgeCloud(),
+        scheme=api_server.scheme,
+        problems=objects.reported,
+        on_object_change=objects.inspector.observe,
+    )
+    context = ControllerContext(api_client, informers, options, EventBroadcaster(api_client, time.time))
+    await ensure_class(api_client)
+    await harness.create(
+        ACCOUNT,
+        obj("Node", {"name": "pi", "labels": {"ring": "canary"}}, spec={"unschedulable": True}),
+    )
+    async with tasks_of(
+        load_balancers.build(context).run(), GarbageCollector(context).run(), informers.run()
+    ):
+        yield harness
+
+
+async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster):
+    for name, (_, _, *trees) in CASES.items():
+        await cluster.create(obj("Namespace", {"name": name}), ACCOUNT, *trees, namespace=name)
+    found = await cluster.problems()
+    expected = [(name, reason) for name, (reason, *_) in CASES.items() if reason]
+    assert sorted((each.subject.namespace, each.reason) for each in found) == sorted(expected)
+
+    patched = set()
+    for problem in found:
+        namespace = problem.subject.namespace
+        assert CASES[namespace][1] in str(problem)
+        if patch := json.loads(problem.values.get("patch", "null")):
+            kind = "NetworkPolicy" if "policy" in problem.values else problem.subject.kind
+            form = "json" if isinstance(patch, list) else "merge"
+            await cluster.client.patch(
+                *cluster.locate(kind, namespace), patch, kind=f"application/{form}-patch+json"
+            )
+            patched.add(namespace)
+    await cluster.client.delete(*cluster.locate("Service", "lb-address"))
+    assert patched == {"typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
+    assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
+
+
+async def test_leftovers_of_an_add_on_are_problems_until_it_runs(cluster):
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    definition = {
+        "group": "traefik.io",
+        "scope": "Namespaced",
+        "names": {"kind": "IngressRoute", "plural": "ingressroutes"},
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+    }
+    hook = {
+        "name": "a.example.com",
+        "clientConfig": {"service": {"namespace": "default", "name": "web"}},
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }
+    await cluster.create(
+        obj("CustomResourceDefinition", {"name": "ingressroutes.traefik.io"}, spec=definition)
+    )
+    assert await cluster.reasons() == []
+    await cluster.create(
+        obj("IngressRoute", status=condition("Ready", "False")),
+        obj("ValidatingWebhookConfiguration", webhooks=[hook]),
+        obj("ConfigMap", {"finalizers": ["example.com/cleanup"]}),
+        obj(
+            "ConfigMap", {"namespace": "kube-system", "name": "cloud-config"}, data={"pool.a": "192.0.2.1-9"}
+        ),
+        pod(),
+    )
+    await cluster.client.delete(*cluster.locate("ConfigMap"))
+    assert await cluster.reasons() == [
+        "AddOnMissing",
+        "BadCloudConfig",
+        "DeletionStuck",
+        "ObjectNotReady",
+        "WebhookWithoutService",
+    ]
+
+    account = {"kind": "ServiceAccount", "namespace": "default", "name": "default"}
+    await cluster.create(
+        obj(
+            "ClusterRoleBinding", roleRef={"kind": "ClusterRole", "name": "cluster-admin"}, subjects=[account]
+        ),
+        service(),
+        ingress("a", ingressClassName="nginx", annotations={MIDDLEWARE: "a"}),
+    )
+    await cluster.client.patch(*cluster.locate("IngressRoute"), {"status": "any shape"})
+    await cluster.client.patch(*cluster.locate("ConfigMap"), {"metadata": {"finalizers": None}})
+    await cluster.client.delete(*cluster.locate("ConfigMap", "kube-system", "cloud-config"))
+    assert await cluster.reasons() == []
