@@ -28,8 +28,8 @@ ARGUMENT_LIST = re.compile(
     r"""(?:\s*"server\d",)?((?:\s*(?:"[\w=.-]+"|'[\w=.-]+'),?)+)"""
 )
 PLAYBOOK_LIST = re.compile(r"argv: \[edgekube,([^\]]*)")
-NOT_COMMANDS = re.compile(r"was .*|join pin|.* --re")
-"""A quoted message, the label of a hash, and the input of a test of shell completion."""
+NOT_COMMANDS = re.compile(r"was .*|join pin|snapshot 1|.* --res")
+"""A quoted message, two labels in binary formats, and the input of a test of shell completion."""
 parser_of = functools.cache(build_parser)
 
 

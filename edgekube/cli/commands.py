@@ -76,7 +76,7 @@ FIRST_PAGE = {
         Command("uninstall", "remove edgekube, its pods and its data", "machine.uninstall", LINUX),
     ),
     "Applications": (
-        Command("kubectl", "deploy and inspect apps: apply, get, logs, exec, scale, drain", "kubectl"),
+        Command("kubectl", "deploy and inspect apps: apply, get, logs, exec, scale. Drain a node", "kubectl"),
         Command("image", "push, list and remove your own images, without a registry", "image"),
         Command("rollout", "restart an app, or follow, pause and undo its update", "rollout"),
         Command("volume", "list, move, recover, import and export the data of apps", "volume"),
@@ -89,7 +89,7 @@ FIRST_PAGE = {
             "node",
         ),
         Command("token", "add, list and remove the tokens with which new nodes join", "token"),
-        Command("user", "give people access, or get the kubeconfig for your laptop", "user"),
+        Command("user", "add and remove people's access, or get the kubeconfig for your laptop", "user"),
         Command("backup", "back up and restore volumes and the cluster's state", "backup"),
         Command(
             "admin",
@@ -132,7 +132,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        Most commands have subcommands, such as `list`, `add` and `remove`. Every list accepts `-o json`.
+        Many commands have the subcommands `list`, `add` and `remove`. Every list accepts `-o json`.
         """,
         examples="""
         # Start a cluster on this machine, with a demo application
@@ -187,6 +187,7 @@ def resolve(command: Command, arguments: Sequence[str]) -> tuple[Command, Sequen
         if not is_supported(child):
             raise UsageError(
                 f"edgekube {child.name} works on Linux only. Run it on the board or on the server."
+                f"{habits.advice([*child.name.split(), *rest])}"
             )
         return resolve(child, rest)
     return command, arguments

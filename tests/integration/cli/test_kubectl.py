@@ -28,8 +28,10 @@ def test_every_kubectl_command_is_delegated_to_kubectl(installed):
     commands = set(re.findall(r"^  ([a-z][a-z-]+) +[A-Z]", text, re.MULTILINE)) - {"completion"}
     assert {"get", "apply", "port-forward"} <= commands
     for command in commands:
-        line = f"-n home {command} {'approve' if command == 'certificate' else 'x'}"
-        assert installed(line)[0] == line
+        line = f"-n home {command} x"
+        assert installed(f"kubectl {line}")[0] == line
+        if command not in {"certificate", "config", "rollout"}:
+            assert installed(line)[0] == line
 
 
 def test_every_global_flag_of_the_real_kubectl_may_precede_the_command():
@@ -60,9 +62,9 @@ def test_cli_runs_kubectl_as_a_child_process_on_windows(installed, tmp_path, mon
 @pytest.mark.parametrize(
     ("typed", "expected"),
     [
-        ("rollout res", {"restart", "resume"}),
+        ("kubectl rollout res", {"restart", "resume"}),
         ("-n home apply --server-s", {"--server-side"}),
-        ("top ", {"boards", "node", "pod"}),
+        ("top ", {"node", "pod"}),
     ],
 )
 def test_shell_completion_comes_from_kubectl(typed, expected, tmp_path):

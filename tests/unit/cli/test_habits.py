@@ -27,3 +27,9 @@ def test_habit_names_its_equivalent(habit, equivalent, monkeypatch):
     monkeypatch.setenv("PATH", "")
     with pytest.raises(UsageError, match=f"instead: (sudo )?edgekube {equivalent}\n"):
         run(habit.split())
+
+
+def test_habit_that_starts_with_a_linux_command_is_explained_on_a_laptop(monkeypatch):
+    monkeypatch.setattr("edgekube.cli.commands.is_supported", lambda command: command.name != "config")
+    with pytest.raises(UsageError, match="instead: edgekube kubectl config view"):
+        run(["config", "view"])
