@@ -5,29 +5,38 @@ call opts out with `extra=EXPECTED` if it describes a fault of a user, a client 
 that is repeated rarely announces its interval with `extra=retry_in(seconds)`.
 """
 
-import asyncio
 import logging
 import time
 from dataclasses import dataclass, replace
 
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import public_description
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem, Problems
 
 REASON = "RepeatedError"
-ROUND_SECONDS = 20.0
+EXPLANATIONS = (
+    "DiskFull",
+    "EtcdFailing",
+    "PodNetworkSetupFailed",
+    "PodmanNotStarting",
+    "RuntimeFailing",
+    "ServerIsolated",
+    "StoreNotWritable",
+)
+"""The problems that make many jobs fail. Errors count only from the end of such a problem."""
+ROUND_SECONDS = 10.0
 """Errors within this time count as one round, so a burst is not a repetition."""
 MIN_ROUNDS = 4
-MIN_SECONDS = 120.0
+MIN_SECONDS = 80.0
 """An error is reported after MIN_ROUNDS rounds over at least this time."""
 MAX_GAP_SECONDS = 360.0
 """Errors that are further apart are unrelated. This is longer than the maximum backoff of a controller."""
-MIN_QUIET_SECONDS = 60.0
+MIN_QUIET_SECONDS = 30.0
 REFRESH_SECONDS = 900.0
 """The minimum time between changes of a problem's text. Each change of a Node condition is a disk write."""
-POLL_SECONDS = 15.0
+POLL_SECONDS = 10.0
 MAX_SERIES = 256
-MAX_REPORTED = 5
 MAX_MESSAGE = 300
 
 
@@ -85,16 +94,13 @@ class RepeatedErrors(logging.Handler):
         self._clock = clock
         self._series: dict[str, ErrorSeries] = {}
         """The series by the source location of the log call."""
-        self._reported: set[str] = set()
 
     async def run(self) -> None:
         """Observe the log of all edgekube modules, and update the problems, until canceled."""
         logger = logging.getLogger("edgekube")
         logger.addHandler(self)
         try:
-            while True:
-                await asyncio.sleep(POLL_SECONDS)
-                self._update_problems()
+            await keep_reporting(self._find, self._problems, grace_seconds=0, interval_seconds=POLL_SECONDS)
         finally:
             logger.removeHandler(self)
 
@@ -114,21 +120,17 @@ class RepeatedErrors(logging.Handler):
         elif known or len(self._series) < MAX_SERIES:
             self._series[key] = error
 
-    def _update_problems(self) -> None:
+    def _find(self) -> list[Problem]:
         now = self._clock()
         self.acquire()
         try:
+            if self._problems.has(*EXPLANATIONS):
+                self._series.clear()
             self._series = {key: each for key, each in self._series.items() if not each.has_ended(now)}
-            repeating = [(key, each.text) for key, each in self._series.items() if each.is_repeating]
+            repeating = [each.text for each in self._series.values() if each.is_repeating]
         finally:
             self.release()
-        current = dict(repeating[:MAX_REPORTED])
-        for key in self._reported - current.keys():
-            self._problems.clear(REASON, key=key)
-        for key, text in current.items():
-            problem = Problem(reason=REASON, message=f"This error keeps repeating: {text}")
-            self._problems.report(problem, key=key)
-        self._reported = set(current)
+        return [Problem(reason=REASON, message=f"This error keeps repeating: {text}") for text in repeating]
 
 
 def _text(record: logging.LogRecord) -> str:

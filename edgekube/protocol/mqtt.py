@@ -16,6 +16,7 @@ from itertools import count
 from urllib.parse import urlsplit
 
 import aiomqtt
+from aiomqtt.exceptions import MqttConnectError
 from paho.mqtt.client import MQTT_CLEAN_START_FIRST_ONLY, MQTTv5
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
@@ -97,6 +98,8 @@ class MqttTransport:
         self._backoff = Backoff[str](first=0.1, limit=options.max_reconnect_seconds)
         self.last_error = ""
         """The reason why the last connection failed or ended, or "" while connected."""
+        self.last_cause = ""
+        """The class of `last_error`, which is "Login", "Tls", or "" for all other errors."""
         self.connected_host = ""
         """The host of the broker to which the transport is connected, or "" while it is disconnected."""
         self._jitter = jitter
@@ -122,6 +125,8 @@ class MqttTransport:
                 if str(error) != self.last_error:
                     log.info("broker %s:%d: %s", address[1], address[2], error)
                 self.last_error = str(error)
+                is_tls = isinstance(error.__context__ or error, ssl.SSLError)
+                self.last_cause = "Login" if isinstance(error, MqttConnectError) else "Tls" if is_tls else ""
                 # aiomqtt keeps only the text of the TLS error.
                 if "CERTIFICATE_VERIFY_FAILED" in self.last_error:
                     for handler in self._unverified_handlers:

@@ -11,8 +11,8 @@ from contextlib import closing
 
 import pytest
 
+from edgekube.agent.app.health import find_full_conntrack
 from edgekube.agent.network.routing.blocking_chains import find_blocking_chains, sample_packets
-from edgekube.agent.network.routing.network_problems import CONNTRACK_FULL, NetworkProblemDetector
 from edgekube.host.network.base import ForwardingRule, Frontend
 from edgekube.host.network.firewall.linux import LinuxFirewall
 from edgekube.host.network.foreign_rules import Field, Hook, Match, Rule, Verdict
@@ -164,16 +164,6 @@ def test_iptables_conntrack_state_matches_are_parsed():
     assert _match({1: b"comment\0"}) == []
 
 
-class EventRecorder:
-    """Records events. It implements the only method of `Reporter` that these tests need."""
-
-    def __init__(self):
-        self.messages = []
-
-    def event(self, event):
-        self.messages.append((event.reason, event.message))
-
-
 async def test_pods_reach_each_other_despite_dockers_drop_policy_until_the_node_is_cleaned_up(node):
     load(DOCKER)
     before = node.nft("-s", "list", "table", "ip", "filter")
@@ -221,15 +211,10 @@ async def test_full_conntrack_table_is_reported_once_with_the_entry_count_and_li
     (tmp_path / "nf_conntrack_count").symlink_to(SYSCTLS / "nf_conntrack_count")
     (tmp_path / "nf_conntrack_max").write_text(f"{entries}\n")
     rules = NftablesServiceRules(CIDRS, settings=tmp_path)
-    recorder = EventRecorder()
-    detector = NetworkProblemDetector(recorder, "here", rules)
     try:
-        await detector.check_once()
-        await detector.check_once()
+        (problem,) = await find_full_conntrack(rules)
         (tmp_path / "nf_conntrack_max").unlink()
-        await detector.check_once()
+        assert await find_full_conntrack(rules) == []
     finally:
         rules.close()
-    ((reason, message),) = recorder.messages
-    assert reason == CONNTRACK_FULL
-    assert f"{entries} of {entries} entries" in message
+    assert f"all {entries} entries" in problem.message

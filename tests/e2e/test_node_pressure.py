@@ -179,7 +179,10 @@ def test_static_pod_runs_and_its_deleted_mirror_pod_is_recreated(board):
         "the mirror pod is recreated",
     )
     assert container_id(board, name) == before
-    eventually(lambda: "InvalidManifest" in reasons(board), "an event reports the invalid manifest")
+    eventually(
+        lambda: "StaticPodInvalid" in str(board.items(core.NODES, namespace="")),
+        "a condition reports the invalid manifest",
+    )
     (folder / "web.yaml").unlink()
     (folder / "bad.yaml").unlink()
     eventually(lambda: "NotFound" in phase(board, name), "the mirror pod is deleted")

@@ -38,7 +38,6 @@ from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
 from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
 from edgekube.agent.network.routing.firewall import FirewallKeeper
-from edgekube.agent.network.routing.network_problems import NetworkProblemDetector
 from edgekube.agent.network.services import proxy_health
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
 from edgekube.agent.network.services.proxy import ServiceProxy
@@ -75,6 +74,7 @@ from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.lib.aio import Loop
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.problems import HealthCheck, Problems
 from edgekube.lib.process.helper_users import INGRESS_USER
@@ -242,7 +242,7 @@ async def build_agent(
         kubelet_port=kubelet_port,
         network=network,
         proxy=proxy,
-        conntrack=NetworkProblemDetector(link.reporter, name, rules),
+        conntrack=partial(keep_reporting, partial(health.find_full_conntrack, rules), grace_seconds=0),
         firewall=build_firewall_keeper(facts, link.cache, network=network, guard=guard, problems=problems),
         policies=policies,
         dns=dns,

@@ -30,7 +30,6 @@ from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
 from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
 from edgekube.agent.network.routing.firewall import FirewallKeeper
-from edgekube.agent.network.routing.network_problems import NetworkProblemDetector
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
 from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.config.kubelet import KubeletConfig
@@ -41,6 +40,7 @@ from edgekube.host.runtime.base import ContainerRuntime, RuntimeUnavailable
 from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.podman.service import PodmanService
 from edgekube.lib.aio import Loop
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.lib.supervisor import Component, Restart
@@ -84,7 +84,7 @@ class Agent:
 
     network: NodeNetwork
     proxy: ServiceProxy
-    conntrack: NetworkProblemDetector
+    conntrack: Loop
     firewall: FirewallKeeper
     policies: NetworkPolicyEnforcer
     dns: DnsServer
@@ -121,6 +121,10 @@ class Agent:
         yield Component("kubelet", kubelet.run, after=self._wait_for_podman)
         yield Component("local-api", self.local_api)
         yield Component("problems", partial(health.publish, self.problems, kubelet))
+        yield Component(
+            "machine", partial(health.check_machine, self.options, self.config, problems=self.problems)
+        )
+        yield Component("runtime-check", partial(health.check_pod_workers, kubelet, self.problems))
         yield until_done("heap", single_heap.keep_trimmed)
 
         # The network.
@@ -128,10 +132,11 @@ class Agent:
         yield until_done("pod-network", network.wait_until_open)
         yield after_network("routes", self._follow_nodes)
         yield after_network("proxy", self.proxy.run)
-        yield after_network("conntrack", self.conntrack.run)
+        yield after_network("conntrack", self.conntrack)
         yield after_network("firewall", self.firewall.run)
         yield after_network("policies", self.policies.run)
         yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
+        yield after_network("dns-upstreams", partial(keep_reporting, self.dns.upstreams.find_problems))
         yield after_network("nameservers", self._follow_nameservers)
         yield after_network("localhost-ports", self.localhost_ports.run)
         yield after_network("listeners", partial(report_closed_ports, kubelet.workers, link.cache.services))

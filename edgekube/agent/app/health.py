@@ -4,7 +4,7 @@ import asyncio
 import os
 import socket
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -12,10 +12,18 @@ from urllib.parse import urlsplit
 
 from edgekube.agent.kubelet.kubelet import Kubelet
 from edgekube.agent.link.link import NodeLink
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.config.options import AgentOptions
+from edgekube.host.network.base import NetworkError, ServiceRules
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
+from edgekube.host.service.full_disks import find_full_disks
+from edgekube.host.service.health_socket import COMPANIONS, HealthFiles, find_companion_problems
+from edgekube.host.service.upgrade_status import find_rollbacks
 from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.health_checks import keep_reporting, keep_reporting_from_thread
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import HealthCheck, Problem, Problems
+from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.mqtt import MqttTransport
 
@@ -23,6 +31,9 @@ CONNECT_SECONDS = 3.0
 WAIT_SECONDS = 10.0
 """The time that a check waits for a component, which may be starting or reconnecting."""
 DNS_RETRY_SECONDS = 0.5
+CONNTRACK_FULL = "ConnectionTableFull"
+CONNTRACK_FULL_RATIO = 0.95
+CONNTRACK_RECOVERED_RATIO = 0.85
 NOT_CONNECTED = Problem(
     reason="NotConnected",
     message="The agent reaches the MQTT broker's port, but cannot exchange messages with the server.",
@@ -42,6 +53,47 @@ async def publish(problems: Problems, kubelet: Kubelet) -> None:
         await problems.changed.until_changed(
             lambda: (problems.current, problems.has_repairs), (current, False)
         )
+
+
+async def check_machine(options: AgentOptions, config: KubeletConfig, *, problems: Problems) -> None:
+    """Report full disks, rollbacks, a broken registries.yaml and failing companions, until canceled."""
+    folders = (config.pod_logs_dir, config.root_dir, options.run_dir)
+    reports_pressure = "nodefs.available" in config.eviction.hard
+
+    def find() -> Iterator[Problem]:
+        yield from find_full_disks(options.data_dir, folders, skip_data=reports_pressure)
+        yield from find_rollbacks()
+        for service in COMPANIONS:
+            yield from find_companion_problems(HealthFiles(service))
+        if (file := options.node.private_registry).exists():
+            from edgekube.host.runtime.registry.registries_yaml import find_mistakes  # noqa: PLC0415 - rare
+
+            for mistake in find_mistakes(file)[:1]:
+                yield Problem(reason="RegistrySettingsInvalid", message=mistake)
+
+    await keep_reporting_from_thread(find, problems)
+
+
+async def check_pod_workers(kubelet: Kubelet, problems: Problems) -> None:
+    """Report a runtime that fails the requests for a pod. It may still respond to pings and lists."""
+
+    def find() -> Iterator[Problem]:
+        errors = [each.runtime_error for each in kubelet.workers.values() if each.runtime_error]
+        if errors and not problems.has("PodmanNotStarting"):
+            yield RUNTIME_FAILING.because(errors[0])
+
+    await keep_reporting(find, problems, grace_seconds=30)
+
+
+async def find_full_conntrack(rules: ServiceRules) -> list[Problem]:
+    """Return a problem if the conntrack table is so full that the kernel will soon drop connections."""
+    with suppress(NetworkError):
+        flows = await rules.conntrack_usage()
+        ratio = CONNTRACK_RECOVERED_RATIO if current_problems().has(CONNTRACK_FULL) else CONNTRACK_FULL_RATIO
+        if flows.entries >= flows.limit * ratio > 0:
+            message = f"Almost all {flows.limit} entries of the conntrack table are in use."
+            return [Problem(reason=CONNTRACK_FULL, message=message, values={"limit": str(2 * flows.limit)})]
+    return []
 
 
 def disk_check(data_dir: Path) -> HealthCheck:

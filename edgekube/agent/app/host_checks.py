@@ -8,6 +8,7 @@ from pathlib import Path
 from edgekube.host.board import preflight
 from edgekube.host.board.checks import network
 from edgekube.host.board.linux import LinuxBoard
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem, Problems, merged
 
 PERIOD_SECONDS = 40.0
@@ -29,16 +30,13 @@ async def keep_checking(
     A single run may fall into a package upgrade or lose a packet. Only the check of the name servers sends
     traffic, so it stops once it has passed.
     """
-    previous: set[str] = set()
     needs_dns = True
-    while True:
-        await asyncio.sleep(PERIOD_SECONDS)
-        checks = (*preflight.BY_AGENT, network.dns) if needs_dns else preflight.BY_AGENT
-        found = {each.reason: each for each in merged(await check(checks))}
-        for reason in sorted(previous):
-            if reason in found:
-                problems.report(found[reason], key="host")
-            else:
-                problems.clear(reason, key="host")
-        previous = set(found)
-        needs_dns = "NoNameServer" in found
+
+    async def find() -> list[Problem]:
+        nonlocal needs_dns
+        found = merged(await check((*preflight.BY_AGENT, network.dns) if needs_dns else preflight.BY_AGENT))
+        needs_dns = any(each.reason == "NoNameServer" for each in found)
+        return found
+
+    await asyncio.sleep(PERIOD_SECONDS)
+    await keep_reporting(find, problems, grace_seconds=PERIOD_SECONDS / 2, interval_seconds=PERIOD_SECONDS)

@@ -25,7 +25,6 @@ from edgekube.config.membership import Membership, forget_command
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
 from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
-from edgekube.host.service import upgrade_status
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier
 from edgekube.lib.aio import race
@@ -81,7 +80,6 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
     report_repairs(repair_credentials(paths), problems)
-    upgrade_status.report_rollback(problems)
     with notifier.waiting("waiting to join a cluster"):
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))

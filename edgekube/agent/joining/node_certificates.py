@@ -18,7 +18,9 @@ from edgekube.config.membership import PEM_HEADER
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror, write_checked_mirror
 from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.problems import Problem
 from edgekube.lib.process.programs import run_program
+from edgekube.lib.supervisor import current_problems
 from edgekube.protocol.base import Disconnected
 
 if TYPE_CHECKING:
@@ -66,6 +68,7 @@ async def keep_renewed(link: "NodeLink", paths: AgentPaths, *, status: RenewalSt
     """
     while True:
         is_due = await asyncio.to_thread(_needs_renewal, paths)
+        failed = []
         if is_due and link.connected:
             try:
                 await renew(link.requests, paths)
@@ -73,7 +76,9 @@ async def keep_renewed(link: "NodeLink", paths: AgentPaths, *, status: RenewalSt
                 is_due = False
             except (Disconnected, OSError) as error:
                 status.failures += 1
-                log.warning("the node's certificate was not renewed, will retry: %s", error)
+                message = f"The node's certificate was not renewed: {getattr(error, 'strerror', '') or error}"
+                failed.append(Problem(reason="CertificateRenewalFailing", message=message))
+        current_problems().update("certificate", failed if link.connected else ())
         status.expires_at = await asyncio.to_thread(_expiry, paths)
         await asyncio.sleep(RETRY_INTERVAL_SECONDS if is_due else CHECK_INTERVAL_SECONDS)
 

@@ -25,6 +25,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.problems import Problem, ProblemError, Problems
+from edgekube.lib.process.liveness import DiskWaits
 from edgekube.lib.repeated_errors import RepeatedErrors
 from edgekube.lib.supervisor import Component, Restart, Supervisor, supervise
 
@@ -36,7 +37,10 @@ STABLE_SECONDS = 300.0
 """An exit after this much uptime is not part of a crash loop."""
 CRASH_LOOP_EXITS = 3
 """The number of consecutive exits from which a process is considered to be in a crash loop."""
+MIN_CRASH_LOOP_SECONDS = 30.0
 CRASH_LOOP = "CrashLoop"
+COMPANIONS = ("ingress", "port-publisher")
+"""The processes that run next to an agent, which passes their problems on to the server."""
 RUN_CHECKS = 1
 ONLINE = 2
 """A request is one byte with these two flags. See `HealthFiles.query`."""
@@ -77,7 +81,7 @@ class HealthFiles:
     """The socket and the exit record of the "server" or "agent" (`service`) that uses `data_dir`."""
 
     service: str
-    data_dir: Path
+    data_dir: Path = Path("/")
     folder: Path = FOLDER
 
     @property
@@ -90,12 +94,23 @@ class HealthFiles:
         """The file that holds the ExitRecord until the process has started again."""
         return self.socket_file.with_suffix(".json")
 
+    @property
+    def kill_file(self) -> Path:
+        """The ExitRecord that a process writes in advance. It remains only if the process is killed."""
+        return self.socket_file.with_suffix(".killed")
+
     def last_exit(self) -> ExitRecord | None:
         """Return the error that ended the process, or None if it has started successfully since then."""
-        try:
-            return msgspec.json.decode(self.exit_file.read_bytes(), type=ExitRecord)
-        except (OSError, msgspec.DecodeError):
+        return _read_record(self.exit_file)
+
+    def last_kill(self) -> ExitRecord | None:
+        """Return the record of a process that no longer runs because it was killed, or None."""
+        if (record := _read_record(self.kill_file)) is None:
             return None
+        uptime = record.uptime + time.monotonic() - record.time
+        return msgspec.structs.replace(
+            record, uptime=uptime, count=record.count if uptime < STABLE_SECONDS else 1
+        )
 
     def is_started(self) -> bool:
         """Return whether the process is running and has finished starting."""
@@ -136,6 +151,37 @@ class HealthFiles:
             yield connection
 
 
+def _read_record(file: Path) -> ExitRecord | None:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=ExitRecord)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def run_companion(service: str, main: Awaitable[None]) -> None:
+    """Run one of the COMPANIONS in a new event loop, and publish its problems for the agent."""
+    problems = Problems()
+    problems.mark_started(service)
+    publisher = HealthPublisher(HealthFiles(service), problems)
+    with publisher.publishing():
+        asyncio.run(publisher.monitor(main))
+
+
+def find_companion_problems(files: HealthFiles) -> Iterator[Problem]:
+    """Yield the problems of one of the COMPANIONS, unless it was never started or was stopped normally."""
+    failing = Problem(
+        reason="CompanionFailing", message=f"The {files.service} process", variant=files.service
+    )
+    try:
+        if response := files.query(run_checks=False, timeout_seconds=5.0):
+            for each in response.problems:
+                yield each if each.reason == "PortNotPublished" else failing.because(each.message)
+        elif last := files.last_exit() or files.last_kill():
+            yield failing.because(last.problem.message)
+    except TimeoutError:
+        yield failing.because("it does not respond")
+
+
 def problem_of(error: BaseException, files: HealthFiles) -> Problem:
     """Return the most specific problem in the exception or exception group that ended a process."""
     errors = list(leaf_exceptions(error))
@@ -169,7 +215,8 @@ class HealthPublisher:
         self.supervisor = Supervisor(problems)
         self._files = files
         self._problems = problems
-        self._previous = files.last_exit()
+        self._previous = files.last_exit() or files.last_kill()
+        self._is_publishing = False
         self._began = time.monotonic()
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -180,11 +227,12 @@ class HealthPublisher:
         if listener is None:
             yield
             return
+        self._is_publishing = True
         threading.Thread(target=self._serve, args=(listener,), name="health", daemon=True).start()
         try:
             yield
         except Exception as error:
-            self._record_exit(error)
+            self._record_exit(error, self._files.exit_file)
             if all(map(_is_disk_error, leaf_exceptions(error))):
                 # The error of a failed write names neither a path nor a remedy.
                 raise ProblemError(problem_of(error, self._files)) from error
@@ -193,6 +241,7 @@ class HealthPublisher:
             self._forget_exit()
         finally:
             with suppress(OSError), listener:
+                self._files.kill_file.unlink(missing_ok=True)
                 self._files.socket_file.unlink(missing_ok=True)
                 listener.shutdown(socket.SHUT_RDWR)
 
@@ -204,6 +253,12 @@ class HealthPublisher:
             monitors = supervise(
                 Component("previous-exit", self._report_previous_exit, restart=Restart.ON_FAILURE),
                 Component("health-checks", partial(health_checks.check_periodically, problems)),
+                Component(
+                    "disk-waits",
+                    partial(
+                        health_checks.keep_reporting, DiskWaits().find, grace_seconds=30, interval_seconds=30
+                    ),
+                ),
                 Component("repeated-errors", RepeatedErrors(problems).run),
             )
             # A TaskGroup would wrap the error that ends the process in another exception group.
@@ -261,6 +316,9 @@ class HealthPublisher:
         previous = self._previous
         await problems.changed.until(lambda: problems.is_started)
         self._forget_exit()
+        if self._is_publishing:
+            killed = EdgekubeError("it was killed, for example for lack of memory or by systemd's watchdog")
+            self._record_exit(killed, self._files.kill_file)
         if previous is None or not previous.was_started:
             return
         service = self._files.service
@@ -269,10 +327,10 @@ class HealthPublisher:
             return
         message = f"The {service} keeps restarting. {previous.problem.message}"
         problems.report(Problem(reason=CRASH_LOOP, message=message))
-        await asyncio.sleep(2 * previous.uptime)
+        await asyncio.sleep(max(2 * previous.uptime, MIN_CRASH_LOOP_SECONDS))
         problems.clear(CRASH_LOOP)
 
-    def _record_exit(self, error: Exception) -> None:
+    def _record_exit(self, error: Exception, file: Path) -> None:
         now = time.monotonic()
         uptime = now - self._began
         record = ExitRecord(
@@ -284,7 +342,7 @@ class HealthPublisher:
             time=now,
         )
         with suppress(OSError):
-            write_unsynced(self._files.exit_file, msgspec.json.encode(record))
+            write_unsynced(file, msgspec.json.encode(record))
 
     def _forget_exit(self) -> None:
         with suppress(OSError):

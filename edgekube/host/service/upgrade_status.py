@@ -1,9 +1,13 @@
 """Read the state of this machine's last upgrade, which the script `upgrade.sh` records."""
 
+import json
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.lib.problems import Problems
+from edgekube.host.board.boot_folder import MOUNT_POINTS
+from edgekube.lib.problems import Problem
 
 FOLDER = Path("/var/lib/edgekube-upgrade")
 FILE = FOLDER / "status"
@@ -85,7 +89,15 @@ def last_rollback(
         return None
 
 
-def report_rollback(problems: Problems) -> None:
-    """Publish a rollback as an event. A lasting problem would fail the health check of the next upgrade."""
-    if status := last_rollback():
-        problems.repaired("UpgradeRolledBack", status.describe())
+def find_rollbacks(root: Path = Path("/")) -> Iterator[Problem]:
+    """Yield a problem if the last upgrade was rolled back, and one if the last trial boot was."""
+    if status := last_rollback(root / FILE.relative_to("/"), build=root / "usr/lib/edgekube/BUILD"):
+        yield Problem(reason="UpgradeRolledBack", message=status.describe())
+    for boot in MOUNT_POINTS:
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            # See `edgekube.install.firmware.trial.Trial`.
+            trial = json.loads((root / boot / "edgekube/trial.json").read_bytes())
+            if trial["state"] == "bad" and trial["reason"] != "cancelled":
+                yield Problem(
+                    reason="TrialBootRolledBack", message=f"The trial boot has failed: {trial['reason']}"
+                )

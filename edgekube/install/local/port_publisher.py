@@ -7,7 +7,6 @@ host's network namespace, and opens its outgoing connections inside the sandbox.
 Usage: python -m edgekube.install.local.port_publisher KUBECONFIG PUBLISH_ADDRESS SERVER_ADDRESS
 """
 
-import asyncio
 import logging
 import socket
 import sys
@@ -26,6 +25,7 @@ from edgekube.client.errors import KubeconfigError
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
 from edgekube.host.network import netns
+from edgekube.host.service.health_socket import run_companion
 from edgekube.install.local.host_network import SANDBOX_NAMESPACE
 from edgekube.install.local.up import Api, wait_for
 from edgekube.lib.process import open_files
@@ -74,7 +74,7 @@ def main() -> None:
     open_files.raise_limit()
     file = Path(kubeconfig_name)
     wait_for(lambda: _is_ready(file), "the API server is ready")
-    asyncio.run(_serve(file, address, server_address=server_address))
+    run_companion("port-publisher", _serve(file, address, server_address=server_address))
 
 
 if __name__ == "__main__":

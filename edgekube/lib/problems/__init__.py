@@ -9,6 +9,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 
 MAX_PROBLEMS = 64
 """The maximum number of problems that are kept. Further problems are only logged."""
+MAX_PER_SOURCE = 8
 MAX_REPAIRS = 64
 """The maximum number of unpublished repairs. The oldest ones are dropped."""
 EXPECTED: Mapping[str, object] = {"is_expected": True}
@@ -148,7 +150,9 @@ def merged(problems: Iterable[Problem]) -> list[Problem]:
     for each in problems:
         groups.setdefault((each.reason, each.subject), []).append(each)
     return [
-        replace(group[0], message=" ".join(dict.fromkeys(each.message for each in group)))
+        replace(group[0], message=" ".join(dict.fromkeys(f"{each.message.rstrip('.')}." for each in group)))
+        if len(group) > 1
+        else group[0]
         for group in groups.values()
     ]
 
@@ -240,10 +244,26 @@ class Problems:
             self._current[identity] = problem
             self.changed.notify()
 
+    def update(self, source: str, found: Iterable[Problem]) -> None:
+        """Report the problems in `found`, and clear all others that were passed with the same `source`."""
+        current = {
+            (each.reason, f"{source}#{number}"): each
+            for number, each in enumerate(islice(found, MAX_PER_SOURCE))
+        }
+        for reason, key in self._current.keys() - current.keys():
+            if key.startswith(f"{source}#"):
+                self.clear(reason, key=key)
+        for (_, key), each in current.items():
+            self.report(each, key=key)
+
+    def has(self, *reasons: str) -> bool:
+        """Return whether a current problem has one of these reasons."""
+        return any(each.reason in reasons for each in self.current)
+
     def clear(self, reason: str, *, key: str = "") -> None:
         """Record that the problem with this reason and key has ended. Do nothing if there is none."""
-        if self._current.pop((reason, key), None) is not None:
-            log.info("the problem %s has ended", f"{reason} ({key})" if key else reason)
+        if ended := self._current.pop((reason, key), None):
+            log.info("the problem %s has ended: %s", reason, ended.message)
             self.changed.notify()
 
     def repaired(self, reason: str, message: str) -> None:

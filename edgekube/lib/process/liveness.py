@@ -7,12 +7,13 @@ program's threads (see proc_pid_stat(5)). A slow program is running or waiting f
 import asyncio
 import os
 import signal
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from edgekube.lib.aio import race
+from edgekube.lib.problems import Problem
 
 T = TypeVar("T")
 
@@ -20,6 +21,7 @@ Probe = Callable[[], Coroutine[Any, Any, None]]
 """Returns when the program has responded. It must not cause disk writes or depend on another machine."""
 
 RUNNING = "R"
+SLEEPING = "S"
 WAITING_FOR_DISK = "D"
 STOPPED = "T"
 SAMPLE_SECONDS = 1.0
@@ -72,6 +74,39 @@ async def probe_connection(connect: Awaitable[tuple[asyncio.StreamReader, asynci
         with closing(writer):
             writer.write_eof()
             await reader.read(1)
+
+
+class DiskWaits:
+    """Finds the threads of this process and its descendants that are stuck. They cannot be killed."""
+
+    def __init__(self) -> None:
+        self._waiting: set[tuple[int, str, bytes]] = set()
+
+    def find(self) -> Iterator[Problem]:
+        """Yield a problem for each program that has been in one wait for a disk since the previous call."""
+        previous = self._waiting
+        self._waiting = set(_disk_waits(os.getpid()))
+        for name in sorted({_name_of(pid).strip() for pid, _, _ in previous & self._waiting}):
+            message = f"The program {name.decode(errors='replace')} keeps waiting for a disk."
+            yield Problem(reason="DiskHanging", message=message)
+
+
+def _disk_waits(pid: int) -> Iterator[tuple[int, str, bytes]]:
+    """Yield the process, the ID and the context switch counters of each thread that waits for a disk."""
+    with suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            if b"\nState:\tD" in (status := (thread / "status").read_bytes()):
+                yield pid, thread.name, status.partition(b"\nvoluntary_ctxt_switches")[2]
+    for child in children_of(pid):
+        yield from _disk_waits(child)
+
+
+def transferred_bytes(pid: int) -> int:
+    """Return the number of bytes that a process has read and written, or 0. See proc_pid_io(5)."""
+    with suppress(OSError):
+        _, read, _, written, *_ = Path(f"/proc/{pid}/io").read_bytes().split()
+        return int(read) + int(written)
+    return 0
 
 
 def thread_states(pid: int) -> set[str]:

@@ -7,6 +7,7 @@ memory. Discovery and join requests are idempotent, so they do not need to be re
 
 import asyncio
 import contextlib
+import errno
 import logging
 import socket
 from collections.abc import Awaitable, Callable
@@ -16,8 +17,9 @@ from typing import Any
 import aiocoap
 from aiocoap.numbers import ContentFormat
 
-from edgekube.lib.problems import EXPECTED
+from edgekube.lib.problems import EXPECTED, Problem
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import TaskGroup
 from edgekube.protocol.coap import protocol
 
@@ -54,7 +56,7 @@ class JoinResponder:
         The sockets on all other interfaces are closed.
         """
         loop = asyncio.get_running_loop()
-        previous = self._interfaces
+        failed = []
         self._interfaces = interfaces
         desired = {(family, index) for index in interfaces for family in protocol.GROUPS}
         for key in self._sockets.keys() - desired:
@@ -64,16 +66,16 @@ class JoinResponder:
             try:
                 sock = self._sockets[family, index] = protocol.link_socket(family, index, listening=True)
             except OSError as error:
-                if index not in previous:
-                    log.warning(
-                        "cannot listen for discovery on interface %d, %s, UDP port %d: %s",
-                        index,
-                        family.name,
-                        protocol.PORT,
-                        error,
+                if family == socket.AF_INET or error.errno == errno.EADDRINUSE:  # IPv6 may be turned off.
+                    message = f"Cannot listen on UDP port {protocol.PORT}: {error.strerror}"
+                    failed.append(
+                        Problem(
+                            reason="DiscoveryFailing", message=message, values={"port": str(protocol.PORT)}
+                        )
                     )
             else:
                 loop.add_reader(sock.fileno(), self._receive, sock, index)
+        current_problems().update("discovery", failed[:1])
 
     async def run(self) -> None:
         """Handle nodes' requests to join the cluster until canceled, then close the CoAP sockets."""

@@ -42,7 +42,6 @@ from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.lib.supervisor import Component, Restart, Runnable, supervise
 from edgekube.protocol.base import StreamGateway, Transport
-from edgekube.protocol.echo import BrokerEcho
 from edgekube.server.app.addons import Addons, IngressProxy
 from edgekube.server.app.address import ServerAddressFollower
 from edgekube.server.app.broker_access import BoardAccess
@@ -310,11 +309,11 @@ class ControlPlane:
         """Create the objects that every cluster has. The API server must be ready."""
         await _create_default_objects(self.manager, self.options, self.secret)
 
-    async def prepare(self, echo: BrokerEcho) -> None:
+    async def prepare(self, check_broker: Callable[[], Awaitable[str]]) -> None:
         """Load the state that `run` needs, and open the API port. The API server must already be ready.
 
         Args:
-            echo: The test of this server's MQTT broker.
+            check_broker: Returns why this server's MQTT broker delivers no messages, or "".
 
         Raises:
             OSError: The port is in use.
@@ -326,7 +325,7 @@ class ControlPlane:
         await self._quarantine.update()
         self._sockets = listening_sockets(options)
         self.health.mark_started(
-            broker=echo.check,
+            broker=check_broker,
             broker_log=self.paths.broker / "mosquitto.log",
             controllers=self._controllers_health,
         )

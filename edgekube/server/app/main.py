@@ -5,6 +5,7 @@ import contextlib
 import gc
 import os
 import signal
+from functools import partial
 
 import uvloop
 
@@ -16,7 +17,6 @@ from edgekube.apiserver.store.sqlite.database_file import path_of
 from edgekube.apiserver.store.sqlite.integrity import check_not_lost
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths, create_private_directories
-from edgekube.host.service import upgrade_status
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier, is_listening
 from edgekube.lib.aio import race
@@ -31,6 +31,7 @@ from edgekube.protocol.topics import Topics
 from edgekube.server.app.addons import IngressProxy
 from edgekube.server.app.config import downward_transport, hub_transport
 from edgekube.server.app.control_plane import ControlPlane
+from edgekube.server.app.machine import check_machine
 from edgekube.server.app.store_damage import refusing_damaged_store
 from edgekube.server.cloud.open import open_cloud
 from edgekube.server.security import credentials
@@ -62,7 +63,6 @@ def run(options: ServerOptions) -> int:
         reserve = DiskReserve(options.data_dir / "reserve")
         reserve.make_room()
         reserve.fill()
-        upgrade_status.report_rollback(problems)
         runner.run(health.monitor(_run_until_signal(options, problems)))
     return 0
 
@@ -96,7 +96,8 @@ async def serve(options: ServerOptions, problems: Problems) -> None:
                 return
 
     with exclusive_use(paths), refusing_damaged_store(paths):
-        await race(run_components(), supervise(Component("ingress-proxy", ingress.run)))
+        machine = Component("machine", partial(check_machine, options, problems))
+        await race(run_components(), supervise(Component("ingress-proxy", ingress.run), machine))
 
 
 async def _serve(
@@ -155,7 +156,7 @@ async def _run_standalone(
         group.start(Component("api", plane.api.run))
         await plane.api.ready.wait()
         await plane.create_default_objects()
-        await plane.prepare(echo)
+        await plane.prepare(echo.check)
         await plane.run(
             Component("broker", plane.run_broker, restart=Restart.ON_FAILURE),
             Component("transport", transport.run),

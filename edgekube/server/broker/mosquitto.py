@@ -32,6 +32,7 @@ from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum, write_mirrored
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import Problem
 from edgekube.lib.process.children import Child, Program, running
 from edgekube.lib.process.helper_users import (
     NODE_BROKER_USER,
@@ -240,9 +241,9 @@ class Broker:
 
     name = "broker"
 
-    def __init__(self, options: BrokerOptions) -> None:
+    def __init__(self, options: BrokerOptions, problem: Problem | None = None) -> None:
         self._options = options
-        self._supervisor = ProgramSupervisor(f"mosquitto ({self.name})")
+        self._supervisor = ProgramSupervisor(f"mosquitto ({self.name})", problem=problem)
         self._configured_addresses: tuple[str, ...] | None = None
         self._restart_requested = asyncio.Event()
         self.up = asyncio.Event()

@@ -34,13 +34,16 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.user_files import read_undamaged
 from edgekube.lib.formats import yaml
-from edgekube.lib.problems import EXPECTED, Problem, Problems
+from edgekube.lib.problems import Problem, Problems, Subject
 
 log = logging.getLogger(__name__)
 
 MANIFEST_ANNOTATION = "edgekube.io/manifest"
 """The annotation that names the manifest file that an object came from."""
 POLL_INTERVAL_SECONDS = 5.0
+MAX_RETRY_SECONDS = 60.0
+SILENT_FAILURES = 4
+"""A file may depend on a definition or a webhook that is not ready yet."""
 DAMAGED = "ManifestDamaged"
 KINDS_APPLIED_FIRST = ("CustomResourceDefinition", "Namespace")
 HINTS = {"HelmChart": ": install the chart with helm, or put the output of `helm template` here"}
@@ -77,7 +80,9 @@ class ManifestDeployer:
         self._seen: dict[str, object] | None = None
         self._due: dict[str, float] = {}
         """The files that are waiting to be applied, each with the earliest time for its next attempt."""
-        self._backoff = Backoff[str](first=1.0)
+        self._backoff = Backoff[str](first=1.0, limit=MAX_RETRY_SECONDS)
+        self._failures: dict[str, Problem] = {}
+        """The problem of each file in `_due` whose last attempt has failed."""
 
     async def run(self) -> None:
         """Poll the manifests directory until the task is canceled."""
@@ -101,8 +106,6 @@ class ManifestDeployer:
             name: now for name, fingerprint in self._seen.items() if (previous or {}).get(name) != fingerprint
         }
         self._due = {name: at for name, at in self._due.items() if name in self._seen} | changed
-        for name in (previous or {}).keys() - self._seen.keys():
-            self._problems.clear(DAMAGED, key=name)
         if changed and previous is not None:
             return
         # Apply all files before pruning any, because an object may have moved to another file.
@@ -115,6 +118,8 @@ class ManifestDeployer:
                 await self._prune(name, objects)
             self._backoff.forget(name)
             del self._due[name]
+        self._failures = {name: each for name, each in self._failures.items() if name in self._due}
+        self._problems.update("manifests", self._failures.values())
 
     def _scan_files(self) -> dict[str, object]:
         """Return each manifest file's modification time, size and inode, keyed by relative path."""
@@ -139,10 +144,10 @@ class ManifestDeployer:
         failures = []
         try:
             data = await asyncio.to_thread(read_undamaged, self._folder / name)
-            self._problems.clear(DAMAGED, key=name)
+            self._failures.pop(name, None)
             documents = await asyncio.to_thread(_parse_manifest, data)
         except DamagedFile as error:
-            self._problems.report(_damage_problem(error.path), key=name)
+            self._failures[name] = _damage_problem(error.path)
             return None
         except (OSError, yaml.YamlError, msgspec.ValidationError) as error:
             documents = []
@@ -156,7 +161,14 @@ class ManifestDeployer:
         await self._save_inventory(inventory, objects | _inventory_objects(inventory))
         if failures:
             text = f'Applying manifest at "{self._folder / name}" failed: {"; ".join(failures)[:800]}'
-            log.warning("%s", text, extra=EXPECTED)
+            log.info("%s", text)
+            if self._backoff.failures(name) >= SILENT_FAILURES:
+                self._failures[name] = Problem(
+                    reason="ManifestNotApplied",
+                    message=text,
+                    subject=Subject(kind="Manifest", name=name),
+                    values={"server": self._problems.name, "path": str(self._folder.absolute() / name)},
+                )
             self._events.warning(inventory, "ApplyManifestFailed", text)
             return None
         self._events.normal(inventory, "AppliedManifest", f'Applied manifest at "{self._folder / name}"')

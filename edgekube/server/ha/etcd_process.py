@@ -24,6 +24,7 @@ from edgekube.lib.filesystem.files import opened_folder, private_folder
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.process.children import Program, ProgramFailed, ProgramHung, running
 from edgekube.lib.process.helper_users import ETCD_USER, helper_environment, port_capabilities
+from edgekube.lib.process.liveness import probe_connection
 
 log = logging.getLogger(__name__)
 
@@ -144,8 +145,12 @@ async def run_once(options: EtcdOptions) -> NoReturn:
     Raises:
         MemberRemoved: etcd reported that this member was removed from the cluster.
         EtcdExited: etcd exited. The message contains its last log lines.
-        EtcdHung: etcd was stopped. It gets no probe, because it may not respond while it has no quorum.
+        EtcdHung: etcd did not react on its peer port, for which it needs no quorum.
     """
+
+    async def probe() -> None:
+        await probe_connection(asyncio.open_connection(options.address, options.port + 1))
+
     output = _EtcdLog()
     try:
         _copy_tls_files(options)
@@ -154,7 +159,9 @@ async def run_once(options: EtcdOptions) -> NoReturn:
         with opened_folder(options.directory) as data:
             async with running(_program(options, data, output=output)) as child:
                 try:
-                    await race(child.raise_on_exit(), output.removed.wait(), _keep_tls_files_current(options))
+                    await race(
+                        child.raise_on_exit(probe), output.removed.wait(), _keep_tls_files_current(options)
+                    )
                 except ProgramFailed as error:
                     if isinstance(error, ProgramHung):
                         raise EtcdHung("etcd hung and was killed") from error

@@ -14,6 +14,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
+from edgekube.host.service.health_socket import run_companion
 from edgekube.lib import pki
 from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.server.ingress.controller import IngressController, IngressFailed, Proxy
@@ -39,7 +40,7 @@ def run(options: IngressOptions) -> int:
     if shutil.which(PROGRAM) is None:
         raise IngressFailed(NOT_INSTALLED)
     with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(serve(options))
+        run_companion("ingress", serve(options))
     return 0
 
 

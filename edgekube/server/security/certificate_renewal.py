@@ -11,13 +11,16 @@ from edgekube.apiserver.aggregation.extension_server import tls_context
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
-from edgekube.lib.problems import retry_in
+from edgekube.lib.problems import Problem
+from edgekube.lib.supervisor import current_problems
 from edgekube.server.security import credentials
 
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_SECONDS = 600.0
 """The interval between checks. It is short because the clock can be corrected at any time."""
+RETRY_SECONDS = 30.0
+FAILING = Problem(reason="CertificateRenewalFailing", message="The server's certificates were not renewed")
 
 
 class CertificateRenewal:
@@ -44,7 +47,8 @@ class CertificateRenewal:
     async def run(self) -> None:
         """Periodically renew the server's expiring certificates, until the task is canceled."""
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            has_failed = current_problems().has(FAILING.reason)
+            await asyncio.sleep(RETRY_SECONDS if has_failed else CHECK_INTERVAL_SECONDS)
             self.renew_if_due(datetime.now(UTC))
 
     def set_address(self, address: str) -> None:
@@ -58,17 +62,13 @@ class CertificateRenewal:
         For example, a certificate is renewed if it is past half its lifetime or lacks the server's address.
         """
         try:
-            if not credentials.renew(self.options, self._paths, now) and not self._needs_retry:
-                return
+            cause = credentials.find_clock_problem(self._paths, now)
+            if credentials.renew(self.options, self._paths, now) or self._needs_retry:
+                self._load()
         except (OSError, DamagedFile) as error:
-            log.warning(
-                "the server's certificates were not renewed, will retry: %s",
-                error,
-                extra=retry_in(CHECK_INTERVAL_SECONDS),
-            )
+            cause = getattr(error, "strerror", "") or str(error)
             self._needs_retry = True
-            return
-        self._load()
+        current_problems().update("certificates", [FAILING.because(cause)] if cause else ())
 
     def reissue(self) -> None:
         """Replace all of the server's certificates and their keys now. Raise OSError on failure."""

@@ -86,13 +86,16 @@ def status_of(machine):
     return upgrade_status.load(machine.path(str(upgrade_status.FILE)))
 
 
-def wait_for_rollback_event(laptop, *texts):
-    def has_event():
-        query = ("get", "events", "--field-selector=reason=UpgradeRolledBack,involvedObject.kind=Node")
-        events = json.loads(laptop.kubectl(*query, "-o", "json"))["items"]
-        return any(all(text in each["message"] for text in texts) for each in events)
+def wait_for_rollback_problem(laptop, *texts):
+    def is_reported():
+        nodes = json.loads(laptop.kubectl("get", "nodes", "-o", "json"))["items"]
+        conditions = [each for node in nodes for each in node["status"]["conditions"]]
+        return any(
+            each.get("reason") == "UpgradeRolledBack" and all(text in each["message"] for text in texts)
+            for each in conditions
+        )
 
-    eventually(has_event, f"an event of the node contains {texts}", 120, interval=1)
+    eventually(is_reported, f"a condition of the node contains {texts}", 120, interval=1)
 
 
 def test_server_that_crashes_returns_to_the_baseline_and_no_node_is_upgraded(laptop, tmp_path):
@@ -147,7 +150,7 @@ def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
     assert version_of(NODE) == old_version
     wait_until_node_works(remote_laptop)
     assert pod_process() == process
-    wait_for_rollback_event(remote_laptop, f"to {version} was rolled back", reason)
+    wait_for_rollback_problem(remote_laptop, f"to {version} was rolled back", reason)
     assert "WARN UpgradeRolledBack" in NODE.run("edgekube status --local")
     print(status_of(NODE).describe())
 
@@ -169,7 +172,7 @@ def test_node_returns_to_its_version_after_a_power_cut_during_the_installation(r
     wait_until_node_works(remote_laptop)
     assert version_of(NODE) == old_version
     assert NODE.run("dpkg --audit; dpkg --verify edgekube | grep -v /usr/share/ || true") == ""
-    wait_for_rollback_event(remote_laptop, "to 100 was rolled back", "lost power")
+    wait_for_rollback_problem(remote_laptop, "to 100 was rolled back", "lost power")
     print(status_of(NODE).describe())
 
 

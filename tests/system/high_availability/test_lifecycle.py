@@ -242,7 +242,10 @@ def test_cluster_reset_flag_recovers_from_losing_two_of_three_servers_and_both_c
     before = create(control_plane, "server3", "before-reset")
     for name in ("server1", "server2"):
         control_plane.lab.power(name, "off")
-    assert "--cluster-reset" in control_plane.edgekube("server3", "get", "nodes").stderr
+    eventually(
+        lambda: "--cluster-reset" in control_plane.edgekube("server3", "get", "nodes").stderr,
+        "the server advises a reset",
+    )
     with pytest.raises(Refused, match="503"):
         create(control_plane, "server3", "refused")
     assert control_plane.call("server3", f"{CORE}/pods?resourceVersion=0")["items"]

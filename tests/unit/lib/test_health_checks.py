@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.lib.health_checks import check_now, check_periodically
+from edgekube.lib.health_checks import check_now, check_periodically, keep_reporting
 from edgekube.lib.problems import HealthCheck, Problem, Problems
 from tests.support.tasks import running
 
@@ -43,3 +43,12 @@ async def test_check_that_needs_the_server_runs_only_on_request():
     problems.mark_started("pi", offline)
     assert await check_now(problems) == ()
     assert [each.message for each in await check_now(problems, online=True)] == ["It is broken: no route"]
+
+
+async def test_findings_end_with_their_job_and_leave_other_problems_alone():
+    problems = Problems()
+    problems.update("other", [PROBLEM])
+    async with running(keep_reporting(lambda: [PROBLEM.because("job")] * 100, problems)):
+        await asyncio.sleep(50)
+        assert len(problems.current) == 9
+    assert problems.current == (PROBLEM,)

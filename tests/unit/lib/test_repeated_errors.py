@@ -8,7 +8,7 @@ import pytest
 
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.client.control.reconcile import Controller
-from edgekube.lib.problems import EXPECTED, Problems, retry_in
+from edgekube.lib.problems import EXPECTED, Problem, Problems, retry_in
 from edgekube.lib.repeated_errors import RepeatedErrors
 from tests.support.tasks import running
 
@@ -32,14 +32,14 @@ async def fail_repeatedly(times, interval, **extra):
 
 async def test_recurring_error_is_reported_with_a_constant_text_until_it_stops():
     async with observed() as problems:
-        await fail_repeatedly(20, 5)
+        await fail_repeatedly(14, 5)
         assert problems.current == ()
-        await fail_repeatedly(10, 5)
+        await fail_repeatedly(6, 5)
         (problem,) = problems.current
-        assert problem.message == "This error keeps repeating: example: attempt 4 failed"
+        assert problem.message == "This error keeps repeating: example: attempt 2 failed"
         await fail_repeatedly(60, 5)
         assert problems.current == (problem,)
-        await asyncio.sleep(90)
+        await asyncio.sleep(40)
         assert problems.current == ()
 
 
@@ -90,3 +90,14 @@ async def test_controller_error_stays_reported_during_long_backoffs_unless_a_use
         for _ in range(60):
             assert len(problems.current) == count
             await asyncio.sleep(20)
+
+
+async def test_errors_during_a_problem_that_explains_them_do_not_count():
+    async with observed() as problems:
+        problems.report(Problem(reason="EtcdFailing", message=""))
+        await fail_repeatedly(40, 5)
+        problems.clear("EtcdFailing")
+        await fail_repeatedly(4, 5)
+        assert problems.current == ()
+        await fail_repeatedly(20, 5)
+        assert problems.has("RepeatedError")

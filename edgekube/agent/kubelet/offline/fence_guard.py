@@ -68,6 +68,13 @@ def feed_watchdog() -> None:
             )
 
 
+def _record_heartbeat(folder: Path) -> None:
+    """Show the agent that this process works, unless systemd's watchdog supervises it."""
+    if not os.environ.get("WATCHDOG_USEC"):
+        with suppress(OSError):
+            folder.with_suffix(".alive").write_text(str(time.monotonic()))
+
+
 def guard(folder: Path) -> None:
     """Kill each pod when its lease expires, and return when no lease is left.
 
@@ -79,9 +86,11 @@ def guard(folder: Path) -> None:
     lock = os.open(folder, os.O_RDONLY)
     # Check again after releasing the lock, because the agent does not start another guard while it is held.
     while read_deadlines(folder):
+        _record_heartbeat(folder)
         fcntl.flock(lock, fcntl.LOCK_SH)
         while deadlines := read_deadlines(folder):
             now = time.monotonic()
+            _record_heartbeat(folder)
             if not [uid for uid, deadline in deadlines.items() if deadline <= now and kill_pod(uid)]:
                 feed_watchdog()
             time.sleep(

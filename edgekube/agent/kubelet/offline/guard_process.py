@@ -13,6 +13,8 @@ import os
 import re
 import signal
 import sys
+import time
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.agent.kubelet.reboot import reboot_command
@@ -32,6 +34,7 @@ AS_SERVICE = (
     "--property=FailureAction=reboot-force",
 )
 AS_PROCESS = ("setsid", "--fork")
+MAX_SILENCE_SECONDS = 15.0
 START_POLLS = 200
 POLL_SECONDS = 0.05
 
@@ -60,7 +63,7 @@ async def start_guard(folder: Path) -> None:
     """
     if _is_guarded(folder):
         if not reboot_command():  # Otherwise, systemd's watchdog supervises the guard.
-            _kill_stopped_guard(folder)
+            _kill_hung_guard(folder)
         return
     starter = AS_SERVICE if reboot_command() else AS_PROCESS
     program = (sys.executable, "-IS", Path(__file__).with_name("fence_guard.py"))
@@ -86,12 +89,15 @@ async def _run(*command: str | Path) -> int:
     return await process.wait()
 
 
-def _kill_stopped_guard(folder: Path) -> None:
-    """Kill the holder of the folder's lock and raise OSError, if it is stopped. See proc_locks(5)."""
+def _kill_hung_guard(folder: Path) -> None:
+    """Kill the holder of the folder's lock and raise OSError, if it hangs. See proc_locks(5)."""
     status = folder.stat()
     file = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
     holder = re.search(rf"READ +(\d+) {file} ", Path("/proc/locks").read_text(encoding="ascii"))
-    if holder and STOPPED in thread_states(int(holder[1])):
+    is_silent = False
+    with suppress(OSError, ValueError):
+        is_silent = time.monotonic() - float(folder.with_suffix(".alive").read_text()) > MAX_SILENCE_SECONDS
+    if holder and (is_silent or STOPPED in thread_states(int(holder[1]))):
         os.kill(int(holder[1]), signal.SIGKILL)
         raise OSError("the fencing guard hung and was killed")
 

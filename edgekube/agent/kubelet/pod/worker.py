@@ -50,7 +50,7 @@ from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
-from edgekube.host.runtime.base import ContainerPhase
+from edgekube.host.runtime.base import ContainerPhase, RuntimeUnavailable
 from edgekube.lib.aio import run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
@@ -117,6 +117,8 @@ class PodWorker:
         self._terminating = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._backoff = Backoff[str](first=0.5, limit=60.0)
+        self.runtime_error = ""
+        """Why the container runtime was unavailable in the last attempt, or ""."""
         self._recorded_events: set[tuple[str, str]] = set()
         self._restore_checkpoint()
         self.state.granted = allocations.load(pod, observer.containers_of(pod))
@@ -325,6 +327,7 @@ class PodWorker:
             with timed(self._timings.syncs):
                 requeue_after = await self._reconcile()
         except EdgekubeError as error:
+            self.runtime_error = str(error) if isinstance(error, RuntimeUnavailable) else ""
             log.warning(
                 "pod %s: %s", full_name(self.pod), error, extra=expected_if(isinstance(error, Disconnected))
             )
@@ -332,6 +335,7 @@ class PodWorker:
         except Exception as error:  # noqa: BLE001 - one bad pod must not stop the others
             self._errors.report(self.pod, error, component="kubelet")
             return self._backoff.next("pod")
+        self.runtime_error = ""
         self._backoff.forget("pod")
         return requeue_after
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.static_pods.manifest import MAX_MANIFEST_BYTES, InvalidManifest, read_manifest
 from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.agent.state.reporter import Reporter, node_warning
+from edgekube.agent.state.reporter import Reporter
 from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key, key_of
@@ -24,7 +24,7 @@ from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.user_files import read_undamaged
-from edgekube.lib.problems import EXPECTED, Problem, Problems
+from edgekube.lib.problems import Problem, Problems
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +33,7 @@ SCAN_INTERVAL_SECONDS = 5.0
 MIRROR_RETRY_SECONDS = 60.0
 """The time to wait before requesting a missing mirror pod again."""
 UNREADABLE = "StaticPodUnreadable"
+INVALID = "StaticPodInvalid"
 
 FileVersion = tuple[int, int, int]
 """A file's modification time, size and inode number, which are used to detect changes."""
@@ -46,7 +47,7 @@ class StaticPods:
         changed: Called with the old and the new pod when a static pod is added or removed.
         alive: Takes a pod UID and returns whether that pod has not terminated yet. A new pod with the same
             name starts only after the old pod has terminated.
-        problems: Receives the manifests that are damaged or unreadable.
+        problems: Receives the manifests that are invalid, damaged or unreadable.
     """
 
     def __init__(
@@ -69,11 +70,8 @@ class StaticPods:
         self._changed = changed
         self._alive = alive
         self._problems = problems
-        self._unreadable: set[Path] = set()
-        self._files: dict[Path, tuple[FileVersion, core_v1.Pod | None]] = {}
-        """The version and the pod of each file. The pod is None if the manifest is invalid."""
-        self._duplicates: set[Path] = set()
-        """Files that define a pod with the same name as an earlier file."""
+        self._files: dict[Path, tuple[FileVersion, core_v1.Pod | str]] = {}
+        """The version of each file, and its pod or the reason why it is invalid."""
         self._running: dict[Key, core_v1.Pod] = {}
         self._terminating: list[core_v1.Pod] = []
         self._mirror_only: dict[Key, core_v1.Pod] = {}
@@ -136,16 +134,13 @@ class StaticPods:
     async def _read(self, paths: Iterable[Path]) -> dict[Path, bytes]:
         """Return the contents of the intact manifests. The others are reported, and read in the next scan."""
         contents = {}
-        unreadable = set()
+        unreadable = []
         for path in paths:
             try:
                 contents[path] = await asyncio.to_thread(read_undamaged, path, limit=MAX_MANIFEST_BYTES + 1)
             except (OSError, DamagedFile) as error:
-                unreadable.add(path)
-                self._problems.report(_unreadable_problem(path, error), key=path.name)
-        for path in self._unreadable - unreadable:
-            self._problems.clear(UNREADABLE, key=path.name)
-        self._unreadable = unreadable
+                unreadable.append(_unreadable_problem(path, error))
+        self._problems.update(UNREADABLE, unreadable)
         return contents
 
     def _update_files(self, files: dict[Path, FileVersion], contents: dict[Path, bytes]) -> None:
@@ -154,38 +149,33 @@ class StaticPods:
         for path, data in contents.items():
             pods[path] = (files[path], self._pod(path, data))
         names: dict[Key, Path] = {}
-        duplicates = set()
+        errors = {}
         for path in sorted(pods):
             pod = pods[path][1]
-            if pod is not None and (first := names.setdefault(key_of(pod), path)) != path:
-                duplicates.add(path)
-                if path not in self._duplicates or path in contents:
-                    self._report_invalid(path, f"{first.name} already defines a pod with the same name")
-        self._duplicates = duplicates
+            if isinstance(pod, str):
+                errors[path] = pod
+            elif (first := names.setdefault(key_of(pod), path)) != path:
+                errors[path] = f"{first.name} already defines a pod with the same name"
+        self._problems.update(
+            INVALID, (Problem(reason=INVALID, message=f"{path}: {error}") for path, error in errors.items())
+        )
         self._files = pods
 
-    def _pod(self, path: Path, data: bytes) -> core_v1.Pod | None:
+    def _pod(self, path: Path, data: bytes) -> core_v1.Pod | str:
         try:
             return read_manifest(data, path=str(path), node=self._node, now=self._clock())
         except InvalidManifest as error:
-            self._report_invalid(path, str(error))
-            return None
-
-    def _report_invalid(self, path: Path, reason: str) -> None:
-        text = f"Could not process manifest file {path}: {reason}"
-        log.error("%s", text, extra=EXPECTED)
-        self._reporter.event(node_warning(self._node, "InvalidManifest", message=text))
+            return str(error)
 
     def _apply(self) -> None:
         """Start new static pods and stop removed static pods.
 
         A changed pod starts after its old version has stopped.
         """
-        desired = {
-            key_of(pod): pod
-            for path, (_, pod) in self._files.items()
-            if pod is not None and path not in self._duplicates
-        }
+        desired: dict[Key, core_v1.Pod] = {}
+        for _, (_, pod) in sorted(self._files.items()):
+            if not isinstance(pod, str):
+                desired.setdefault(key_of(pod), pod)
         for key, old in tuple(self._running.items()):
             new = desired.get(key)
             if new is None or new.metadata.uid != old.metadata.uid:

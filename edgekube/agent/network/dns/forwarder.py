@@ -51,6 +51,10 @@ More datagrams indicate a spoofing attempt, and reading them all would block the
 _MAX_ENTRIES = 1000
 _MAX_ENTRY_BYTES = 4608
 """The maximum size of a cached query plus its response. Over TCP, a pod can make each of them 64 KiB."""
+_PROBE = bytes.fromhex("0000 0100 0001 0000 0000 0000 00 0002 0001")
+"""A query for the name servers of the root zone."""
+_PROBE_SECONDS = 600.0
+"""The time after a pod's last unanswered query for which the servers count as needed."""
 _TRUNCATED = 0x200
 _FAILURES = {ResponseCode.SERVFAIL, ResponseCode.REFUSED}
 
@@ -76,6 +80,7 @@ class Forwarder:
         `_UNRESPONSIVE_AFTER_NAMES`.
         """
         self._unresponsive_until = float("-inf")
+        self._probe_until = float("-inf")
 
     @property
     def available(self) -> bool:
@@ -158,7 +163,18 @@ class Forwarder:
             self._record_unanswered(query)
         return stale or failed
 
+    async def find_unresponsive(self) -> list[str]:
+        """Return the servers' addresses if none responds. They are probed only after a query has failed."""
+        if not self._unanswered or asyncio.get_running_loop().time() > self._probe_until:
+            return []
+        for server in tuple(self._upstreams):
+            if await self._exchange(_PROBE, server, tcp=False, timeout_seconds=_TIMEOUT_SECONDS):
+                self._unanswered.clear()
+                return []
+        return sorted(address for address, _ in self._upstreams)
+
     def _record_unanswered(self, query: bytes) -> None:
+        self._probe_until = asyncio.get_running_loop().time() + _PROBE_SECONDS
         if len(self._unanswered) < _UNRESPONSIVE_AFTER_NAMES:
             self._unanswered.add(read_name(query, 12)[0])
         if len(self._unanswered) >= _UNRESPONSIVE_AFTER_NAMES:

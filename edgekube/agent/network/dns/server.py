@@ -125,7 +125,7 @@ class DnsServer:
         self._tcp_budget = TimeBudget()
         self._zone = Zone(domain, addresses)
         servers = [parse_server_address(text) for text in upstreams]
-        self._upstreams = Upstreams(servers, {(own, port) for own in addresses})
+        self.upstreams = Upstreams(servers, {(own, port) for own in addresses})
         self._usage = usage
         self._rotation = 0
         self._subscribed = False
@@ -144,9 +144,9 @@ class DnsServer:
             self._cache.services.subscribe(self._zone.service_changed)
             self._cache.endpoint_slices.subscribe(self._zone.slice_changed)
             self._cache.nodes.subscribe(self._zone.node_changed)
-            self._cache.config_maps.subscribe(self._upstreams.config_changed)
+            self._cache.config_maps.subscribe(self.upstreams.config_changed)
         config = self._cache.config_maps.get(DNS_CONFIG)
-        self._upstreams.config_changed(None, config)
+        self.upstreams.config_changed(None, config)
         loop = asyncio.get_running_loop()
         with ExitStack() as stack:
             # Open the sockets outside the task group, which would wrap an error in an ExceptionGroup.
@@ -166,7 +166,7 @@ class DnsServer:
 
     def set_upstreams(self, upstreams: Sequence[str]) -> None:
         """Replace the default upstream DNS servers, which apply if the DNS ConfigMap lists none."""
-        self._upstreams.set_defaults([parse_server_address(text) for text in upstreams])
+        self.upstreams.set_defaults([parse_server_address(text) for text in upstreams])
 
     def _open(self, stack: ExitStack, address: str) -> tuple[socket.socket, socket.socket]:
         datagrams = stack.enter_context(_listen(address, self._port, socket.SOCK_DGRAM))
@@ -196,7 +196,7 @@ class DnsServer:
         if isinstance(answer, Answer):
             _send(listener, self._build(query, answer, limit=query.size), client)
             return
-        cached = self._upstreams.forwarder_for(query.name).cached_response(data) if answer is None else None
+        cached = self.upstreams.forwarder_for(query.name).cached_response(data) if answer is None else None
         if cached is not None:
             _send(listener, self._or_node(query, cached, limit=query.size), client)
         elif self._group is None or not self._waiting.make_room(client[0], self._group):
@@ -235,10 +235,10 @@ class DnsServer:
                     return Answer(
                         inner.code, [answer.record, *inner.answers], inner.authority, inner.additional
                     )
-            elif self._upstreams.forwarder_for(answer.target).available:
+            elif self.upstreams.forwarder_for(answer.target).available:
                 return answer
             return Answer(answers=[answer.record])
-        if answer is None and not self._upstreams.forwarder_for(query.name).available:
+        if answer is None and not self.upstreams.forwarder_for(query.name).available:
             node = self._zone.node_answer(query.name, query.type)
             return node or Answer(ResponseCode.REFUSED, authoritative=False)
         return answer
@@ -266,7 +266,7 @@ class DnsServer:
             query,
             answer,
             limit=limit,
-            recursion_available=self._upstreams.forwarder_for(query.name).available,
+            recursion_available=self.upstreams.forwarder_for(query.name).available,
         )
 
     async def _resolve_remotely(self, data: bytes, query: Query, alias: Alias | None, *, tcp: bool) -> bytes:
@@ -284,11 +284,11 @@ class DnsServer:
                 query, local if isinstance(local, Answer) else Answer(ResponseCode.SERVFAIL), limit=limit
             )
         if alias is None:
-            answer = await self._upstreams.forwarder_for(query.name).resolve(data, tcp=tcp)
+            answer = await self.upstreams.forwarder_for(query.name).resolve(data, tcp=tcp)
             failure = Answer(ResponseCode.SERVFAIL, authoritative=False)
             return self._or_node(query, answer or self._build(query, failure, limit=limit), limit=limit)
         target_query = _target_query(query, alias)
-        answer = await self._upstreams.forwarder_for(alias.target).resolve(target_query, tcp=tcp)
+        answer = await self.upstreams.forwarder_for(alias.target).resolve(target_query, tcp=tcp)
         records = _addresses_in(answer, alias) if answer else None
         if records is None:
             return self._build(query, Answer(ResponseCode.SERVFAIL, [alias.record]), limit=limit)

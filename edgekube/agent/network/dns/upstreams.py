@@ -9,7 +9,6 @@ with the same keys as kube-dns:
 A server is written as `address`, `address:port` or `[IPv6 address]:port`.
 """
 
-import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -22,9 +21,8 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
-from edgekube.lib.problems import EXPECTED
-
-log = logging.getLogger(__name__)
+from edgekube.lib.problems import Problem
+from edgekube.lib.supervisor import current_problems
 
 STUBS = "stubDomains"
 UPSTREAMS = "upstreamNameservers"
@@ -117,6 +115,7 @@ class Upstreams:
         self._defaults = tuple(servers)
         self._own = frozenset(own)
         self._desired = UpstreamConfig()
+        self._mistakes: list[Problem] = []
         self._stubs: dict[Name, Forwarder] = {}
         self._default_forwarder = self._forwarder(self._defaults)
 
@@ -146,19 +145,27 @@ class Upstreams:
         try:
             desired = parse_config(new.data) if new is not None else UpstreamConfig()
         except InvalidUpstreamConfig as error:
-            log.warning(
-                "ConfigMap %s is invalid, keeping the previous upstream servers: %s",
-                DNS_CONFIG,
-                error,
-                extra=EXPECTED,
-            )
+            message = f"The ConfigMap {DNS_CONFIG} is invalid, so the previous servers stay in use: {error}"
+            self._mistakes = [Problem(reason="DnsSettingsInvalid", message=message)]
             return
+        self._mistakes = []
         if desired == self._desired:
             return
         self._desired = desired
         # Create new forwarders, because the cached responses may come from servers that are no longer used.
         self._stubs = {name: self._forwarder(servers) for name, servers in desired.stubs.items()}
         self._default_forwarder = self._forwarder(desired.servers or self._defaults)
+
+    async def find_problems(self) -> list[Problem]:
+        """Return the problems of the DNS ConfigMap and of the upstream servers that pods use."""
+        found = list(self._mistakes)
+        for forwarder in (self._default_forwarder, *self._stubs.values()):
+            if not current_problems().has("NoNameServer") and (
+                servers := await forwarder.find_unresponsive()
+            ):
+                message = f"The DNS queries of pods get no response from {', '.join(servers)}."
+                found.append(Problem(reason="UpstreamDnsFailing", message=message))
+        return found
 
     def _forwarder(self, servers: Sequence[ServerAddress]) -> Forwarder:
         return Forwarder([server for server in servers if server not in self._own])

@@ -19,6 +19,8 @@ from edgekube.client.control.events import EventRecorder
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import Problem
+from edgekube.lib.supervisor import current_problems
 
 log = logging.getLogger(__name__)
 
@@ -155,21 +157,27 @@ class PortPublisher:
         self._targets = {**planned, **self._fixed_ports}
         for port in self._relays.ports - self._targets.keys():
             await self._relays.stop(port)
-        failed = set()
+        failed = {}
         for port in self._targets.keys() - self._relays.ports:
             try:
                 self._open(port)
             except OSError as error:
-                failed.add(port)
-                self._report(port, error)
-        self._failed = failed
+                failed[port] = Problem(
+                    reason="PortNotPublished",
+                    message=self._report(port, error),
+                    values={"port": str(port.number)},
+                )
+        self._failed = set(failed)
+        current_problems().update(
+            "published-ports", (each for port, each in failed.items() if self._targets[port].owner)
+        )
         return RETRY_SECONDS if failed else None
 
     def _open(self, port: HostPort) -> None:
         self._relays.start(port, bind_host_port(self._address, port))
         log.info("published port %d/%s on %s", port.number, port.protocol, self._address)
 
-    def _report(self, port: HostPort, error: OSError) -> None:
+    def _report(self, port: HostPort, error: OSError) -> str:
         message = (
             f"Port {port.number}/{port.protocol} cannot be opened on the host's {self._address}: "
             f"{error.strerror}. Choose another port, stop the program that uses it, or start the "
@@ -179,6 +187,7 @@ class PortPublisher:
             self._events.warning(owner, "PublishPortFailed", message)
         if port not in self._failed:
             log.warning("%s", message)
+        return message
 
     async def _connect(self, port: HostPort) -> socket.socket:
         for address, number in self._targets.get(port, PortTarget(())).upstreams:

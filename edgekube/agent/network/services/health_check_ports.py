@@ -9,7 +9,6 @@ every Service is reported as unhealthy.
 
 import asyncio
 import json
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -23,10 +22,9 @@ from edgekube.host.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.host.network.sysctl import has_ipv6
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
-from edgekube.lib.problems import EXPECTED
+from edgekube.lib.problems import Problem
+from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import time_limit
-
-log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 10.0
 """The delay before another attempt to open a port that is in use."""
@@ -172,7 +170,7 @@ class HealthCheckServer:
         desired |= {port: "the proxy itself" for port in (self._own_port, self._status_port) if port}
         for port in self._servers.keys() - desired.keys():
             self._servers.pop(port).close()
-        all_open = True
+        failed = []
         for port in desired.keys() - self._servers.keys():
             try:
                 self._servers[port] = await asyncio.start_server(
@@ -182,15 +180,12 @@ class HealthCheckServer:
                     limit=_MAX_REQUEST_BYTES,
                 )
             except OSError as error:
-                log.warning(
-                    "%s: cannot open health check port %d: %s",
-                    desired[port],
-                    port,
-                    error.strerror,
-                    extra=EXPECTED,
+                message = f"Cannot open the health check port {port} for {desired[port]}: {error.strerror}"
+                failed.append(
+                    Problem(reason="HealthCheckPortInUse", message=message, values={"port": str(port)})
                 )
-                all_open = False
-        return all_open
+        current_problems().update("health-check-ports", failed)
+        return not failed
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
         machine = network_of((writer.get_extra_info("peername") or ("",))[0])

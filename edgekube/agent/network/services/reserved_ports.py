@@ -19,7 +19,8 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.host.network.base import ForwardingRule, Frontend, Transport
 from edgekube.lib.net.hosts import is_loopback
-from edgekube.lib.problems import EXPECTED
+from edgekube.lib.problems import EXPECTED, Problem
+from edgekube.lib.supervisor import current_problems
 
 log = logging.getLogger(__name__)
 
@@ -159,6 +160,10 @@ class PortGuard:
         for frontend in {(each.transport, each.port): each for each in refused}.values():
             if owner is not None and frontend not in before:
                 self._report(owner, frontend)
+        if refused != before:
+            ports = sorted({each.port for frontends in self._refused.values() for each in frontends})
+            messages = (f"A Service or a pod requests port {port}, which the node needs." for port in ports)
+            current_problems().update(REASON, (Problem(reason=REASON, message=each) for each in messages))
         return allowed
 
     def _report(self, owner: core_v1.Service | core_v1.Pod, frontend: Frontend) -> None:

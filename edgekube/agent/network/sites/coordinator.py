@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 
 from edgekube.agent.network.services.proxy import ServiceProxy
-from edgekube.agent.network.services.reachability import Reachability
+from edgekube.agent.network.services.reachability import HOST_ADDRESS, Reachability
 from edgekube.agent.network.sites.neighbor_prober import NeighborProber
 from edgekube.agent.network.sites.neighbors import INTERVAL_SECONDS, OFFLINE_INTERVAL_SECONDS, NeighborTable
 from edgekube.agent.network.sites.tunnel import FAILING, TunnelAccess, TunnelLoop
 from edgekube.api.resource import Key
 from edgekube.host.network.base import NetworkError, Peer
+from edgekube.lib.problems import Problem
 from edgekube.lib.supervisor import Component, current_problems, supervise
 
 UNREACHABLE = "EndpointUnreachable"
@@ -204,6 +205,11 @@ class Sites:
             }
             for message in describe_unreachable((found & seen) - reported):
                 self._effects.warn(UNREACHABLE, message)
+            # TunnelFailing describes the other causes.
+            messages = describe_unreachable([each for each in found & seen if each[0] == HOST_ADDRESS])
+            current_problems().update(
+                UNREACHABLE, (Problem(reason=UNREACHABLE, message=each) for each in messages)
+            )
             new = {node for _, _, node in found - seen} & self.peers.keys()
             reported = found & seen
             seen = found

@@ -5,6 +5,7 @@ See "Private Registry Configuration" in the k3s documentation.
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -97,6 +98,21 @@ def configured_endpoints(
     except (OSError, ValueError, IndexError, re.error) as error:
         raise ImagePullError(f"{file}: {error}") from error
     return [] if found == [plain] else found
+
+
+def find_mistakes(file: Path) -> list[str]:
+    """Return the errors and warnings that pulls from the registries in `file` would cause."""
+    hosts = [DOCKER_HUB]
+    with suppress(yaml.YamlError, OSError, ValueError):  # The loop below describes this error.
+        registries = msgspec.convert(yaml.load(file.read_text()) or {}, _Registries)
+        hosts += [*(registries.mirrors or ()), *(registries.configs or ())]
+    warnings: list[str] = []
+    try:
+        for host in dict.fromkeys(hosts):
+            configured_endpoints(file, ImageReference(host, "image"), warn=warnings.append)
+    except ImagePullError as error:
+        return [str(error)]
+    return warnings
 
 
 def _section(entries: dict[str, Any] | None, kind: type[Section], *, host: str) -> Section:

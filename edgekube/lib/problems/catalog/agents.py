@@ -38,7 +38,8 @@ ENTRIES = {
     ),
     "RuntimeFailing": Entry(
         summary="has a failing container runtime",
-        remedy=READ_LOG,
+        remedy="If it does not respond in time, it is blocked or overloaded. Stop other programs that use "
+        "its storage, or reboot the node. To find other causes, read the log:",
         command=LOG_COMMAND,
         docs="nodes.md#the-container-runtime-does-not-work",
     ),
@@ -150,5 +151,82 @@ ENTRIES = {
         remedy="Show its remedy:",
         command=LOCAL_STATUS,
         docs="README.md",
+    ),
+    "StaticPodInvalid": Entry(
+        severity="Warning",
+        summary="cannot run a static pod",
+        remedy="Correct or delete that file on the node.",
+        docs="server.md#a-manifest-is-not-applied",
+    ),
+    "RegistrySettingsInvalid": Entry(
+        severity="Warning",
+        summary="has a mistake in its registries.yaml",
+        remedy="Correct that file on the node. The agent needs no restart.",
+        docs="nodes.md#registriesyaml-has-a-mistake",
+    ),
+    "DnsSettingsInvalid": Entry(
+        severity="Warning",
+        summary="ignores the settings of the cluster DNS",
+        remedy="Correct the ConfigMap:",
+        command="kubectl -n kube-system edit configmap edgekube-dns",
+        docs="network.md#dns-does-not-work-in-pods",
+    ),
+    "UpstreamDnsFailing": Entry(
+        severity="Warning",
+        summary="cannot resolve names outside the cluster",
+        remedy="Check that DNS server, or replace it in the node's /etc/resolv.conf or in the ConfigMap "
+        "kube-system/edgekube-dns.",
+        docs="network.md#dns-does-not-work-in-pods",
+    ),
+    "ConnectionTableFull": Entry(
+        severity="Warning",
+        summary="is about to drop new connections",
+        remedy="Raise the limit, and add the same setting to a file in /etc/sysctl.d:",
+        command="sudo sysctl net.netfilter.nf_conntrack_max={limit}",
+        docs="network.md#new-connections-are-dropped-under-load",
+    ),
+    "EndpointUnreachable": Entry(
+        severity="Warning",
+        summary="cannot reach some pods of a Service",
+        remedy="Run those pods without hostNetwork, or at their clients' site.",
+        docs="network.md#pods-on-different-nodes-cannot-connect",
+    ),
+    "PortReserved": Entry(
+        severity="Warning",
+        summary="does not forward a port",
+        remedy="Choose another port in the Service, or another hostPort in the pod. List the Services:",
+        command="kubectl get services -A",
+        docs="network.md#a-service-does-not-respond",
+    ),
+    "HealthCheckPortInUse": Entry(
+        severity="Warning",
+        summary="cannot respond to the health checks of load balancers",
+        remedy="Stop the program that uses the port. Show it:",
+        command="sudo ss -tulnp sport = :{port}",
+        docs="installation.md#a-port-is-in-use",
+    ),
+    "PortNotPublished": Entry(
+        summary="cannot publish a port on your computer",
+        remedy="Show the program that uses the port:",
+        command="sudo ss -tulnp sport = :{port}",
+        docs="installation.md#a-port-is-in-use",
+    ),
+    "BackupStalled": Entry(
+        severity="Warning",
+        summary="has a backup or a restore that makes no progress",
+        remedy="Check the backup destination and the connection to it. To start again, restart the agent:",
+        command="sudo systemctl restart edgekube-agent",
+        docs="nodes.md#a-backup-makes-no-progress",
+    ),
+    "CompanionFailing": Entry(
+        summary="cannot pass requests on to apps",
+        remedy="Fix the cause, and restart `edgekube ingress`. If you no longer use it, stop it and run:",
+        command="sudo rm -f /run/edgekube-health/ingress-*",
+        docs="logs.md#a-helper-program-keeps-failing",
+        variants={
+            "port-publisher": Fix(
+                "Read logs/port-publisher.log in the data directory, and restart the cluster."
+            )
+        },
     ),
 }

@@ -3,6 +3,7 @@
 from edgekube.lib.problems.entry import (
     DISK_COMMAND,
     DISK_REMEDY,
+    LOCAL_STATUS,
     LOG_COMMAND,
     READ_LOG,
     Entry,
@@ -56,5 +57,32 @@ ENTRIES = {
         remedy=READ_LOG,
         command=LOG_COMMAND,
         docs="logs.md#an-error-keeps-repeating",
+    ),
+    "DiskFull": Entry(
+        summary="has a full disk",
+        remedy="Delete files on that file system, or enlarge it. Show its largest directories:",
+        command='sudo du -xh -d 2 "$(sudo stat -c %m {path})" | sort -h | tail',
+        docs="nodes.md#a-disk-is-full",
+    ),
+    "DiskHanging": Entry(
+        severity="Warning",
+        summary="has a disk that does not respond",
+        remedy="Check the disk, its cable and any network file system. Show the kernel's messages:",
+        command="sudo dmesg | tail -n 30",
+        docs="nodes.md#a-disk-is-slow-or-hangs",
+    ),
+    "TrialBootRolledBack": Entry(
+        severity="Warning",
+        summary="has returned to its previous operating system",
+        remedy="Fix the cause, and run `sudo edgekube node try-boot` again. To dismiss the warning, run:",
+        command="sudo rm -f /boot/firmware/edgekube/trial.json /boot/edgekube/trial.json",
+        docs="installation.md#an-upgrade-was-rolled-back",
+    ),
+    "CertificateRenewalFailing": Entry(
+        severity="Warning",
+        summary="cannot renew its certificates",
+        remedy="Fix the cause before they expire. The renewal is repeated. Check the disk and the clock:",
+        command=LOCAL_STATUS,
+        docs="nodes.md#a-certificate-expires",
     ),
 }

@@ -212,4 +212,53 @@ ENTRIES = {
         command="sudo edgekube admin certificate check",
         docs="server.md#a-ca-rotation-is-stalled",
     ),
+    "ServerIsolated": Entry(
+        summary="is cut off from the control plane",
+        remedy="Check this server's network connection, disk and clock. List the states of all servers:",
+        command="sudo edgekube admin etcd list",
+        docs="server.md#one-of-several-servers-fails",
+        variants={
+            "NoMajority": Fix(
+                "Start or reconnect the other servers. Only if most of them are permanently lost, stop "
+                "this server and run `edgekube server --cluster-reset` once."
+            )
+        },
+    ),
+    "ManifestNotApplied": Entry(
+        summary="cannot be applied",
+        remedy="Correct the file on the server {server}. To ignore the file instead, run there:",
+        command="sudo touch {path}.skip",
+        docs="server.md#a-manifest-is-not-applied",
+    ),
+    "DiscoveryFailing": Entry(
+        severity="Warning",
+        summary="cannot be discovered by new nodes",
+        remedy="Stop the program that uses the port. Show it:",
+        command="sudo ss -tulnp sport = :{port}",
+        docs="installation.md#a-port-is-in-use",
+    ),
+    "DashboardBrokerFailing": Entry(
+        summary="cannot run its MQTT broker for dashboards",
+        remedy="Stop any other program that uses the port, and free disk space if necessary. Check both:",
+        command="sudo ss -tlnp sport = :{port}; sudo df -h {path}",
+        docs="server.md#mqtt-dashboards-get-no-data",
+    ),
+    "MqttFailing": Entry(
+        summary="does not work",
+        remedy="Start the broker, or correct its URL with `edgekube mqtt add`. If it is gone, run:",
+        command="edgekube mqtt remove {name}",
+        docs="server.md#mqtt-dashboards-get-no-data",
+        variants={
+            "Login": Fix(
+                "Enter the right login, together with your other options:",
+                "edgekube mqtt add {url} --name {name} --username USER",
+            ),
+            "Tls": Fix(
+                "The broker's certificate must be valid for this address. Pass its CA, together with your"
+                " other options:",
+                "edgekube mqtt add {url} --name {name} --ca-file FILE",
+            ),
+            "Invalid": Fix("Remove it, and then add it again:", "edgekube mqtt remove {name}"),
+        },
+    ),
 }

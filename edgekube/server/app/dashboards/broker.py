@@ -14,6 +14,7 @@ from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.problems import Problem
 from edgekube.lib.process.helper_users import DASHBOARD_BROKER_USER
 from edgekube.lib.tasks import TaskGroup
 from edgekube.protocol.topics import matches
@@ -98,7 +99,12 @@ class DashboardBroker(Broker):
     name = "dashboard-broker"
 
     def __init__(self, options: BrokerOptions, users: Sequence[BrokerUser]) -> None:
-        super().__init__(options)
+        self.problem = Problem(
+            reason="DashboardBrokerFailing",
+            message=f"Mosquitto does not serve port {options.port}",
+            values={"port": str(options.port), "path": str(options.directory.parent)},
+        )
+        super().__init__(options, self.problem)
         self._users = users
         self.settings = BrokerSettings(
             url=f"mqtts://127.0.0.1:{options.port}",

@@ -7,7 +7,7 @@ account on the server's built-in dashboard broker. That broker runs only while a
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
 from edgekube.lib.clock import format_time
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import time_limit
@@ -127,7 +128,17 @@ class MqttDashboards:
         for key in self._bridges:
             self._controller.queue.add(key)
         async with LoopGroup() as self._group:
+            self._group.start(
+                Component("settings", partial(keep_reporting, self._find_invalid, grace_seconds=0))
+            )
             await self._controller.run()
+
+    def _find_invalid(self) -> Iterator[Problem]:
+        for secret in (*self._brokers, *self._users):
+            try:
+                _settings_of(secret)
+            except InvalidSettings as error:
+                yield _problem(secret, str(error), variant="Invalid")
 
     async def reconcile(self, key: str) -> float | None:
         """Reconnect to the MQTT broker named `key`, using the settings in that broker's Secrets.
@@ -155,13 +166,8 @@ class MqttDashboards:
         return None
 
     async def _parse(self, secret: core_v1.Secret) -> Any:
-        values = settings.decode_data(secret.data)
         try:
-            return (
-                settings.parse_user(secret.metadata.name, values)
-                if secret.type == USER_TYPE
-                else settings.parse_broker(values)
-            )
+            return _settings_of(secret)
         except InvalidSettings as error:
             await self._report(secret, ("Invalid", str(error)))
             return None
@@ -210,8 +216,20 @@ class MqttDashboards:
                 else ("Connecting", config.url)
             )
 
+        def find_problems() -> Iterator[Problem]:
+            # The built-in broker reports by itself that it cannot start.
+            if not publisher.is_connected and (broker is None or broker.up.is_set()):
+                message = f"{config.url}: {transport.last_error or 'the broker does not respond'}"
+                if broker:
+                    yield broker.problem.because(message)
+                else:
+                    yield _problem(sources[0], message, variant=transport.last_cause).with_values(
+                        url=config.url
+                    )
+
         name = key or "built-in"
         loops = [
+            Component(f"{name}/check", partial(keep_reporting, find_problems, interval_seconds=5)),
             Component(f"{name}/state", partial(self._report_state_changes, sources, state)),
             Component(f"{name}/publisher", publisher.run),
             Component(f"{name}/transport", transport.run),
@@ -271,3 +289,16 @@ class MqttDashboards:
             with suppress(NotFound):
                 await self._client.delete(EVENTS, key_of(secret))
             await self._client.create(EVENTS, event)
+
+
+def _settings_of(secret: core_v1.Secret) -> object:
+    values = settings.decode_data(secret.data)
+    if secret.type == USER_TYPE:
+        return settings.parse_user(secret.metadata.name, values)
+    return settings.parse_broker(values)
+
+
+def _problem(secret: core_v1.Secret, message: str, *, variant: str) -> Problem:
+    name = secret.metadata.name.removeprefix(settings.BROKER_PREFIX).removeprefix(settings.USER_PREFIX)
+    subject = Subject(kind="MqttConnection", name=name)
+    return Problem(reason="MqttFailing", message=message, subject=subject, variant=variant)

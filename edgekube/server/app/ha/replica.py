@@ -29,7 +29,8 @@ from edgekube.apiserver.store.replicated import ReplicatedStore
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import Signal, race
-from edgekube.lib.problems import Problems
+from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.lib.tasks import time_limit
 from edgekube.server.app.addons import IngressProxy
@@ -38,7 +39,7 @@ from edgekube.server.app.ha.brokers import BrokerLinks
 from edgekube.server.app.ha.leadership import Leadership
 from edgekube.server.broker.mosquitto import limit_connections
 from edgekube.server.ha import joining
-from edgekube.server.ha.health import ServerHealth, problems_of
+from edgekube.server.ha.health import ServerHealth, can_any_write, problems_of
 from edgekube.server.ha.member_manager import Roster
 from edgekube.server.ha.peer_service import KnownServers, PeerService
 from edgekube.server.ha.routes import SERVER_ANNOTATION, server_routes
@@ -207,6 +208,7 @@ class Replica:
                     renew(self._options, self._paths, datetime.now(UTC))
                 await asyncio.sleep(RETRY_SECONDS)
             else:
+                self._advice = NO_QUORUM_ADVICE
                 return
 
     async def _prepare_plane(self) -> None:
@@ -215,7 +217,7 @@ class Replica:
                 await self._plane.create_default_objects()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
-                await self._plane.prepare(self._brokers.echo)
+                await self._plane.prepare(self._check_broker)
             except (StatusError, StoreUnavailable) as error:
                 log.warning("cannot start the API server yet, retrying: %s", error)
                 await asyncio.sleep(1)
@@ -307,7 +309,9 @@ class Replica:
         election = self._election
         while True:
             if self._is_isolated:
-                await self._wait_until_connected()
+                await race(
+                    self._wait_until_connected(), keep_reporting(self._find_isolation, grace_seconds=15)
+                )
             await race(
                 self._plane.run_broker(),
                 _until_false(store.changed, lambda: store.has_leader, seconds=ISOLATION_SECONDS),
@@ -320,6 +324,20 @@ class Replica:
             )
             self._is_isolated = True
 
+    async def _find_isolation(self) -> list[Problem]:
+        """Return why the MQTT broker is stopped. A reset is advised only if no other server can write."""
+        if self._plane.problems.has("EtcdFailing"):
+            return []
+        message = "It cannot reach etcd or the leader, and has stopped its MQTT broker."
+        has_majority = self._options.store or await can_any_write(self._options, self._election.others)
+        self._advice = NO_QUORUM_ADVICE if has_majority else NO_QUORUM_ADVICE + RESET_ADVICE
+        return [
+            Problem(reason="ServerIsolated", message=message, variant="" if has_majority else "NoMajority")
+        ]
+
+    async def _check_broker(self) -> str:
+        return "" if self._is_isolated else await self._brokers.echo.check()
+
     async def _wait_until_connected(self) -> None:
         store = self._store
         election = self._election
@@ -328,6 +346,7 @@ class Replica:
             await election.changed.until(lambda: election.has_lease)
             await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
         log.info("the leader of the control plane is reachable again")
+        self._advice = NO_QUORUM_ADVICE
         self._is_isolated = False
 
     async def _end_stale_watches(self) -> None:

@@ -1,6 +1,7 @@
 """Tests the agent's health checks, and how its problems become Node conditions."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,8 +9,11 @@ from edgekube.agent.app import health
 from edgekube.agent.kubelet.status.node_status import problem_verdicts
 from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.lib.problems import Problem
+from edgekube.host.network.base import ConntrackUsage
+from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.supervisor import Supervisor
 from edgekube.server.hub.uplink.node_reports import node_status_patch
+from edgekube.testing.network import MemoryServiceRules
 from tests.support.ports import free_port
 from tests.support.tasks import running
 
@@ -42,3 +46,27 @@ async def test_disk_check_writes_and_leaves_no_file(tmp_path):
     assert not list(tmp_path.iterdir())
     with pytest.raises(FileNotFoundError):
         await health.disk_check(tmp_path / "missing").run()
+
+
+async def test_full_conntrack_table_is_reported_until_usage_drops():
+    rules = MemoryServiceRules()
+    problems = Problems()
+    with Supervisor(problems).supervising():
+        for entries, count in ((10, 0), (96, 1), (90, 1), (50, 0), (94, 0), (100, 1)):
+            rules.tracked = ConntrackUsage(entries, 100)
+            problems.update("test", await health.find_full_conntrack(rules))
+            assert len(problems.current) == count
+
+
+@pytest.mark.looptime
+async def test_runtime_that_keeps_failing_for_one_pod_is_reported():
+    worker = Mock(runtime_error="podman did not respond in time")
+    problems = Problems()
+    async with running(
+        health.check_pod_workers(Mock(workers={"a": Mock(runtime_error=""), "b": worker}), problems)
+    ):
+        await asyncio.sleep(40)
+        assert problems.has("RuntimeFailing")
+        worker.runtime_error = ""
+        await asyncio.sleep(15)
+        assert not problems.current

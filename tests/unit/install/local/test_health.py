@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from edgekube.apiserver.store.sqlite.integrity import translating_errors
-from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
+from edgekube.host.service.health_socket import HealthFiles, HealthPublisher, find_companion_problems
 from edgekube.install.local import health
 from edgekube.lib.problems import HealthCheck, Problem, ProblemError, Problems
 
@@ -152,3 +152,19 @@ def test_hanging_process_is_distinguished_from_a_stopped_one(service):
         pytest.raises(TimeoutError),
     ):
         service.files.query(run_checks=True, timeout_seconds=0.05)
+
+
+def test_process_that_keeps_being_killed_is_reported(service):
+    records = []
+
+    async def save_record():
+        records.append(service.files.kill_file.read_bytes())
+        return ""
+
+    for expected in ([], [], [], ["CrashLoop"]):
+        found = start_and_query(service, Problems(), HealthCheck(run=save_record, problem=DAMAGED))
+        assert [each.reason for each in found] == expected
+        assert not list(find_companion_problems(service.files))
+        service.files.kill_file.write_bytes(records[-1])
+        (problem,) = find_companion_problems(service.files)
+        assert "was killed" in problem.message

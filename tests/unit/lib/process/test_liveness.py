@@ -32,3 +32,10 @@ async def test_program_hangs_only_if_it_neither_responds_nor_works(
     start = now()
     await race(liveness.wait_until_hung(0, probe), asyncio.sleep(620))
     assert now() - start == pytest.approx(hung_after or 620)
+
+
+def test_only_a_thread_that_stays_in_the_same_wait_for_a_disk_is_reported(monkeypatch):
+    samples = iter([[(0, "1", b"5")], [(0, "1", b"6")], [(0, "1", b"6")], []])
+    monkeypatch.setattr(liveness, "_disk_waits", lambda _: next(samples))
+    waits = liveness.DiskWaits()
+    assert [len(list(waits.find())) for _ in range(4)] == [0, 0, 1, 0]

@@ -20,14 +20,15 @@ def settings(**values):
 
 
 async def test_manifest_directory_is_applied_and_objects_removed_from_a_file_are_pruned(
-    api_server, api_client, tmp_path, caplog
+    api_server, api_client, tmp_path
 ):
+    problems = Problems()
     deployer = ManifestDeployer(
         tmp_path,
         api_client,
         scheme=api_server.scheme,
         events=EventBroadcaster(api_client, time.time),
-        problems=Problems(),
+        problems=problems,
     )
     clock = itertools.count(step=1000)
 
@@ -44,15 +45,23 @@ async def test_manifest_directory_is_applied_and_objects_removed_from_a_file_are
     assert await after(app=settings(**first) + NAMESPACE_MANIFEST, off=settings(d="one")) == first
     assert await after(1, app=settings(a="half")) == first
     assert await after(app="{broken") == first
-    assert 'app.yaml" failed' in caplog.text
+    assert not problems.current
+    await after(4)
+    assert [(each.reason, each.subject.name) for each in problems.current] == [
+        ("ManifestNotApplied", "app.yaml")
+    ]
     assert await after(app=NAMESPACE_MANIFEST + settings(a="two"), moved=settings(b="two")) == {
         "a": "two",
         "b": "two",
     }
     (tmp_path / "moved.yaml").unlink()
     chart = "{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: x}}"
-    assert await after(app="", chart=chart) == {"a": "two", "b": "two"}
-    assert "install the chart with helm" in caplog.text
+    assert await after(6, app="", chart=chart) == {"a": "two", "b": "two"}
+    (problem,) = problems.current
+    assert "install the chart with helm" in problem.message
+    (tmp_path / "chart.yaml.skip").touch()
+    await after(1)
+    assert not problems.current
 
 
 async def test_manifest_that_changed_without_being_written_is_reported_and_not_applied(

@@ -4,9 +4,10 @@ import asyncio
 import contextlib
 import shutil
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
@@ -19,12 +20,17 @@ from edgekube.agent.kubelet.local_volumes.backups.sandbox import (
     open_sandbox,
 )
 from edgekube.api.edge.backups import PACK_SIZE_MIB
-from edgekube.lib.aio import cancel_and_wait, open_in_thread, run_until_event
+from edgekube.lib.aio import cancel_and_wait, open_in_thread, race, run_until_event
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.process.liveness import CommandHung, unless_hung
+from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.problems import Problem
+from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
 from edgekube.lib.supervisor import Component, supervise
 
 INCOMPLETE_EXIT_CODE = 3
+STALL_SECONDS = 75.0
+IDLE_BYTES = 4096
+"""A stalled restic still renews its lock, which transfers less than this."""
 
 
 class ResticFailed(BackupError):
@@ -64,7 +70,9 @@ class Restic:
         try:
             kill_first_without_memory(process.pid)
             reading = run_until_event(self.relay.has_failed, first_errors(process))
-            errors, _ = await unless_hung(process.pid, reading, name="restic")
+            errors, _ = await race(
+                unless_hung(process.pid, reading, name="restic"), _report_stall(process.pid)
+            )
         except CommandHung as error:
             raise BackupError(str(error)) from error
         finally:
@@ -120,3 +128,17 @@ async def open_restic(repository: Repository, directory: Path, *, is_writable: b
             yield Restic(sandbox, relay, password=repository.access.password)
         finally:
             await cancel_and_wait(serving)
+
+
+async def _report_stall(pid: int) -> NoReturn:
+    """Report a restic that transfers nothing. It is not killed, because the destination may only be slow."""
+    transferred = 0
+
+    def find() -> Iterator[Problem]:
+        nonlocal transferred
+        previous = transferred
+        transferred = transferred_bytes(pid)
+        if 0 < previous <= transferred < previous + IDLE_BYTES and thread_states(pid) == {SLEEPING}:
+            yield Problem(reason="BackupStalled", message="restic has transferred no data for over a minute.")
+
+    await keep_reporting(find, grace_seconds=STALL_SECONDS)

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.offline import guard_process
+from edgekube.agent.kubelet.offline import fence_guard, guard_process
 from edgekube.lib.filesystem.files import opened_folder
 
 
@@ -32,13 +32,17 @@ async def test_guard_is_started_once_as_a_service_whose_failure_reboots_the_node
     assert {"--property=FailureAction=reboot-force", "--property=WatchdogSec=15"} <= set(start.args)
 
 
-async def test_stopped_guard_is_killed_and_not_relied_on(tmp_path, monkeypatch):
+@pytest.mark.parametrize("state", ["T", "S"])
+async def test_hung_guard_is_killed_and_not_relied_on(tmp_path, monkeypatch, state):
     monkeypatch.setattr(guard_process, "reboot_command", list)
     monkeypatch.setattr(os, "kill", kill := Mock())
     with opened_folder(tmp_path) as lock:
         fcntl.flock(lock, fcntl.LOCK_SH)
         await guard_process.start_guard(tmp_path)
-        monkeypatch.setattr(guard_process, "thread_states", lambda _pid: {"T"})
+        monkeypatch.setattr(guard_process, "thread_states", lambda _pid: {state})
+        if state == "S":
+            fence_guard._record_heartbeat(tmp_path)
+            monkeypatch.setattr(guard_process, "MAX_SILENCE_SECONDS", -1)
         with pytest.raises(OSError, match="hung"):
             await guard_process.start_guard(tmp_path)
     kill.assert_called_once_with(os.getpid(), signal.SIGKILL)

@@ -155,17 +155,17 @@ async def test_changing_a_static_pod_manifest_starts_the_new_pod_only_after_the_
 
 
 @pytest_looptime
-async def test_invalid_static_pod_manifest_is_reported_in_an_event_and_other_static_pods_still_run(harness):
+async def test_invalid_static_pod_manifest_is_reported_and_other_static_pods_still_run(harness):
     write(harness, "bad.yaml", "kind: [")
     write(harness, "web.yaml")
     write(harness, "twin.yaml")
     harness.start()
     await runs(harness)
     await asyncio.sleep(60)
-    events = [event for event in harness.reporter.events if event.reason == "InvalidManifest"]
-    assert [event.path for event in events] == ["v1/nodes"] * 2
-    assert "bad.yaml: invalid YAML" in events[0].message
-    assert "web.yaml: twin.yaml already defines a pod with the same name" in events[1].message
+    invalid, twin = harness.hooks.problems.current
+    assert invalid.reason == twin.reason == "StaticPodInvalid"
+    assert "bad.yaml: invalid YAML" in invalid.message
+    assert "web.yaml: twin.yaml already defines a pod with the same name" in twin.message
     assert len(harness.containers()) == 1
     (harness.folder / "manifests" / "twin.yaml").unlink()
     await harness.until(

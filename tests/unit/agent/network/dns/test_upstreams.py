@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+from unittest.mock import AsyncMock
 
 import dnslib
 import pytest
@@ -12,6 +13,7 @@ from edgekube.agent.network.dns.forwarder import Forwarder, randomize_case
 from edgekube.agent.network.dns.upstreams import (
     InvalidUpstreamConfig,
     UpstreamConfig,
+    Upstreams,
     parse_config,
     parse_server_address,
 )
@@ -177,3 +179,15 @@ async def test_padded_dns_query_is_answered_but_not_cached():
         assert forwarder.stale(query) is None
     finally:
         transport.close()
+
+
+async def test_servers_are_probed_and_reported_from_an_unanswered_query_until_they_respond(monkeypatch):
+    monkeypatch.setattr(Forwarder, "_exchange", exchange := AsyncMock(return_value=None))
+    upstreams = Upstreams([("192.0.2.1", 53)], ())
+    assert await upstreams.find_problems() == []
+    exchange.assert_not_called()
+    await upstreams.forwarder_for(()).resolve(bytes(17))
+    (problem,) = await upstreams.find_problems()
+    assert "192.0.2.1" in problem.message
+    exchange.return_value = bytes(17)
+    assert await upstreams.find_problems() == []

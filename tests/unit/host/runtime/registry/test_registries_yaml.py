@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.host.runtime.base import ImagePullError, RegistryCredentials
-from edgekube.host.runtime.registry.registries_yaml import configured_endpoints
+from edgekube.host.runtime.registry.registries_yaml import configured_endpoints, find_mistakes
 from edgekube.lib.oci.reference import parse_reference
 
 
@@ -67,3 +67,18 @@ def test_rewrite_supports_named_and_numbered_groups(read):
 def test_password_without_quotes_is_read_as_written(read, password):
     endpoints, _ = read(f"configs: {{docker.io: {{auth: {{username: 007, password: {password}}}}}}}")
     assert endpoints[0].credentials == RegistryCredentials("007", password)
+
+
+@pytest.mark.parametrize(
+    ("text", "mistake"),
+    [
+        ("mirrors: {'*': {endpoint: [a.test]}}", ""),
+        ("{", "not valid YAML"),
+        ("mirror: {}", "unknown key"),
+        ("configs: {a.test: {tls: 1}}", "a.test is invalid"),
+    ],
+)
+def test_mistake_is_found_without_a_pull(tmp_path, text, mistake):
+    (tmp_path / "file").write_text(text)
+    found = find_mistakes(tmp_path / "file")
+    assert mistake in found[0] if mistake else not found

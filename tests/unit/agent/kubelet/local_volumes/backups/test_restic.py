@@ -1,6 +1,7 @@
 """Tests how restic is started, and what its exit means. The process is simulated."""
 
 import asyncio
+import itertools
 import re
 import socket
 from contextlib import closing
@@ -11,8 +12,12 @@ import pytest
 from edgekube.agent.kubelet.local_volumes.backups import restic, sandbox
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
+from edgekube.agent.kubelet.local_volumes.backups.restic import _report_stall
+from edgekube.lib.problems import Problems
 from edgekube.lib.process import liveness
+from edgekube.lib.supervisor import Supervisor
 from tests.support.loops import breakable_loops
+from tests.support.tasks import running
 
 
 async def run(monkeypatch, code, errors=b""):
@@ -77,3 +82,17 @@ async def test_relay_responds_after_its_loop_has_failed(monkeypatch, tmp_path):
             with closing(writer):
                 writer.write(b"GET /config HTTP/1.1\r\nHost: relay\r\n\r\n")
                 assert (await reader.read()).startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("step", "state", "is_stalled"), [(8, "S", True), (1 << 20, "S", False), (0, "R", False)]
+)
+async def test_restic_that_neither_transfers_nor_computes_is_reported(monkeypatch, step, state, is_stalled):
+    counter = itertools.count(1, step)
+    monkeypatch.setattr(f"{_report_stall.__module__}.transferred_bytes", lambda _: next(counter))
+    monkeypatch.setattr(f"{_report_stall.__module__}.thread_states", lambda _: {state})
+    with Supervisor(problems := Problems()).supervising():
+        async with running(_report_stall(0)):
+            await asyncio.sleep(100)
+            assert problems.has("BackupStalled") == is_stalled

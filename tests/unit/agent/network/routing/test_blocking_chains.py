@@ -1,7 +1,4 @@
-"""Tests for the detection of firewall rules that drop pod traffic, and of a full conntrack table."""
-
-import asyncio
-from contextlib import asynccontextmanager
+"""Tests for the detection of firewall rules that drop pod traffic."""
 
 import pytest
 
@@ -10,10 +7,7 @@ from edgekube.agent.network.routing.blocking_chains import (
     sample_kubelet_packet,
     sample_packets,
 )
-from edgekube.agent.network.routing.network_problems import CONNTRACK_FULL, NetworkProblemDetector
-from edgekube.host.network.base import ConntrackUsage
 from edgekube.host.network.foreign_rules import Chain, Field, Hook, Match, Rule, Verdict
-from edgekube.testing.network import MemoryServiceRules
 
 ACCEPT = Verdict.ACCEPT
 DROP = Verdict.DROP
@@ -90,40 +84,3 @@ def test_input_chain_that_accepts_only_translated_connections_is_reported_until_
     assert found.dropped == ("TCP port 10250 from pods",)
     trusted = Rule((Match(Field.SOURCE, b"\x0a\xf4"),), ACCEPT)
     assert find_blocking_chains([forward(trusted, *rules, hook=Hook.INPUT)], packets) == []
-
-
-class EventRecorder:
-    """A fake Reporter that records events and implements only the `event` method."""
-
-    def __init__(self):
-        self.events = []
-
-    def event(self, event):
-        self.events.append(event)
-
-    def messages(self, reason):
-        return [event.message for event in self.events if event.reason == reason]
-
-
-@asynccontextmanager
-async def running(rules):
-    recorder = EventRecorder()
-    detector = NetworkProblemDetector(recorder, "here", rules, check_seconds=10)
-    task = asyncio.create_task(detector.run())
-    try:
-        yield recorder
-    finally:
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-
-@pytest.mark.looptime
-async def test_full_conntrack_table_is_reported_once_until_usage_drops():
-    rules = MemoryServiceRules()
-    async with running(rules) as recorder:
-        for entry_count, event_count in ((10, 0), (96, 1), (99, 1), (90, 1), (50, 1), (94, 1), (100, 2)):
-            rules.tracked = ConntrackUsage(entry_count, 100)
-            await asyncio.sleep(20)
-            assert len(recorder.messages(CONNTRACK_FULL)) == event_count
-        assert "96 of 100 entries" in recorder.messages(CONNTRACK_FULL)[0]
