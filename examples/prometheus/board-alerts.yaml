@@ -22,6 +22,14 @@ additionalPrometheusRulesMap:
             labels:
               severity: warning
             annotations: *problem
+          - alert: EdgekubeStateUnknown
+            expr: max(edgekube_problem{reason="ChecksPending"}) or absent(edgekube_node_info)
+            for: 5m
+            labels:
+              severity: critical
+            annotations:
+              summary: No server provides a complete list of problems.
+              description: Run edgekube status to find the cause.
           # Short voltage drops end before EdgekubeWarning fires, but they can still damage the SD card.
           - alert: BoardVoltageDrops
             expr: max by (node) (increase(edgekube_node_under_voltage_total[1h])) >= 3

@@ -10,6 +10,8 @@ SUBCOMMANDS = (
     Command("list", "list the destinations of alerts", "alert.destinations"),
     Command("remove", "stop sending to a destination", "alert.destinations"),
     Command("test", "make the server send a test message", "alert.destinations"),
+    Command("silence", "stop reporting a known problem", "alert.silence"),
+    Command("unsilence", "report a silenced problem again", "alert.silence"),
 )
 
 

@@ -37,10 +37,17 @@ CLOCK_CHECK_SECONDS = 60.0
 """The interval at which the clock is checked. It is also the smallest step that causes a correction."""
 
 
+def _cause(problem: Problem) -> tuple[str, str]:
+    """Return the type and the summary of a problem's interruption."""
+    if problem.reason == "OtherCondition":
+        return problem.values["condition"], problem.values["condition"]
+    return problem.reason, problem.title
+
+
 def _problems(board: Board) -> dict[str, Problem]:
     if board.status == "Joining":
         return {}
-    return {problem.reason if board.is_online else OFFLINE_KEY: problem for problem in board.problems}
+    return {_cause(problem)[0] if board.is_online else OFFLINE_KEY: problem for problem in board.problems}
 
 
 @dataclass(slots=True)
@@ -172,14 +179,14 @@ class InterruptionLog:
                 known = self.interruptions.get(ongoing[kind])
                 # A stopped node appears as Offline to a server that has started after it stopped.
                 if known is not None and known.type != "Stopped":
-                    self._set_cause(ongoing[kind], (problem.reason, problem.title))
+                    self._set_cause(ongoing[kind], _cause(problem))
             elif old is None:
                 since = max(problem.since, new.metadata.creation_timestamp)
                 start = since if parse_time(since) < self._clock() else ""
-                ongoing[kind] = self._begin(new, (problem.reason, problem.title), start=start)
+                ongoing[kind] = self._begin(new, _cause(problem), start=start)
             # Every agent is NotReady while it starts.
             elif kind != "NotReady" or old.status == "Ready":
-                ongoing[kind] = self._begin(new, (problem.reason, problem.title))
+                ongoing[kind] = self._begin(new, _cause(problem))
 
     def _begin(self, board: Board | None, cause: tuple[str, str], *, start: str = "") -> Key:
         """Add an interruption and return its key.

@@ -24,7 +24,7 @@ IDLE_SECONDS = 5.0
 """The precision of grace times, intervals and the ends of silences."""
 PAUSE_FACTOR = 50
 MAX_PAUSE_SECONDS = 20.0
-"""After each run, a check pauses for about PAUSE_FACTOR times its duration, but at most for this time."""
+"""After a slow run, a check pauses for PAUSE_FACTOR times its duration, but at most for this time."""
 SYNC_SECONDS = 90.0
 """The time after which a check whose inputs are not synced counts as failing."""
 
@@ -98,8 +98,9 @@ class _RunningCheck:
                 )
                 self._found[key] = (replace(problem, since=since), found_at)
         self._due_at = math.inf if interval is None else now + interval
-        duration = asyncio.get_running_loop().time() - now
-        self._paused_until = now + min(duration * PAUSE_FACTOR, MAX_PAUSE_SECONDS) - BATCH_SECONDS
+        pause = (asyncio.get_running_loop().time() - now) * PAUSE_FACTOR
+        if pause > BATCH_SECONDS:
+            self._paused_until = now + min(pause, MAX_PAUSE_SECONDS)
 
 
 class ProblemMonitor:

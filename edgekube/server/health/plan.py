@@ -213,14 +213,21 @@ def _problems(
     yield from sorted(reported, key=lambda each: each not in causes)
     for kind, each in active.items():
         # A node must not imitate a state that only the server can determine.
-        if kind in NODE_ENTRIES and kind not in {*OFFLINE_MESSAGES, "NotReady", "NoNodes"}:
+        if kind in {*OFFLINE_MESSAGES, "NotReady", "NoNodes", "OtherCondition"}:
+            continue
+        if kind in NODE_ENTRIES:
             yield problem(kind, each.message, began=each.last_transition_time)
         elif not kind.startswith(AGENT_PROBLEM_PREFIX):
-            yield problem("OtherCondition", f"{kind}: {each.message}", began=each.last_transition_time)
+            other = problem("OtherCondition", f"{kind}: {each.message}", began=each.last_transition_time)
+            yield other.with_values(condition=printable(kind))
+    yield from (problem("PodmanUntested", message) for message in _untested_runtime(node))
+
+
+def _untested_runtime(node: core_v1.Node) -> Iterator[str]:
     info = node.status.node_info
     runtime, _, version = (info.container_runtime_version if info else "").partition("://")
     if runtime == "podman" and not is_tested_podman(version):
-        yield problem("PodmanUntested", f"edgekube is not tested with podman {printable(version)}.")
+        yield f"edgekube is not tested with podman {printable(version)}."
 
 
 def _outage(node: core_v1.Node, *, is_zone_offline: bool) -> str:

@@ -180,7 +180,7 @@ async def test_dashboard_pages_have_correct_headings_and_pass_accessibility_chec
         )
         await add_workload(fleet, "barn", "frigate", waiting="CrashLoopBackOff")
         for name, path, heading in (
-            ("home", "/", "frigate keeps restarting, greenhouse is offline."),
+            ("home", "/", "Node greenhouse is offline. Deployment default/frigate keeps restarting."),
             ("board", "/board/attic", "attic"),
             ("silent", "/board/greenhouse", "greenhouse"),
             ("zone", "/zone/House", "House"),
@@ -216,7 +216,7 @@ async def test_hidden_dashboard_tab_closes_its_watches_and_catches_up_when_shown
         await until(lambda: not api_server.metrics.watchers)
         await fleet.report("pi7", ready="Unknown")
         await page.evaluate(hide, False)
-        await expect(page.locator("main:not(.old) h1")).to_have_text("pi7 is offline.")
+        await expect(page.locator("main:not(.old) h1")).to_have_text("Node pi7 is offline.")
         await check_accessibility(page, "forty")
         await fleet.add("sim", annotations={"edgekube.io/data-budget": "50M"})
         fleet.measure("sim", received=60_000_000)
@@ -288,7 +288,7 @@ async def test_user_with_one_namespace_sees_its_workloads_and_nothing_else(
     url = await open_dashboard("--token=joe-token", *(["--phone"] if on_server else []))
     # `visit` also fails if the server refuses any request of the page.
     async with visit(browser, url) as page:
-        await expect(page.locator("h1")).to_have_text("frigate keeps restarting.")
+        await expect(page.locator("h1")).to_have_text("Deployment default/frigate keeps restarting.")
         await expect(page.locator(".workloads > li", has_text="weather")).to_contain_text("Running")
         await check_accessibility(page, "namespace")
         await page.locator(".workloads a", has_text="weather").click()
@@ -301,7 +301,7 @@ async def test_user_with_one_namespace_sees_its_workloads_and_nothing_else(
             await expect(page.locator(".workloads")).to_contain_text("added")
             assert not re.search("hidden|secret-plans|vault|Farm", await page.locator("body").inner_text())
         await page.reload()
-        await expect(page.locator("h1")).to_have_text("frigate keeps restarting.")
+        await expect(page.locator("h1")).to_have_text("Deployment default/frigate keeps restarting.")
 
 
 async def create(fleet, resource, name, spec, *, status=None, annotations=None):
@@ -552,14 +552,16 @@ async def test_dashboard_shows_the_protection_and_the_problems_of_volumes(fleet,
         await expect(page.locator("h1")).to_have_text("Everything is all right.")
         await add_volume(fleet.client, "photos", state="Missing", message="<b>No data.</b>", backup=earlier)
         await add_volume(fleet.client, "sensors", copy=earlier)
-        await expect(page.locator("h1")).to_have_text("Volume photos is missing its data.")
+        await expect(page.locator("h1")).to_have_text(
+            "Volume default/photos is missing its data. Volume default/sensors has a stale standby copy."
+        )
         await navigate(page, "/volumes", "4 volumes.")
         await expect(page.locator(".rows > li")).to_contain_text(
             [
                 "No standby copy. No backup.",
                 "Current copy on shed. Backed up 3 days ago.",
                 "barn reports: <b>No data.</b>",
-                "Volume sensors has a stale standby copy.",
+                "Volume default/sensors has a stale standby copy.",
             ]
         )
         await expect(page.locator(".rows code")).to_have_text("edgekube backup restore photos -n default")

@@ -82,14 +82,14 @@ async def test_dashboard_shows_when_a_node_went_offline_and_how_to_fix_it(cluste
         await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)
         cluster.lab.power("node2", "off")
         cut_at = time.monotonic()
-        await expect(page.locator("h1")).to_have_text("node2 is offline.")
+        await expect(page.locator("h1")).to_have_text("Node node2 is offline.")
         mqtt("node/node2/availability", "offline")
         print(f"\npower cut: on the page and over MQTT after {time.monotonic() - cut_at:.1f} s")
         await expect(page.locator(".task").first).to_contain_text(
             re.compile(r"since \d+:\d\d.*Check its network")
         )
         assert re.search(
-            r"node2 +Offline .*Check its network", cluster.kubectl("get", "boards", "-o", "wide")
+            r"node2 is offline.*Check its network", cluster.kubectl("get", "problems", "-A", "-o", "wide")
         )
         cluster.lab.power("node2", "on")
         await expect(page.locator("h1")).to_have_text(HEALTHY_HEADLINE)

@@ -196,7 +196,14 @@ def test_server_whose_data_was_deleted_rejoins_the_cluster_with_a_new_token(cont
         lambda: endpoints() == ["10.50.0.2", "10.50.0.4"],
         "the kubernetes Service lists only the running servers",
     )
-    assert "its etcd" in control_plane.edgekube("server1", "status").stdout
+    eventually(
+        lambda: all(
+            "FAIL ServerNotResponding: Server server2" in control_plane.edgekube(each, "status").stdout
+            for each in ("server1", "server3")
+        ),
+        "the leader and the follower report the server",
+        seconds=120,
+    )
     assert (
         "Start server2" in control_plane.edgekube("server1", "admin", "secrets-encrypt", "rotate-keys").stderr
     )

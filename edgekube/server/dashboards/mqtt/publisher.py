@@ -155,6 +155,9 @@ class RetainedPublisher:
         found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)
         if found is None:
             return plan.plan_removal(subject, self._topics)
+        if subject.kind in {NODE, VOLUME} and found.problems:
+            # The list may not contain this change yet, and the message would then report no problem.
+            self._problems.update()
         problems = self._problems.current.of(subject.in_problems)
         if subject.kind == NODE:
             return plan.plan_board(found, self._topics, problems=problems)

@@ -10,6 +10,7 @@ UNNEEDED_MODULES = (
     "cryptography",
     "edgekube.apiserver",
     "edgekube.client.rest",
+    "edgekube.lib.problems.catalog",
     "edgekube.server",
     "grpc",
     "uvloop",

@@ -40,13 +40,15 @@ def run(cluster, command):
     result = subprocess.run(
         [sys.executable, "-m", "edgekube.cli.main", *arguments], capture_output=True, check=False
     )
-    failures = [each["reason"] for each in json.loads(result.stdout)["problems"] if each["fatal"]]
+    failures = [
+        each["reason"] for each in json.loads(result.stdout)["problems"] if each["severity"] != "Warning"
+    ]
     assert bool(result.returncode) == bool(failures)
     return failures
 
 
 def server_problems(cluster):
-    return [each["type"] for each in cluster.api.json("GET", "/apis/edgekube.io/v1/serverproblems")["items"]]
+    return [each["reason"] for each in cluster.api.json("GET", "/apis/edgekube.io/v1/problems")["items"]]
 
 
 def write(cluster):
@@ -63,7 +65,7 @@ def assert_only_reads_work(cluster):
     assert not cluster.api.ready()
     assert cluster.api.call("GET", "/livez") == b"ok"
     assert cluster.api.json("GET", CONFIG_MAPS)["items"]
-    assert "cannot write to its store" in cluster.kubectl("get", "serverproblems")
+    assert "cannot write to its store" in cluster.kubectl("get", "problems", "-A")
     assert "StoreNotWritable" in run(cluster, "status")
 
 

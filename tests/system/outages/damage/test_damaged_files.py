@@ -83,8 +83,8 @@ def failures(cluster):
     """Return the failures that `edgekube status` reports."""
     result = cluster.edgekube("status", f"--data-dir={cluster.options.data_dir}", "--output=json")
     assert "Traceback" not in result.stderr, result.stderr
-    found = [each for each in json.loads(result.stdout)["problems"] if each["fatal"]]
-    assert bool(found) == bool(result.returncode), result.stdout
+    found = [each for each in json.loads(result.stdout)["problems"] if each["severity"] == "Critical"]
+    assert bool(found) == bool(result.returncode) or "ChecksPending" in result.stdout, result.stdout
     return found
 
 

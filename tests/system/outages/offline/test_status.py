@@ -103,10 +103,7 @@ def test_edgekube_status_reports_powered_off_node_until_it_is_back_online(cluste
     result = cluster.edgekube("status")
     print(result.stdout, cluster.kubectl("get", "deployments,pods"), sep="\n")
     assert result.returncode == 3
-    assert (
-        "Node node2 is offline" in result.stdout
-        and "Affects: Deployment default/web (0/1 ready)\n" in result.stdout
-    )
+    assert "Node node2 is offline" in result.stdout and "Affects: Deployment default/web\n" in result.stdout
     for command in (
         ("rollout", "status", "deployment/web"),
         ("wait", "--for=condition=Ready", "pod", "-l", "app=web"),
@@ -210,7 +207,7 @@ def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workl
     def all_found():
         found = problems(cluster)
         time.sleep(2)
-        return found if {(each["reason"], each["problem"].split()[1]) for each in found} == expected else None
+        return found if {(each["reason"], each["summary"].split()[1]) for each in found} == expected else None
 
     for problem in eventually(all_found, "every cause is reported", seconds=180):
         program, *arguments = shlex.split(problem["command"])

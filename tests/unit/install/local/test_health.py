@@ -16,7 +16,7 @@ from edgekube.host.service.health_socket import HealthFiles, HealthPublisher, fi
 from edgekube.install.local import health
 from edgekube.lib.problems import HealthCheck, Problem, ProblemError, Problems
 
-DAMAGED = Problem(reason="StoreDamaged", message="The store is empty")
+DAMAGED = Problem(reason="StoreDamaged", message="The store is empty", values={"log_command": "show-log"})
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ async def test_dashboard_shows_a_node_problem_and_its_suggested_fix_until_the_no
         "40%",
         0,
     ]
-    assert "5.1 V and 3 A" in fleet.monitor.current.shown[0].remedy
+    assert "5.1 V and 3 A" in board.problems[0].remedy
     history = ApiRequest(verb="get", resource=BOARDS, name="pi", subresource="history")
     assert json.loads(await fleet.client.transport.do(history))["series"]["temperatureCelsius"] == [61]
     with pytest.raises(MethodNotAllowed):

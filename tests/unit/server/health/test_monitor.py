@@ -31,6 +31,7 @@ class Scene:
         self.silences.replace(())
         self.found = ()
         self.runs = 0
+        self.has_virtual_time = asyncio.Event()
         check = Check(name="test", find=self.find, inputs=(self.input,), grace_seconds=60)
         self.monitor = ProblemMonitor([check], self.silences, clock=clock)
 
@@ -42,7 +43,12 @@ class Scene:
         self.found = found
         self.input.replace([config_map("", {})])
 
+    async def run(self):
+        await self.has_virtual_time.wait()
+        await self.monitor.run()
+
     async def after(self, seconds):
+        self.has_virtual_time.set()
         await asyncio.sleep(seconds)
         return [each.reason for each in self.monitor.current.shown]
 
@@ -50,7 +56,7 @@ class Scene:
 @pytest.fixture
 async def scene():
     scene = Scene()
-    async with running(scene.monitor.run()):
+    async with running(scene.run()):
         yield scene
 
 

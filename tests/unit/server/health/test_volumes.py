@@ -9,8 +9,8 @@ import pytest
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
-from edgekube.cli.cluster import volume_requests
 from edgekube.cli.parsing import UsageError
+from edgekube.cli.volume import requests as volume_requests
 from edgekube.lib.clock import format_time
 from tests.support.dashboards import until
 from tests.support.volume_states import add_claim, add_persistent_volume, add_volume

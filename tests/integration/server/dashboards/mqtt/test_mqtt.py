@@ -110,6 +110,7 @@ async def subscriber(external_broker, fleet, background):
 async def test_staged_rollout_is_published_by_wave_and_node_and_a_rollback_is_a_problem(
     subscriber, external_broker, fleet, served
 ):
+    await fleet.add("pi")
     topic = "edgekube/farm/rollout/default.deployment-web/state"
     await fleet.deploy("web", replicas=0)
     nodes = [{"name": f"shop-{number:03}", "state": "Pending", "wave": "rest"} for number in range(900)]
@@ -130,7 +131,8 @@ async def test_staged_rollout_is_published_by_wave_and_node_and_a_rollback_is_a_
     assert len(state["nodes"]) + state["omittedNodes"] == 901
 
     await fleet.roll_out("web", phase="RolledBack", message="One node has failed.")
-    (problem,) = await until(lambda: subscriber.json(f"{FLEET}/state").get("problems"))
+    await until(lambda: subscriber.json(f"{FLEET}/state").get("health") == "Critical")
+    (problem,) = subscriber.json(f"{FLEET}/state")["problems"]
     assert (problem["reason"], problem["message"]) == ("RolloutRolledBack", "One node has failed.")
     assert problem["command"] == "kubectl -n default describe stagedrollout deployment-web"
     key = Key("default", "deployment-web")
@@ -345,7 +347,8 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
     state = await until(lambda: subscriber.json("edgekube/farm/volume/default.db/state"))
     assert (state["node"], state["usedBytes"]) == ("barn", 82_000_000)
     assert (state["backupTime"], state["problems"]) == ("2026-01-31T12:00:00Z", ["BackupFailed"])
-    (problem,) = await until(lambda: subscriber.json(f"{FLEET}/state").get("problems"))
-    assert problem["summary"] == "volume default/db could not be backed up"
+    await until(lambda: subscriber.json(f"{FLEET}/state").get("health") == "Critical")
+    (problem,) = subscriber.json(f"{FLEET}/state")["problems"]
+    assert problem["summary"] == "Volume default/db could not be backed up."
     await fleet.client.delete(LOCAL_VOLUMES, Key("", "pvc-db"))
     await until(lambda: not any("/volume/" in each for each in subscriber))

@@ -1,0 +1,130 @@
+"""Implement `edgekube alert silence` and `unsilence`.
+
+A silence is an entry in a ConfigMap of the problem's namespace, so RBAC decides who may add one.
+"""
+
+import argparse
+import time
+from collections.abc import Collection, Mapping
+
+from edgekube.api.edge.problems import INCOMPLETE, SILENCES
+from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.cli.names import not_found
+from edgekube.cli.parsing import add_namespace, argument_type, describe
+from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.status.cluster import read_problems
+from edgekube.lib.clock import format_time
+from edgekube.lib.formats.duration import parse_option_duration
+
+
+def add_silence(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `edgekube alert silence`."""
+    describe(
+        parser,
+        """
+        A silenced problem and its effects send no alerts, and do not make `edgekube status` fail. The silence
+        also applies if the problem returns. It does not cover other subjects that get the problem later.
+        """,
+        examples="""
+        # Accept the weak Wi-Fi signal of one node
+        edgekube alert silence WeakWifi node/pi2
+
+        # Silence all nodes that are offline now, for two days
+        edgekube alert silence Offline --for 48h
+        """,
+    )
+    parser.add_argument(
+        "--for",
+        dest="seconds",
+        type=argument_type(parse_option_duration),
+        metavar="DURATION",
+        help="end the silence after this time, such as 12h (default: never)",
+    )
+    _add_selection(parser)
+
+
+def add_unsilence(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `edgekube alert unsilence`."""
+    describe(
+        parser,
+        "You can also remove the silence of a problem that has ended.",
+        examples="""
+        # Report the weak Wi-Fi signal of a node again
+        edgekube alert unsilence WeakWifi node/pi2
+        """,
+    )
+    _add_selection(parser)
+
+
+def _add_selection(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("reason", metavar="REASON", help="the reason that `edgekube status` prints")
+    parser.add_argument(
+        "subject",
+        nargs="*",
+        metavar="KIND/NAME",
+        help="what has the problem (default: everything that has it)",
+    )
+    add_namespace(parser, "select only problems in this namespace (default: all namespaces)")
+
+
+def run_silence(options: argparse.Namespace) -> int:
+    """Silence the selected current problems."""
+    end = "" if options.seconds is None else format_time(time.time() + options.seconds)
+    with open_server_session(options) as session:
+        listed, _ = read_problems(session, options.namespace)
+        problems = {each.id: each for each in listed.items if each.reason not in INCOMPLETE}
+        selected = _select("problem", problems, options=options)
+        # The members of a group are silenced one by one, so that a node that fails later is reported.
+        groups = {key for key in selected if problems[key].members}
+        members = {key for key, each in problems.items() if each.folded_into in groups}
+        _write(session, dict.fromkeys((selected | members) - groups, end))
+    return 0
+
+
+def run_unsilence(options: argparse.Namespace) -> int:
+    """Remove the selected silences."""
+    selector = f"metadata.name={SILENCES}"
+    with open_server_session(options) as session:
+        try:
+            found = session.get(CONFIG_MAPS.path(options.namespace), fieldSelector=selector)["items"]
+        except Forbidden:
+            found = session.get(CONFIG_MAPS.path(session.namespace), fieldSelector=selector)["items"]
+        ids = [f"{each['metadata']['namespace']}/{name}" for each in found for name in each.get("data", ())]
+        _write(session, dict.fromkeys(_select("silence", ids, options=options)))
+    return 0
+
+
+def _select(what: str, ids: Collection[str], *, options: argparse.Namespace) -> set[str]:
+    """Return the IDs that the arguments name, or raise UsageError. An ID is NAMESPACE/KIND.NAME.REASON."""
+    subject = " ".join(options.subject)
+    selected = set()
+    for key in ids:
+        namespace, _, full_name = key.partition("/")
+        rest, _, reason = full_name.rpartition(".")
+        kind, _, name = rest.partition(".")
+        if options.reason.lower() in {reason, full_name, key}:
+            forms = {"", name, f"{kind}/{name}", f"{namespace}/{name}", f"{kind}/{namespace}/{name}"}
+            if "/".join(subject.lower().split()) in forms:
+                selected.add(key)
+    if not selected:
+        raise not_found(what, f"{options.reason} {subject}".strip(), ids)
+    return selected
+
+
+def _write(session: Session, ends: Mapping[str, str | None]) -> None:
+    """Set the end of each problem's silence. None removes the silence."""
+    changes: dict[str, dict[str, str | None]] = {}
+    for key, end in sorted(ends.items()):
+        namespace, _, name = key.partition("/")
+        changes.setdefault(namespace, {})[name] = end
+    for namespace, data in changes.items():
+        path = CONFIG_MAPS.path(namespace)
+        body = {"metadata": {"name": SILENCES}, "data": data}
+        try:
+            session.patch(f"{path}/{SILENCES}", body)
+        except NotFound:
+            session.client.send("POST", path, body)
+        for name, end in data.items():
+            state = "unsilenced" if end is None else f"silenced until {end}" if end else "silenced"
+            print(f"{namespace}/{name} {state}")
