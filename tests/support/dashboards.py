@@ -72,6 +72,7 @@ class Fleet:
             self.informers,
             options=options,
             history_file=history_file,
+            server_backup_time=lambda: "2026-01-31T03:00:00Z",
             servers=ServerChecks("pi0", self.server_problems),
         )
         self.monitor = self.dashboards.problems

@@ -47,6 +47,8 @@ def generate() -> dict[str, bytes]:
         "faults": _reasons(messages.Fault),
         "fleet_entities": _entities(home_assistant.FLEET_STATES),
         "node_entities": _entities(home_assistant.BOARD_STATES | home_assistant.BOARD_MEASUREMENTS),
+        "volume_entities": _entities(home_assistant.VOLUME_STATES),
+        "rollout_entities": _entities(home_assistant.ROLLOUT_STATES),
         "workload_entities": _entities(home_assistant.WORKLOAD_STATES),
     }
     template = Template(Path(__file__).with_name("mqtt-topics.md.in").read_text())

@@ -245,7 +245,7 @@ class ControlPlane:
             downward=downward,
             history_file=self.history_file,
             servers=self.health.servers,
-            backups=self.backups.leader_part(informers),
+            backups=self.backups,
         )
         return self.leader
 

@@ -31,6 +31,7 @@ from edgekube.server.app.config import component_client, controller_options, sch
 from edgekube.server.app.dashboards.leader import Dashboards
 from edgekube.server.app.signing import board_renewer
 from edgekube.server.app.tunnel_relay import RelayProcess
+from edgekube.server.backups.service import BackupService
 from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.controllers.all_controllers import build_controllers
 from edgekube.server.health.history_file import HistoryFile
@@ -156,7 +157,7 @@ class Leader:
         downward: Transport,
         history_file: HistoryFile,
         servers: ServerChecks,
-        backups: Runnable,
+        backups: BackupService,
     ) -> None:
         manager = component_client(api, "system:kube-controller-manager")
         self.hub = hub = build_hub(
@@ -188,6 +189,7 @@ class Leader:
             history_file=history_file,
             servers=servers,
             object_checks=objects.checks(),
+            server_backup_time=backups.server_backup_time,
         )
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)
@@ -198,7 +200,7 @@ class Leader:
             relay,
             objects,
             self.dashboards,
-            backups,
+            backups.leader_part(informers),
         ]
 
     async def run(self) -> None:

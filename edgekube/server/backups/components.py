@@ -37,14 +37,14 @@ class Components:
         self._settings = settings
         writer = ObjectWriter(client, volumes)
         self.destination = DestinationConnection(settings)
-        self._server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
+        self.server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
         self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
         self.administration = Administration(
             settings,
             self.destination,
             volumes=writer,
             snapshots=snapshots,
-            on_server_backup=self._server.retry,
+            on_server_backup=self.server.retry,
         )
 
     def schedules(self, volumes: Informer[LocalVolume]) -> Callable[[], Awaitable[None]]:
@@ -54,7 +54,7 @@ class Components:
             ObjectWriter(self._client, volumes),
             settings=self._settings,
             destination=self.destination,
-            on_first_backup=self._server.request_backup,
+            on_first_backup=self.server.request_backup,
         )
         controller = Controller[Key]("volume-backups", schedule, workers=3)
         controller.watch(volumes, lambda volume: [key_of(volume)])
@@ -69,7 +69,7 @@ class Components:
                     controller.queue.add(key_of(volume))
                 change = settings.changed.until_changed(settings.encoded, settings.encoded())
                 if settings.encoded():
-                    await race(supervise(Component("server-backups", self._server.run)), change)
+                    await race(supervise(Component("server-backups", self.server.run)), change)
                 else:
                     await change
-                self._server.request_backup()
+                self.server.request_backup()

@@ -45,6 +45,8 @@ class ServerSchedule:
         self._problems = problems
         self._wake = asyncio.Event()
         self._is_outdated = False
+        self.last_backup = 0
+        """The Unix time of the newest backup, or 0 if it is unknown."""
 
     def request_backup(self) -> None:
         """Upload a snapshot soon, because a recovery would need something that the last one lacks."""
@@ -64,15 +66,16 @@ class ServerSchedule:
                 try:
                     configuration = self._settings.current()
                     async with self._destination.open() as repositories:
-                        last = await self._back_up(repositories, configuration)
+                        self.last_backup = await self._back_up(repositories, configuration)
                         self._report(await self._maintain(repositories, configuration))
                 except (StatusError, StoreError) as error:
                     self._report(f"the backup of the server failed: {error}")
                     await wait_for_event(self._wake, backoff.next(FAILED))
                 else:
                     backoff.forget(FAILED)
-                    await self._wait_until_due(configuration.schedule, last)
+                    await self._wait_until_due(configuration.schedule, self.last_backup)
         finally:
+            self.last_backup = 0
             self._problems.clear(FAILED)
 
     async def _wait_until_due(self, schedule: str, last: float) -> None:

@@ -19,6 +19,7 @@ from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.typed import Client
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
+from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component
 from edgekube.server.backups.settings import BackupError, Settings
@@ -95,6 +96,10 @@ class BackupService:
             return self._settings.stored()
         except BackupError:
             return backups.BackupConfiguration()  # The leader reports the invalid Secret.
+
+    def server_backup_time(self) -> str:
+        """Return the time of the server's newest backup at the destination, or "" if it is unknown."""
+        return format_time(self._components.server.last_backup) if self._components else ""
 
     def leader_part(self, informers: Informers) -> Component:
         """Return the work of the leader, which uses the leader's informers."""

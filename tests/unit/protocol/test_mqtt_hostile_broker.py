@@ -60,7 +60,11 @@ async def test_mqtt_client_disconnects_from_a_broker_that_is_silent_or_sends_ove
 
 async def test_dashboard_publisher_tracks_a_limited_number_of_node_names_from_retained_mqtt_messages():
     publisher = RetainedPublisher(
-        MemoryTransport(MemoryBroker(), client_id="a"), DashboardTopics("c"), caches={"node": ()}, problems=()
+        MemoryTransport(MemoryBroker(), client_id="a"),
+        DashboardTopics("c"),
+        server_backup_time=str,
+        caches={"node": ()},
+        problems=(),
     )
     for number in range(MAX_SUBJECTS + 1):
         publisher._availability_received(Message(f"edgekube/c/node/{number}/availability", b"x", retain=True))

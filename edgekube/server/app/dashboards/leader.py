@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE, SILENCES
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, SECRETS
@@ -51,6 +51,7 @@ class Dashboards:
         history_file: HistoryFile,
         servers: ServerChecks,
         object_checks: Iterable[Check] = (),
+        server_backup_time: Callable[[], str],
     ) -> None:
         self._api = api
         self._history_file = history_file
@@ -84,6 +85,7 @@ class Dashboards:
                 problems=self.problems,
                 diagnose=workloads.problem_of,
                 volumes=volumes.summaries,
+                server_backup_time=server_backup_time,
                 own=dashboard_broker_options(options),
                 commanding=lambda key: Client(
                     api.local(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),

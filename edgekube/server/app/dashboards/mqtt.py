@@ -75,6 +75,7 @@ class MqttDashboards:
         problems: The source of the list of problems.
         diagnose: Returns the problem of a workload.
         volumes: The summaries of the local volumes.
+        server_backup_time: Returns the time of the server's newest backup at the backup destination.
         own: The settings of the server's built-in broker for dashboard clients.
         commanding: A function that takes a broker's name and returns an API client. That client executes the
             commands that arrive from the broker.
@@ -91,11 +92,13 @@ class MqttDashboards:
         problems: ProblemMonitor,
         diagnose: Callable[[Subject], Problem | None],
         volumes: Lister[VolumeSummary],
+        server_backup_time: Callable[[], str],
         own: BrokerOptions,
         commanding: Callable[[str], Client],
     ) -> None:
         self._client = client
         self._own = own
+        self._server_backup_time = server_backup_time
         self._problems = problems
         self._diagnose = diagnose
         self._nodes = informers.of(NODES)
@@ -193,7 +196,13 @@ class MqttDashboards:
                 max_reconnect_seconds=RECONNECT_SECONDS,
             )
         )
-        publisher = RetainedPublisher(transport, topics, caches=self._caches, problems=self._problems)
+        publisher = RetainedPublisher(
+            transport,
+            topics,
+            caches=self._caches,
+            problems=self._problems,
+            server_backup_time=self._server_backup_time,
+        )
         commands = CommandHandler(
             transport,
             topics,

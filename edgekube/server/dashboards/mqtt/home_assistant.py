@@ -10,7 +10,7 @@ from typing import Any
 from edgekube import __version__
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.lib.json_types import JsonObject
-from edgekube.server.dashboards.mqtt.topics import FLEET, NODE, DashboardTopics, TopicSubject
+from edgekube.server.dashboards.mqtt.topics import FLEET, NODE, VOLUME, DashboardTopics, TopicSubject
 
 EXPIRE_SECONDS = 900
 """Home Assistant shows a measurement as unavailable if it is not repeated within this time."""
@@ -35,6 +35,18 @@ def _flag(name: str, device_class: str) -> JsonObject:
 def _measurement(name: str, unit: str = "", **extra: Any) -> JsonObject:
     units = {"unit_of_measurement": unit, "suggested_display_precision": 0} if unit else {}
     return _sensor(name, state_class="measurement", expire_after=EXPIRE_SECONDS, **units, **extra)
+
+
+def _time(name: str, field: str, **extra: Any) -> JsonObject:
+    # Home Assistant shows "None" as unknown, but logs an error for an empty string.
+    template = f"{{{{ value_json.{field} or None }}}}"
+    return _sensor(name, device_class="timestamp", value_template=template, **extra)
+
+
+def _wave_total(name: str, field: str, *, icon: str) -> JsonObject:
+    return _measurement(
+        name, icon=icon, value_template=f"{{{{ value_json.waves | sum(attribute='{field}') }}}}"
+    )
 
 
 def _attributes(*fields: str) -> str:
@@ -62,7 +74,7 @@ HEALTH_STATES = {
         json_attributes_template=_attributes("command"),
     ),
 }
-"""The entities that the fleet, nodes and workloads have in common, by field of the state message."""
+"""The entities that the fleet, nodes, workloads and volumes share, by field of the state message."""
 BOARD_STATES = {
     "online": _flag("Connection", "connectivity"),
     **HEALTH_STATES,
@@ -88,6 +100,27 @@ FLEET_STATES = {
     "nodesReady": _measurement("Nodes ready", icon="mdi:check"),
     "workloads": _measurement("Workloads", icon="mdi:cube-outline"),
     "workloadsReady": _measurement("Workloads ready", icon="mdi:check"),
+    "serverBackupTime": _time("Last server backup", "serverBackupTime"),
+    "backupProblem": _flag("Backups", "problem"),
+}
+VOLUME_STATES = {
+    **HEALTH_STATES,
+    "node": _sensor("Node", icon="mdi:raspberry-pi"),
+    "usedBytes": _measurement("Size", "B", device_class="data_size"),
+    "backupTime": _time("Last backup", "backupTime"),
+    "copyTime": _time(
+        "Last standby copy", "copyTime", json_attributes_template=_attributes("standbys", "copyIsCurrent")
+    ),
+}
+ROLLOUT_STATES = {
+    "phase": _sensor(
+        "Phase",
+        icon="mdi:update",
+        json_attributes_template=_attributes("reason", "message", "images", "since"),
+    ),
+    "total": _wave_total("Nodes", "total", icon="mdi:raspberry-pi"),
+    "updated": _wave_total("Nodes updated", "updated", icon="mdi:check"),
+    "failed": _wave_total("Nodes failed", "failed", icon="mdi:alert-circle-outline"),
 }
 WORKLOAD_STATES = {**HEALTH_STATES, "ready": _measurement("Pods ready", icon="mdi:cube-outline")}
 LAST_COMMAND = _sensor(
@@ -154,6 +187,14 @@ def workload_device(subject: TopicSubject, topics: DashboardTopics) -> JsonObjec
         return None
     device_info = {"name": str(subject.key), "model": subject.kind, "via_device": topics.device_id(FLEET)}
     return _device(subject, device_info, entities=WORKLOAD_STATES, commands=("restart",), topics=topics)
+
+
+def object_device(subject: TopicSubject, topics: DashboardTopics) -> JsonObject:
+    """Return the MQTT discovery payload that registers a volume or a staged rollout as a device."""
+    name = f"{subject.kind.title()} {subject.key}"
+    device_info = {"name": name, "model": subject.kind, "via_device": topics.device_id(FLEET)}
+    entities = VOLUME_STATES if subject.kind == VOLUME else ROLLOUT_STATES
+    return _device(subject, device_info, entities=entities, commands=(), topics=topics)
 
 
 def _device(

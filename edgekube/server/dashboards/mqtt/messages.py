@@ -46,6 +46,10 @@ class FleetState(_Payload, frozen=True, kw_only=True):
     """The number of Deployments, StatefulSets and DaemonSets."""
     workloads_ready: int
     """The number of workloads that have no problem and all of whose pods are ready."""
+    server_backup_time: str
+    """The time of the server's newest backup at the backup destination, or an empty string if unknown."""
+    backup_problem: bool
+    """Whether the backups of the server or of a volume have a problem."""
 
 
 class NodeState(_Payload, frozen=True, kw_only=True):
@@ -167,6 +171,8 @@ class VolumeState(_Payload, frozen=True, kw_only=True):
     """Whether the volume needs attention."""
     problems: tuple[str, ...]
     """The types of all problems, with the worst first."""
+    summary: str
+    """The summary of the worst problem, or else the status."""
     message: str
     """The details of the worst problem, or an empty string."""
     remedy: str

@@ -18,7 +18,12 @@ from edgekube.api.kinds.edgekube_v1 import (
     VolumeSummary,
 )
 from edgekube.lib.json_types import JsonObject
-from edgekube.server.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
+from edgekube.server.dashboards.mqtt.home_assistant import (
+    board_device,
+    fleet_device,
+    object_device,
+    workload_device,
+)
 from edgekube.server.dashboards.mqtt.messages import (
     FleetState,
     NodeState,
@@ -44,6 +49,8 @@ MAX_PROBLEMS = 20
 """The number of problems in the fleet's state. Home Assistant does not record attributes above 16 KiB."""
 NAMED_PROBLEMS = 2
 """The number of problems in the fleet's summary."""
+BACKUP_REASONS = ("Backup", "ServerBackup", "Snapshot")
+"""The prefixes of the reasons that concern backups."""
 BYTES_PER_KILOBIT = 125
 MAX_ROLLOUT_BYTES = 48_000
 """The size limit for the state of a rollout. The server's own broker accepts packets of up to 64 KiB."""
@@ -170,10 +177,7 @@ def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: Dashb
     room = MAX_ROLLOUT_BYTES - len(msgspec.json.encode(state))
     count = sum(size <= room for size in accumulate(len(msgspec.json.encode(node)) + 1 for node in nodes))
     state = msgspec.structs.replace(state, nodes=tuple(nodes[:count]), omitted_nodes=len(nodes) - count)
-    return {
-        topics.of(subject, "availability"): ONLINE,
-        topics.of(subject, "state"): msgspec.json.encode(state),
-    }
+    return _messages(subject, topics, device=object_device(subject, topics), availability=ONLINE, state=state)
 
 
 def plan_volume(
@@ -195,14 +199,12 @@ def plan_volume(
         backup_time=volume.backup_time,
         problem=any(each.severity != "Info" for each in problems),
         problems=tuple(each.reason for each in problems),
+        summary=worst.summary.removesuffix(".") if worst else volume.status,
         message=worst.message if worst else "",
         remedy=worst.remedy if worst else "",
         command=worst.command if worst else "",
     )
-    return {
-        topics.of(subject, "availability"): ONLINE,
-        topics.of(subject, "state"): msgspec.json.encode(state),
-    }
+    return _messages(subject, topics, device=object_device(subject, topics), availability=ONLINE, state=state)
 
 
 def plan_fleet(
@@ -210,6 +212,7 @@ def plan_fleet(
     workloads: Mapping[TopicSubject, Any],
     *,
     problems: ProblemList,
+    server_backup_time: str = "",
     topics: DashboardTopics,
 ) -> Retained:
     """Return the retained MQTT messages that summarize the health of all servers, nodes and workloads.
@@ -252,6 +255,10 @@ def plan_fleet(
         nodes_ready=nodes_ready,
         workloads=workload_count,
         workloads_ready=workloads_ready,
+        server_backup_time=server_backup_time,
+        backup_problem=any(
+            each.reason.startswith(BACKUP_REASONS) for each in problems.items if not each.is_silenced
+        ),
     )
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 

@@ -1,7 +1,7 @@
 """Keep the retained messages on an MQTT broker in sync with the state of nodes and workloads."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from edgekube.api.resource import Key, key_of
@@ -65,11 +65,13 @@ class RetainedPublisher:
         *,
         caches: Mapping[str, Lister[Any]],
         problems: ProblemMonitor,
+        server_backup_time: Callable[[], str],
     ) -> None:
         self._transport = transport
         self._topics = topics
         self._caches = caches
         self._problems = problems
+        self._server_backup_time = server_backup_time
         self._sent: dict[TopicSubject, dict[str, int]] = {}
         """The hashes of the payloads that the broker has, by subject and topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
@@ -150,6 +152,7 @@ class RetainedPublisher:
                     for each in cache
                 },
                 problems=self._problems.current,
+                server_backup_time=self._server_backup_time(),
                 topics=self._topics,
             )
         found = None if self._is_withdrawn else self._caches[subject.kind].get(subject.key)

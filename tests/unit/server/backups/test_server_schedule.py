@@ -48,7 +48,8 @@ async def test_failure_is_reported_until_the_work_has_been_repeated(disk, comman
             schedule.retry()
         await asyncio.sleep(120)
         assert not problems.current
-    (record,) = await disk.repositories.records()
+        (record,) = await disk.repositories.records()
+        assert schedule.last_backup == record.time
     assert (record.number, record.snapshot != earlier) == (2, True)
 
 

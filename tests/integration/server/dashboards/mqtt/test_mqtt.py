@@ -139,8 +139,10 @@ async def test_staged_rollout_is_published_by_wave_and_node_and_a_rollback_is_a_
     await fleet.client.patch(STAGED_ROLLOUTS, key, {"spec": {"abortedRevision": "5d"}})
     await until(lambda: not subscriber.json(f"{FLEET}/state")["problem"])
     assert subscriber.json(f"{FLEET}/state")["workloads"] == 1
+    assert not subscriber.json(f"{FLEET}/state")["backupProblem"]
+    assert CONFIG.replace("node_pi_barn", "rollout_default_deployment-web") in subscriber
     await fleet.client.delete(STAGED_ROLLOUTS, key)
-    await until(lambda: not any("/rollout/" in each for each in subscriber))
+    await until(lambda: not any("rollout" in each for each in subscriber))
 
 
 async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_assistant_restarts(
@@ -350,5 +352,9 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
     await until(lambda: subscriber.json(f"{FLEET}/state").get("health") == "Critical")
     (problem,) = subscriber.json(f"{FLEET}/state")["problems"]
     assert problem["summary"] == "Volume default/db could not be backed up."
+    state = subscriber.json(f"{FLEET}/state")
+    assert (state["backupProblem"], state["serverBackupTime"]) == (True, "2026-01-31T03:00:00Z")
+    device = await until(lambda: subscriber.json(CONFIG.replace("node_pi_barn", "volume_default_db")))
+    assert device["components"]["backupTime"]["availability"] == [{"topic": f"{FLEET}/availability"}]
     await fleet.client.delete(LOCAL_VOLUMES, Key("", "pvc-db"))
-    await until(lambda: not any("/volume/" in each for each in subscriber))
+    await until(lambda: not any("volume" in each for each in subscriber))
