@@ -66,9 +66,12 @@ def test_flapping_is_damped_and_the_final_state_is_sent(final, last):
 @pytest.mark.parametrize("hidden", [{"is_silenced": True}, {"folded_into": "cause"}, {"severity": "Info"}])
 def test_hidden_problem_is_neither_new_nor_resolved(hidden):
     owner = Owner()
-    assert owner.receive(listed("pi", **hidden)) == []
-    assert owner.receive(PI) == [NEW]
-    assert owner.receive(listed("pi", **hidden)) + owner.receive(PI) == []
+    assert owner.receive(listed("pi", "UnderVoltage", **hidden)) == []
+    assert owner.receive(listed("pi", "UnderVoltage")) == [NEW]
+    assert (
+        owner.receive(listed("pi", "UnderVoltage", **hidden)) + owner.receive(listed("pi", "UnderVoltage"))
+        == []
+    )
     assert owner.receive() == [RESOLVED]
 
 
