@@ -45,6 +45,10 @@ class CronError(EdgekubeError, ValueError):
     """A cron schedule cannot be parsed."""
 
 
+class UnknownTimeZone(CronError):
+    """The time zone of a schedule does not exist."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Field:
     name: str
@@ -154,11 +158,11 @@ def named_time_zone(name: str) -> tzinfo:
         return UTC
     if _ZONE.fullmatch(name) is None:
         # Check the name first, because zoneinfo uses it as a file path and as a Python package name.
-        raise CronError(f"unknown time zone {name}")
+        raise UnknownTimeZone(f"unknown time zone {name}")
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
-        raise CronError(f"unknown time zone {name}") from error
+        raise UnknownTimeZone(f"unknown time zone {name}") from error
 
 
 def _duration(text: str) -> float:

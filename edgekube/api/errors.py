@@ -44,8 +44,9 @@ class StatusError(EdgekubeError):
         uid: str = "",
         causes: Sequence[Cause] = (),
         retry_after: int = 0,
+        problem_reason: str = "",
     ) -> None:
-        super().__init__(message)
+        super().__init__(message, problem_reason=problem_reason)
         self.message = message
         self.group = group
         self.kind = kind

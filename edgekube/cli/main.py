@@ -106,7 +106,7 @@ def main() -> None:
             if not isinstance(each, EdgekubeError | OSError | UnicodeError):
                 raise
             print(
-                escape_controls(_with_hints(format_error(each)) + _pointer(each, sys.argv[1:])),
+                escape_controls(_with_hints(each) + _pointer(each, sys.argv[1:])),
                 file=sys.stderr,
             )
         code = 1
@@ -125,16 +125,19 @@ def _pointer(error: BaseException, words: Sequence[str]) -> str:
     return f" (see {section})" if SERVICE_COMMANDS.intersection(words[:1]) else f"\nSee {section}"
 
 
-def _with_hints(message: str) -> str:
-    """Add a hint to an error message if the local cluster may have been stopped or recreated.
+def _with_hints(error: Exception) -> str:
+    """Return the message of an error, with a hint if the local cluster may have been stopped or recreated.
 
     Also rewrite the commands in the message so that they work when pasted into the user's shell.
     """
     from edgekube.cli import hints  # noqa: PLC0415 - only for errors
+    from edgekube.cli.status.connection import reason_of  # noqa: PLC0415 - only for errors
 
-    if LOCAL_SERVER in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110 - avoids importing pathlib
+    message = format_error(error)
+    reason = reason_of(error) if os.path.exists(LOCAL_DATA) else ""  # noqa: PTH110 - avoids importing pathlib
+    if reason == "ConnectionRefused" and LOCAL_SERVER in message:
         message += "\nIs the cluster on this machine stopped? Start it: sudo edgekube up"
-    elif "failed to verify certificate" in message and os.path.exists(LOCAL_DATA):  # noqa: PTH110
+    elif reason == "CertificateInvalid":
         message += (
             "\nWas the cluster on this machine recreated? Update your credentials: sudo edgekube "
             "user kubeconfig --merge"

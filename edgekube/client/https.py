@@ -13,6 +13,7 @@ from edgekube.api.errors import Unauthorized, from_tree
 from edgekube.client.base import METHODS, ApiRequest, RawWatchEvent, Unreachable
 from edgekube.client.errors import KubeconfigError, error_of
 from edgekube.client.kubeconfig import ClientConfig
+from edgekube.lib.net.client_errors import describe_client_error
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 """The timeout for opening a connection."""
@@ -60,7 +61,7 @@ class HttpsTransport:
             try:
                 yield
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise Unreachable(f"{self.config.server}: {str(error) or type(error).__name__}") from error
+                raise Unreachable(f"{self.config.server}: {describe_client_error(error)}") from error
         except (Unreachable, Unauthorized):
             with suppress(KubeconfigError, OSError, ValueError):
                 if self._reload and (config := await asyncio.to_thread(self._reload)) != self.config:

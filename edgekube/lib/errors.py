@@ -1,6 +1,9 @@
 """The base class of edgekube's exceptions, and functions that help to report any error."""
 
 from collections.abc import Iterator, Sequence
+from typing import TypeVar
+
+E = TypeVar("E", bound="EdgekubeError")
 
 
 class EdgekubeError(Exception):
@@ -30,6 +33,31 @@ def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
             yield from leaf_exceptions(each)
     else:
         yield error
+
+
+def problem_reason_of(error: BaseException | None) -> str:
+    """Return the problem reason of an error or of the nearest error that caused it, or "" if none has one."""
+    while error is not None:
+        if isinstance(error, EdgekubeError) and error.problem_reason:
+            return error.problem_reason
+        error = error.__cause__
+    return ""
+
+
+def combine_attempts(
+    errors: Sequence[Exception], error_type: type[E], *, least_relevant: Sequence[str] = ()
+) -> E:
+    """Return one error for the failures of an attempt and its fallbacks, so that none hides another.
+
+    It has all their messages, and the problem reason of the first.
+
+    Args:
+        least_relevant: The reasons that are moved to the end, in this order.
+    """
+    ranks = {reason: rank for rank, reason in enumerate(least_relevant)}
+    ordered = sorted(errors, key=lambda error: ranks.get(problem_reason_of(error), -1))
+    message = "; ".join(dict.fromkeys(map(str, ordered)))
+    return error_type(message, problem_reason=problem_reason_of(next(iter(ordered), None)))
 
 
 def public_description(error: BaseException) -> str:

@@ -178,6 +178,8 @@ class QuotaDecision:
     """The reason why the write is rejected, or "" if it is allowed."""
     charges: tuple[tuple[str, Mapping[str, str]], ...] = ()
     """Pairs of a quota's name and the usage to add to that quota."""
+    cause: str = ""
+    """The reason in the problem catalog for the refusal."""
 
 
 def decide(
@@ -201,7 +203,9 @@ def decide(
         name = quota["metadata"]["name"]
         limited = sorted(filter(evaluator.names, hard))
         if missing := evaluator.missing(limited, obj):
-            return QuotaDecision(f"failed quota: {name}: must specify {missing}")
+            return QuotaDecision(
+                f"failed quota: {name}: must specify {missing}", cause="QuotaRequiresResources"
+            )
         if unknown := [n for n in limited if n not in used]:
             return QuotaDecision(f"status unknown for quota: {name}, resources: {','.join(unknown)}")
         # If an update moves an object into the scope of a quota, its full usage is charged.
@@ -219,7 +223,8 @@ def decide(
         if exceeded:
             return QuotaDecision(
                 f"exceeded quota: {name}, requested: {_pretty(requested, exceeded)}, "
-                f"used: {_pretty(used, exceeded)}, limited: {_pretty(hard, exceeded)}"
+                f"used: {_pretty(used, exceeded)}, limited: {_pretty(hard, exceeded)}",
+                cause="QuotaExceeded",
             )
         if requested:
             charges.append((name, requested))

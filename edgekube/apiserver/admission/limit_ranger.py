@@ -35,4 +35,4 @@ class LimitRanger:
             return
         ranges = await self._storage.list(LIMIT_RANGES, target.namespace)
         if ranges and (problems := CHECKS[plural](attributes.obj, ranges)):
-            raise attributes.forbid(limit_range.join_errors(problems))
+            raise attributes.forbid(limit_range.join_errors(problems), cause="LimitRangeViolated")

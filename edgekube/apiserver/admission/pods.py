@@ -63,7 +63,8 @@ class ServiceAccount:
         if account is None:
             raise attributes.forbid(
                 f"error looking up service account {attributes.target.namespace}/{name}: "
-                f'serviceaccount "{name}" not found'
+                f'serviceaccount "{name}" not found',
+                cause="ServiceAccountMissing",
             )
         if attributes.verb == "create":
             _inherit(spec, account)

@@ -20,6 +20,7 @@ from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.tasks import time_limit
@@ -139,7 +140,7 @@ async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: flo
                     f"prevented the request from succeeding: {response.status}"
                 )
     except aiohttp.ClientError as error:
-        raise WebhookError(str(error) or type(error).__name__) from error
+        raise OSError(describe_client_error(error)) from error
     return _decode_response(raw)
 
 

@@ -23,6 +23,7 @@ from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.tasks import time_limit
 
@@ -169,7 +170,7 @@ class AvailabilityProber:
                     response.headers.get("ETag", ""),
                 )
         except (aiohttp.ClientError, InvalidCaBundle) as error:
-            raise OSError(str(error) or type(error).__name__) from error
+            raise OSError(describe_client_error(error)) from error
 
 
 async def _read_limited(content: "aiohttp.StreamReader", max_bytes: int) -> bytes:

@@ -16,6 +16,7 @@ from edgekube.apiserver.aggregation.extension_server import (
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.apiserver.proxy.handler import CONNECT_SECONDS, HOP_BY_HOP_HEADERS, reject_dot_segments, relay
+from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.single_use_connector import SingleUseConnector
 
@@ -64,7 +65,9 @@ class AggregatedProxy:
                 headers = _headers(raw, request, remote.host)
                 return await relay(raw, request, session, url, headers, server_hostname=remote.host)
             except (ClientError, InvalidCaBundle, OSError, TimeoutError) as error:
-                raise ServiceUnavailable(f"error trying to reach service: {error}", retry_after=1) from error
+                raise ServiceUnavailable(
+                    f"error trying to reach service: {describe_client_error(error)}", retry_after=1
+                ) from error
 
 
 def _headers(raw: web.BaseRequest, request: Request, host: str) -> list[tuple[str, str]]:

@@ -81,8 +81,8 @@ class Attributes(msgspec.Struct, kw_only=True):
         """The subresource that is written, or "" for the main resource."""
         return self.target.subresource
 
-    def forbid(self, reason: str) -> Forbidden:
-        """Return the Forbidden error that rejects this write for the given reason."""
+    def forbid(self, reason: str, *, cause: str = "") -> Forbidden:
+        """Return the Forbidden error that rejects this write. `cause` becomes its `problem_reason`."""
         resource = self.target.resource
         name = self.name
         return Forbidden(
@@ -90,6 +90,7 @@ class Attributes(msgspec.Struct, kw_only=True):
             group=resource.group,
             kind=resource.plural,
             name=name,
+            problem_reason=cause,
         )
 
     async def run_callbacks(self, *, written: bool) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.pod_node import topology_labels
@@ -78,7 +79,7 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Json
                 pod["metadata"].setdefault(field, {}).update(meta[field])
         status = pod.setdefault("status", {})
         status.pop("nominatedNodeName", None)
-        others = [c for c in status.get("conditions") or () if c["type"] != "PodScheduled"]
+        others = [c for c in status.get("conditions") or () if c["type"] not in {"PodScheduled", CAUSE}]
         condition = {"type": "PodScheduled", "status": "True", "lastTransitionTime": format_time(utcnow())}
         status["conditions"] = [
             *others,

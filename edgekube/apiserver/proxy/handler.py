@@ -34,6 +34,7 @@ from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.serving.responses import Hold, pieces_of
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
+from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.single_use_connector import SingleUseConnector
 from edgekube.lib.workers import WorkerThreads
@@ -161,7 +162,9 @@ class ProxyHandler:
             try:
                 return await _forward(raw, request, pages, request_info.rest)
             except (ClientError, TimeoutError) as error:
-                raise ServiceUnavailable(f"error trying to reach service: {error}") from error
+                raise ServiceUnavailable(
+                    f"error trying to reach service: {describe_client_error(error)}"
+                ) from error
 
     async def _service(self, request_info: RequestInfo, target: ProxyTarget) -> Endpoint:
         found = await self._dialer.find(request_info.namespace, target.name, target.port)

@@ -1,6 +1,7 @@
 """Explain why the API server could not be queried. The functions in this module do no I/O."""
 
 import errno
+import re
 import socket
 import ssl
 from urllib.parse import urlsplit
@@ -35,7 +36,8 @@ def reason_of(error: BaseException) -> str:
     """Return the problem reason for a failed connection, authentication or authorization, or else ""."""
     if isinstance(error, Forbidden):
         # Admission also answers with Forbidden, for example for an exceeded quota. A role does not fix that.
-        return "Forbidden" if 'User "' in str(error) else ""
+        # Kubernetes has no field for the difference, so compare the part that no webhook or policy can write.
+        return "Forbidden" if re.match(r'(\S+ ("[^"]*" )?is )?forbidden: User "', str(error)) else ""
     return explain(error, "").reason if isinstance(error, Unreachable | Unauthorized) else ""
 
 

@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.errors import NotFound, StatusError, is_namespace_terminating, is_rejection
 from edgekube.api.kinds import core_v1 as kinds
 from edgekube.api.names import with_suffix
@@ -88,6 +89,7 @@ class EventKey(msgspec.Struct, frozen=True, gc=False):
     type: str
     reason: str
     message: str
+    cause: str = ""
 
 
 class _WrittenEvent(msgspec.Struct, frozen=True, gc=False):
@@ -249,15 +251,16 @@ class EventRecorder:
         """
         self._sink.record(EventKey(_reference(about), self._component, NORMAL, reason, message))
 
-    def warning(self, about: InvolvedObject, reason: str, message: str) -> None:
+    def warning(self, about: InvolvedObject, reason: str, message: str, *, cause: str = "") -> None:
         """Record an event of the type Warning, which may require action from a user.
 
         Args:
             about: The object that the event is about.
             reason: A short CamelCase identifier, such as "FailedScheduling".
             message: The description for users.
+            cause: The reason in the problem catalog, if it is more specific than `reason`.
         """
-        self._sink.record(EventKey(_reference(about), self._component, WARNING, reason, message))
+        self._sink.record(EventKey(_reference(about), self._component, WARNING, reason, message, cause))
 
 
 def _reference(about: InvolvedObject) -> core_v1.ObjectReference:
@@ -275,6 +278,7 @@ def _event(event: EventKey, message: str, now: float, *, times: int, serial: int
             # As in client-go, the name is the object's name followed by a unique number.
             name=with_suffix(event.about.name, f".{int(now * 1e6) << 12 | serial & 0xFFF:x}"),
             namespace=event.about.namespace or "default",
+            annotations={CAUSE: event.cause} if event.cause else {},
         ),
         involved_object=event.about,
         type=event.type,

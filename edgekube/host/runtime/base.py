@@ -56,6 +56,8 @@ class RegistryUnavailable(ImagePullError):
 class PullTooLarge(RegistryUnavailable):
     """The pull would exceed its download limit, or its size cannot be determined."""
 
+    problem_reason = "ImagePullDeferred"
+
 
 class InvalidContainerSpec(ContainerRuntimeError):
     """The runtime cannot create a container with this spec (kubelet's CreateContainerError)."""

@@ -10,6 +10,8 @@ from edgekube.lib.net.hosts import is_loopback
 DOCKER_HUB = "docker.io"
 HUB_HOST = "registry-1.docker.io"
 """The host that serves the registry API of Docker Hub."""
+DIGEST_TAG_PREFIX = "edgekube-digest-"
+"""The start of the tags that stand for a digest on a node. They are never pulled from a registry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +32,12 @@ class ImageReference:
     def exact(self) -> str:
         """The image's full name, with the digest if there is one and otherwise with the tag."""
         return f"{self.repository}@{self.digest}" if self.digest else f"{self.repository}:{self.tag}"
+
+    @property
+    def as_tag(self) -> "ImageReference":
+        """This reference with a reserved tag in place of its digest, if it has one."""
+        tag = f"{DIGEST_TAG_PREFIX}{self.digest.replace(':', '-')}"[:128]
+        return ImageReference(self.host, self.path, tag) if self.digest else self
 
 
 def parse_reference(image: str) -> ImageReference:

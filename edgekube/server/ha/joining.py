@@ -208,9 +208,7 @@ async def _join_with_certificate(
     """
     generations = await peer_generations(paths, state)
     newest = max([state.generation, *generations.values()])
-    failure = StoreUnavailable(
-        f"cannot rejoin the control plane: none of the other servers responds ({', '.join(state.peers)})"
-    )
+    failures = []
     for address in [address for address, generation in generations.items() if generation == newest]:
         try:
             return await call_peer(
@@ -222,8 +220,9 @@ async def _join_with_certificate(
                 seconds=JOIN_TIMEOUT_SECONDS,
             )
         except StoreUnavailable as error:
-            failure = error
-    raise failure
+            failures.append(f"{address}: {error}")
+    causes = "; ".join(failures) or f"none of the other servers responds ({', '.join(state.peers)})"
+    raise StoreUnavailable(f"cannot rejoin the control plane: {causes}")
 
 
 def _join_with_token(options: ServerOptions, request: ServerJoinRequest) -> ServerJoinAnswer:

@@ -6,13 +6,11 @@ nodes fail for the reason that they do not have the volume.
 
 This module therefore first finds the nodes that suit the pod, which are those that match its node selection
 and have its volumes and devices. If there are none, or if none of them accepts pods, that is the cause.
-Otherwise, the cause is the reason in the message that comes from the scheduler's latest filter, because those
-nodes came closest to running the pod.
+Otherwise, it is the cause that the scheduler reports for the node that came closest to running the pod.
 
 The functions in this module do no I/O.
 """
 
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -20,17 +18,20 @@ from decimal import Decimal
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.resource_claims import driver_resources
 from edgekube.api.helpers import persistent_volumes, taints
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.pod_resources import Amounts, of_pod
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, storage_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
-from edgekube.server.health.pod_failures import GRACE_SECONDS, Failure, match_cause
+from edgekube.lib.errors import suggestion
+from edgekube.server.health.pod_failures import GRACE_SECONDS, Failure, cause_of_event, known_cause
 
 DEFAULT_SCHEDULER = "default-scheduler"
 FAULT_TAINT_PREFIXES = (
@@ -39,30 +40,8 @@ FAULT_TAINT_PREFIXES = (
     "edgekube.io/readonly-filesystem",
 )
 """The keys of the taints that the server sets on a node that is offline or has a fault."""
-_REASONS = {
-    "DeviceClaimInvalid": r"resourceclaim \S+ (not found|is being deleted)|device class|resourceclaims|cel ",
-    "DeviceClaimUnsatisfied": "cannot allocate all claims|resourceclaim not available",
-    "PodAntiAffinityConflict": "anti-affinity rules",
-    "PodAffinityUnsatisfied": "pod affinity rules",
-    "TopologySpreadUnsatisfied": r"topology spread constraints(?! \(missing)",
-    "TopologyLabelMissing": "missing required label",
-    "VolumeNodeConflict": "no available volume zone",
-    "ClaimInUse": "readwriteoncepod",
-    "InsufficientMemory": "insufficient (memory|hugepages)",
-    "InsufficientCPU": "insufficient cpu",
-    "InsufficientStorage": "insufficient ephemeral-storage",
-    "TooManyPods": "too many pods",
-    "HostPortInUse": "free ports",
-    "AgentTooOld": "required features",
-    "MemoryLimitsUnavailable": "no memory cgroup",
-}
-"""The scheduler's reasons, in the reverse order of its filters, as patterns for `match_cause`."""
 _SOLVED_BY_ANY_NODE = frozenset({"PodAntiAffinityConflict", "TopologySpreadUnsatisfied", "HostPortInUse"})
 """The causes that allow few pods on each node, so that one missing node leaves a pod without a place."""
-_CLAIM_CAUSES = {
-    "StorageClassMissing": r"storageclass\S* \S+ not found",
-    "AccessModeUnsupported": "unsupported access modes",
-}
 _UNAVAILABLE_MESSAGES = {
     "NodesCordoned": "A node that suits the pod is cordoned.",
     "NodesUnavailable": "A node that suits the pod does not accept pods because of a problem.",
@@ -82,6 +61,7 @@ class ObservedCluster:
     nodes: Lister[core_v1.Node]
     claims: Lister[core_v1.PersistentVolumeClaim]
     volumes: Lister[core_v1.PersistentVolume]
+    classes: Lister[storage_v1.StorageClass]
     warnings: Callable[[str], Sequence[core_v1.Event]]
     now: float
 
@@ -89,8 +69,9 @@ class ObservedCluster:
 def scheduling_failure(pod: core_v1.Pod, cluster: ObservedCluster) -> Failure | None:
     """Return why a pod has no node, or None if the scheduler may still be placing it."""
     refusal = next((each for each in pod.status.conditions if each.reason == "Unschedulable"), None)
+    reported = find_condition(pod.status.conditions, CAUSE)
     failure = Failure(
-        type="Unschedulable",
+        type=known_cause(reported.reason if reported else "") or "Unschedulable",
         message=refusal.message.partition(" preemption:")[0] if refusal else "",
         since=pod.metadata.creation_timestamp,
         pod=pod.metadata.name,
@@ -117,13 +98,18 @@ def _unattempted(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failure
 def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failure) -> Failure | None:
     """Return a failure if one of a pod's PersistentVolumeClaims cannot be used on any node."""
     # A claim that waits for its first pod stays unbound for as long as that pod fails for another reason.
-    is_blamed = "unbound immediate" in failure.message or "volumes to bind" in failure.message
+    is_blamed = failure.type == "ClaimUnbound"
     for key, _is_ephemeral in pod_claims(pod):
         claim = cluster.claims.get(key)
         name = f'The PersistentVolumeClaim "{key.name}"'
         if claim is None:
-            return replace(failure, type="ClaimMissing", message=f"{name} does not exist.")
-        reason = next((each.message for each in cluster.warnings(claim.metadata.uid)), "")
+            others = [
+                each.metadata.name for each in cluster.claims if each.metadata.namespace == key.namespace
+            ]
+            message = f"{name} does not exist{suggestion(key.name, others) or '.'}"
+            return replace(failure, type="ClaimMissing", message=message)
+        event = next(iter(cluster.warnings(claim.metadata.uid)), None)
+        storage_class = persistent_volumes.storage_class_name(claim)
         volume_name = claim.spec.volume_name
         if claim.metadata.deletion_timestamp:
             cause = "ClaimDeleted"
@@ -131,9 +117,13 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failu
         elif volume_name and cluster.volumes.get(Key("", volume_name)) is None:
             cause = "VolumeLost"
             message = f'{name} needs the volume "{volume_name}", which does not exist.'
-        elif claim.status.phase != "Bound" and (is_blamed or (reason and not failure.message)):
-            cause = match_cause(reason, _CLAIM_CAUSES, "ClaimUnbound")
-            message = f"{name} is not bound. {reason}"
+        elif claim.status.phase != "Bound" and (is_blamed or (event and not failure.message)):
+            cause = (cause_of_event(event) if event else "") or "ClaimUnbound"
+            message = f"{name} is not bound. {event.message if event else ''}"
+            if event and storage_class and cluster.classes.get(Key("", storage_class)) is None:
+                cause = "StorageClassMissing"
+                existing = ", ".join(sorted(each.metadata.name for each in cluster.classes)) or "none"
+                message = f'{name} needs the StorageClass "{storage_class}". The cluster has {existing}.'
         else:
             continue
         return replace(failure, type=cause, message=message, claim=key.name)
@@ -161,13 +151,30 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failur
                 return found
             suitable = _nodes_with(volume, suitable)
     if not suitable:
-        labels = ", ".join(f"{key}={value}" for key, value in pod.spec.node_selector.items())
-        rule = f"the pod's nodeSelector ({labels})" if labels else "the pod's node affinity"
-        has_both = labels and pod.spec.affinity and pod.spec.affinity.node_affinity
-        message = f"No node matches {rule}{' and its node affinity' if has_both else ''}."
-        return replace(failure, type="NoMatchingNode", message=message)
-    available = [node for node in selected if not _unavailability(pod, node)]
-    return _capacity_failure(pod, suitable, available=available, failure=failure)
+        return replace(failure, type="NoMatchingNode", message=_mismatch(pod.spec, nodes))
+    return _capacity_failure(pod, suitable, failure=failure)
+
+
+def selection_failure(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node], *, since: str) -> Failure | None:
+    """Return a failure if a DaemonSet with this pod spec would have no node even if all were healthy."""
+    selected = [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
+    if not nodes or any(_unavailability(spec, node) != "UntoleratedTaint" for node in selected):
+        return None
+    message = _UNAVAILABLE_MESSAGES["UntoleratedTaint"] if selected else _mismatch(spec, nodes)
+    return Failure(type="DaemonSetWithoutNodes", message=message, since=since)
+
+
+def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
+    """Describe a node selection that matches none of the nodes."""
+    selector = [f"{key}={value}" for key, value in spec.node_selector.items()]
+    labels = sorted({f"{key}={value}" for node in nodes for key, value in node.metadata.labels.items()})
+    if missing := next((each for each in selector if each not in labels), ""):
+        return (
+            f"No node has the label {missing} of the pod's nodeSelector{suggestion(missing, labels) or '.'}"
+        )
+    rule = f"the pod's nodeSelector ({', '.join(selector)})" if selector else "the pod's node affinity"
+    has_both = selector and spec.affinity and spec.affinity.node_affinity
+    return f"No node matches {rule}{' and its node affinity' if has_both else ''}."
 
 
 def _volume_failure(
@@ -194,7 +201,7 @@ def _volume_failure(
         message = f"{subject} {_host_of(volume)}, which the pod's other requirements exclude."
         return replace(failure, type="VolumeNodeConflict", message=message)
     name = holders[0].metadata.name
-    cause = _unavailability(pod, holders[0]) if len(holders) == 1 and volume.spec.node_affinity else ""
+    cause = _unavailability(pod.spec, holders[0]) if len(holders) == 1 and volume.spec.node_affinity else ""
     if cause == "NodesCordoned":
         message = f"{subject} node {name}, which is cordoned."
         return replace(failure, type="VolumeNodeCordoned", message=message, node=name)
@@ -204,46 +211,41 @@ def _volume_failure(
     return None
 
 
-def _capacity_failure(
-    pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, available: Sequence[core_v1.Node], failure: Failure
-) -> Failure:
+def _capacity_failure(pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, failure: Failure) -> Failure:
     """Return why none of the nodes that suit a pod has room for it.
 
     Args:
         suitable: The nodes that match the pod's node selection and have its volumes and devices.
-        available: The nodes that match its node selection and accept pods.
     """
-    requests = _requests(pod)
-    for resource, amount in requests.items():
+    for resource, amount in _requests(pod).items():
+        largest = max(suitable, key=lambda node: _allocatable(node, resource)).status.allocatable.get(
+            resource, "0"
+        )
         suitable = [node for node in suitable if _allocatable(node, resource) >= amount]
         if not suitable:
-            message = f"The pod requests more {resource} than any suitable node has. {failure.message}"
+            message = (
+                f"The pod requests more {resource} than any suitable node has. The largest has {largest}."
+            )
             return replace(failure, type="RequestTooLarge", message=message)
-    obstacles = {_unavailability(pod, node) for node in suitable}
-    cause = match_cause(failure.message, _REASONS, "Unschedulable")
-    if cause in _SOLVED_BY_ANY_NODE and "" in obstacles:
+    node_with = {_unavailability(pod.spec, node): node.metadata.name for node in suitable}
+    obstacles = set(node_with)
+    if failure.type in _SOLVED_BY_ANY_NODE and "" in obstacles:
         # A taint reserves a node permanently, so that node is not the missing one.
         obstacles -= {"", "UntoleratedTaint"}
     if obstacles and "" not in obstacles:
         cause = next(each for each in _UNAVAILABLE_MESSAGES if each in obstacles)
-        return replace(failure, type=cause, message=f"{_UNAVAILABLE_MESSAGES[cause]} {failure.message}")
-    for resource in filter(_is_device, requests):
-        # Nodes without the device report the same reason as nodes on which it is in use.
-        count = re.search(rf"(\d{{1,9}}) Insufficient {re.escape(resource)}[,.]", failure.message)
-        if count and int(count[1]) > sum(not _allocatable(node, resource) for node in available):
-            return replace(failure, type="DeviceInUse", message=f"Every {resource} is in use by another pod.")
-    return replace(failure, type=cause)
+        message = f"{_UNAVAILABLE_MESSAGES[cause]} {failure.message}"
+        return replace(failure, type=cause, message=message, node=node_with[cause])
+    return failure
 
 
-def _unavailability(pod: core_v1.Pod, node: core_v1.Node) -> str:
+def _unavailability(spec: core_v1.PodSpec, node: core_v1.Node) -> str:
     """Return the problem type that describes why a node does not accept a pod, or "" if it does."""
     cordon = core_v1.Taint(key=taints.UNSCHEDULABLE, effect=taints.NO_SCHEDULE)
     keys = {
         taint.key
         for taint in (*node.spec.taints, *((cordon,) if node.spec.unschedulable else ()))
-        if taints.find_untolerated_taint(
-            (taint,), pod.spec.tolerations, (taints.NO_SCHEDULE, taints.NO_EXECUTE)
-        )
+        if taints.find_untolerated_taint((taint,), spec.tolerations, (taints.NO_SCHEDULE, taints.NO_EXECUTE))
     }
     if any(not key.startswith(FAULT_TAINT_PREFIXES) for key in keys):
         return "UntoleratedTaint"

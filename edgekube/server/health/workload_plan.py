@@ -3,12 +3,15 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
+from edgekube.api.edge.pod_rollouts import DOWNLOAD_DEFERRED, DOWNLOADING, update_condition
+from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.staged_rollouts import rollout_name
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
@@ -17,59 +20,45 @@ from edgekube.api.types import apps_v1, batch_v1, core_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.problems.catalog import CATALOG
+from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS, running_failure, slow_start
+from edgekube.server.health.image_failures import image_subject, with_pushes
 from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import (
-    MAX_MESSAGE,
+    GRACE_SECONDS,
     Failure,
     WorkloadKey,
-    match_cause,
+    cause_of_event,
     not_ready_since,
     printable,
-    running_failure,
     without_parked_pods,
 )
-from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure
+from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure, selection_failure
 
-Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job
-STARTUP_GRACE_SECONDS = 300.0
-"""The time after which a workload that is not ready for an unknown reason is reported.
-
-Until then, it may still be starting.
-"""
+ReplicaSet = apps_v1.ReplicaSet | core_v1.ReplicationController
+Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job | ReplicaSet
 MAX_NODES = 100
-_ADMISSION_CAUSES = {
-    "QuotaExceeded": "exceeded quota",
-    "QuotaRequiresResources": "failed quota",
-    "LimitRangeViolated": "usage per|request ratio per",
-    "PodSecurityViolated": "violates podsecurity",
-    "ServiceAccountMissing": "looking up service account",
-    "WebhookUnavailable": "failed calling webhook",
-    "PolicyDenied": "denied (the )?request",
-}
-"""The messages with which the API server rejects a pod, as patterns for `match_cause`."""
+MAX_MESSAGE = 600
+"""The maximum length of a message, in characters. It can hold the errors of several attempts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ObservedWorkload:
+class ObservedWorkload(ObservedCluster):
     """The cluster state that is needed to find out whether one workload has a problem.
 
     Attributes:
         owner: The workload's API object, such as a Deployment. It is None for a pod without a controller, and
             for kinds of workload that this module does not know.
-        warnings: Returns the Warning events of the object with a given UID, newest first.
-        now: The current time in Unix seconds.
+        replica_sets: The ReplicaSets of a Deployment.
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
     """
 
     key: WorkloadKey
     owner: Workload | None
     pods: Sequence[core_v1.Pod]
-    nodes: Lister[core_v1.Node]
-    claims: Lister[core_v1.PersistentVolumeClaim]
-    volumes: Lister[core_v1.PersistentVolume]
     cron_jobs: Lister[batch_v1.CronJob]
-    warnings: Callable[[str], Sequence[core_v1.Event]]
-    now: float
+    images: Lister[PushedImage]
+    replica_sets: Sequence[apps_v1.ReplicaSet] = ()
     rollout: StagedRollout | None = None
 
     @property
@@ -78,9 +67,24 @@ class ObservedWorkload:
         pods = [pod for pod in self.pods if not _has_ended(pod) and not pod.metadata.deletion_timestamp]
         return without_parked_pods(pods)
 
+    @property
+    def reachable_pods(self) -> list[core_v1.Pod]:
+        """The active pods, except those whose status may be stale because their node is not Ready."""
+        return [pod for pod in self.active_pods if not outage_of(self.node_of(pod))]
+
     def node_of(self, pod: core_v1.Pod) -> core_v1.Node | None:
         """Return the node that a pod is bound to, if any."""
         return self.nodes.get(Key("", pod.spec.node_name))
+
+    def is_settled(self) -> bool:
+        """Return whether no problem can appear unless the workload or one of its pods changes."""
+        ready, desired = self.counts()
+        is_changing = any(pod.metadata.deletion_timestamp or update_condition(pod) for pod in self.pods)
+        lacks_nodes = isinstance(self.owner, apps_v1.DaemonSet) and not self.pods
+        is_rejected = any(map(_is_rejected, self.replica_sets))
+        return ready >= max(desired, len(self.active_pods)) and not (
+            is_changing or lacks_nodes or is_rejected
+        )
 
     def counts(self) -> tuple[int, int]:
         """Return the workload's number of ready pods and its number of desired pods."""
@@ -103,7 +107,7 @@ def plan_problem(workload: ObservedWorkload) -> Problem | None:
     Return None if the workload is healthy or may still be starting.
     """
     if workload.owner is not None and workload.owner.metadata.deletion_timestamp:
-        return None
+        return _termination_problem(workload)
     if isinstance(workload.owner, batch_v1.Job) and (failed := _job_condition(workload.owner, "Failed")):
         failure = _job_failure(workload, workload.owner, condition=failed)
         return _problem(workload, failure) if failure else None
@@ -114,6 +118,7 @@ def plan_problem(workload: ObservedWorkload) -> Problem | None:
         or _creation_problem(workload)
         or _rollout_problem(workload)
         or _node_problem(workload)
+        or _termination_problem(workload)
         or _waiting_problem(workload)
     )
 
@@ -140,37 +145,53 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
 
 
 def _container_problem(workload: ObservedWorkload) -> Problem | None:
-    """Return a workload problem if its pods fail on nodes that are Ready.
-
-    Pods on nodes that are not Ready are ignored, because their status may be stale.
-    """
-    failing = [
-        (pod.spec.node_name, found)
-        for pod in workload.active_pods
-        if pod.spec.node_name
-        and not outage_of(workload.node_of(pod))
-        and (found := running_failure(pod, workload.warnings(pod.metadata.uid), now=workload.now))
-    ]
+    """Return a workload problem if its containers cannot be created or keep exiting."""
+    failing = [found for pod in workload.reachable_pods if (found := running_failure(pod, now=workload.now))]
     if not failing:
         return None
-    return _problem(workload, _with_stall_note(workload, failing[0][1]), nodes=[node for node, _ in failing])
+    pushed = (each for each in workload.images if each.metadata.namespace == workload.key.namespace)
+    failure = _with_stall_note(workload, with_pushes(failing[0], pushed))
+    return _problem(workload, failure, nodes=[each.node for each in failing])
+
+
+def _termination_problem(workload: ObservedWorkload) -> Problem | None:
+    """Return a problem if a Ready node does not remove a deleted pod. Finalizers have their own check."""
+    for pod in workload.pods:
+        meta = pod.metadata
+        # The node sets the grace period to 0 when it is done. The timestamp includes the grace period.
+        if not meta.deletion_grace_period_seconds or (node := workload.node_of(pod)) is None:
+            continue
+        status, ready_at = status_of(node)
+        deadline = max(
+            parse_time(meta.deletion_timestamp), parse_time(ready_at) + meta.deletion_grace_period_seconds
+        )
+        if status == "Ready" and workload.now - deadline > STARTUP_GRACE_SECONDS:
+            name = node.metadata.name
+            message = f"Node {name} has not removed the pod {meta.name}, although its grace period has ended."
+            failure = Failure(
+                type="PodStuckTerminating", message=message, since=meta.deletion_timestamp, node=name
+            )
+            return _problem(workload, failure, nodes=[name])
+    return None
 
 
 def _waiting_problem(workload: ObservedWorkload) -> Problem | None:
-    """Return a problem if pods cannot be scheduled, or if they take too long to become ready."""
-    if failure := _scheduling_failure(workload):
+    """Return a problem if pods cannot be scheduled, or take too long to become ready or to be changed."""
+    if failure := _scheduling_failure(workload) or _missing_pods(workload):
         return _problem(workload, _with_stall_note(workload, failure))
-    if failure := _stalled_rollout(workload) or _slow_start(workload):
-        nodes = [pod.spec.node_name for pod in workload.pods if pod.metadata.name == failure.pod]
-        return _problem(workload, failure, nodes=nodes)
-    return None
+    delays = [found for pod in workload.reachable_pods if (found := _delay(workload, pod))]
+    failures = (_with_stall_note(workload, each) for each in delays if CATALOG[each.type].severity != "Info")
+    failure = next(failures, None) or _stalled_rollout(workload) or next(iter(delays), None)
+    return _problem(workload, failure, nodes=[each.node for each in delays]) if failure else None
 
 
 def _problem(workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = ()) -> Problem:
     namespace, kind, name = workload.key
     ready, desired = workload.counts()
     names = tuple(sorted(set(filter(None, nodes)))[:MAX_NODES])
+    node = workload.nodes.get(Key("", failure.node))
     causes = {
+        "NodesUnavailable": (Subject.node(failure.node),),
         NODE_NOT_READY: tuple(map(Subject.node, names)),
         "VolumeNodeUnavailable": (Subject.node(failure.node),),
         "VolumeNodeRemoved": (Subject(kind="Volume", namespace=namespace, name=failure.claim),),
@@ -184,13 +205,17 @@ def _problem(workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[st
             "container": failure.container,
             "claim": failure.claim,
             "node": failure.node,
+            "architecture": printable(node.metadata.labels.get("kubernetes.io/arch", "")) if node else "",
+            "image": failure.image,
             "rollout": rollout_name(kind, name),
             "ready": str(ready),
             "desired": str(desired),
         },
         since=failure.since,
         nodes=names,
-        caused_by=causes.get(failure.type, ()),
+        caused_by=causes.get(
+            failure.type, (image_subject(namespace, failure.image),) if failure.image else ()
+        ),
     )
 
 
@@ -235,7 +260,7 @@ def _pod_failure(workload: ObservedWorkload) -> Failure | None:
     cause = "Failed" if container else "Terminated"
     if pod.status.reason in {"Evicted", "DeadlineExceeded"}:
         cause = pod.status.reason
-    elif pod.status.message.startswith("Pod was rejected"):
+    elif pod.status.reason and not pod.status.container_statuses:
         cause = "RejectedByNode"
     return Failure(
         type=cause,
@@ -260,25 +285,26 @@ def _container_with_log(workload: ObservedWorkload, pod: core_v1.Pod) -> str:
     )
 
 
+def _is_rejected(replica_set: apps_v1.ReplicaSet) -> bool:
+    return bool(replica_set.status and find_condition(replica_set.status.conditions, "ReplicaFailure"))
+
+
 def _creation_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a problem if the API server rejects the workload's pods."""
     owner = workload.owner
-    refusals = []
-    if isinstance(owner, apps_v1.Deployment):
-        refusals = [
-            (each.message, each.last_transition_time)
-            for each in owner.status.conditions
-            if (each.type, each.status) == ("ReplicaFailure", "True")
-        ]
-    elif owner is not None and sum(not _has_ended(pod) for pod in workload.pods) < workload.counts()[1]:
-        # The other controllers report the error only as an event.
-        events = workload.warnings(owner.metadata.uid)
-        refusals = [(each.message, each.first_timestamp) for each in events if each.reason == "FailedCreate"]
-    if not refusals:
+    if owner is None:
         return None
-    message, since = refusals[0]
-    cause = match_cause(message, _ADMISSION_CAUSES, "FailedCreate")
-    return _problem(workload, Failure(type=cause, message=message, since=since))
+    if isinstance(owner, apps_v1.Deployment):
+        creators = [each.metadata.uid for each in workload.replica_sets if _is_rejected(each)]
+    else:
+        lacks_pods = sum(not _has_ended(pod) for pod in workload.pods) < workload.counts()[1]
+        creators = [owner.metadata.uid] if lacks_pods else []
+    # The condition ReplicaFailure keeps the first error, so only the events have the current one.
+    events = (each for uid in creators for each in workload.warnings(uid) if each.reason == "FailedCreate")
+    if (event := next(events, None)) is None:
+        return None
+    cause = cause_of_event(event) or "FailedCreate"
+    return _problem(workload, Failure(type=cause, message=event.message, since=event.first_timestamp))
 
 
 def _node_problem(workload: ObservedWorkload) -> Problem | None:
@@ -308,15 +334,8 @@ def _node_problem(workload: ObservedWorkload) -> Problem | None:
 
 
 def _scheduling_failure(workload: ObservedWorkload) -> Failure | None:
-    cluster = ObservedCluster(
-        nodes=workload.nodes,
-        claims=workload.claims,
-        volumes=workload.volumes,
-        warnings=workload.warnings,
-        now=workload.now,
-    )
     pending = (pod for pod in workload.active_pods if not pod.spec.node_name)
-    return next(filter(None, (scheduling_failure(pod, cluster) for pod in pending)), None)
+    return next(filter(None, (scheduling_failure(pod, workload) for pod in pending)), None)
 
 
 def _stalled_rollout(workload: ObservedWorkload) -> Failure | None:
@@ -329,31 +348,56 @@ def _stalled_rollout(workload: ObservedWorkload) -> Failure | None:
 
 
 def _with_stall_note(workload: ObservedWorkload, failure: Failure) -> Failure:
+    """Add to the failure of a pod that it holds up an update."""
+    if any(pod.metadata.name == failure.pod and _blocks_update(workload, pod) for pod in workload.pods):
+        message = f"Pod {failure.pod} still has an earlier template. {failure.message}"
+        return replace(failure, type="UpdateBlockedByPod", message=message, image="")
     if _stalled_rollout(workload) is None:
         return failure
     return replace(failure, message=f"The rollout has stalled. {failure.message}")
 
 
-def _slow_start(workload: ObservedWorkload) -> Failure | None:
-    """Return a failure if a pod has been unready for too long, or if the workload still has no pods.
+def _blocks_update(workload: ObservedWorkload, pod: core_v1.Pod) -> bool:
+    """Return whether a StatefulSet waits for an outdated pod to become ready before it replaces any pod."""
+    owner = workload.owner
+    if not isinstance(owner, apps_v1.StatefulSet) or owner.status is None or workload.rollout:
+        return False
+    rolling = owner.spec.update_strategy.rolling_update if owner.spec.update_strategy else None
+    is_outdated = pod.metadata.labels.get("controller-revision-hash") != owner.status.update_revision
+    return bool(is_outdated and not_ready_since(pod) and not (rolling and rolling.partition))
 
-    The limit is `STARTUP_GRACE_SECONDS`. Pods on nodes that have an outage are ignored. Return None if
-    neither case applies.
-    """
-    active = workload.active_pods
-    for pod in active:
-        since = not_ready_since(pod)
-        if (
-            since
-            and workload.now - parse_time(since) > STARTUP_GRACE_SECONDS
-            and not outage_of(workload.node_of(pod))
-        ):
-            reason = next((each.message for each in workload.warnings(pod.metadata.uid)), "")
-            message = f"Pod {pod.metadata.name} has not been ready for more than five minutes. {reason}"
-            return Failure(type="PodNotReady", message=message, since=since, pod=pod.metadata.name)
-    if workload.owner is None or workload.pods or not workload.counts()[1]:
+
+def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Failure | None:
+    """Return what a pod has long been waiting for, which is its start or the images of an update."""
+    node = workload.node_of(pod)
+    if pod.spec.node_name and node is None and pod.status.phase == "Pending":
+        message = f"The pod's nodeName is {pod.spec.node_name}, which is not in the cluster."
+        return Failure(type="NoMatchingNode", message=message, since=pod.metadata.creation_timestamp)
+    # After an outage, the pod's status is stale until its node has reported it again.
+    if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
         return None
-    since = workload.owner.metadata.creation_timestamp
+    if failure := slow_start(pod, workload.warnings(pod.metadata.uid), now=workload.now):
+        return replace(failure, node=pod.spec.node_name)
+    update = update_condition(pod)
+    if update and update.reason in {DOWNLOADING, DOWNLOAD_DEFERRED}:
+        since = update.last_transition_time
+        if workload.now - parse_time(since) > STARTUP_GRACE_SECONDS:
+            return Failure(
+                type="UpdateDownloading", message=update.message, since=since, pod=pod.metadata.name
+            )
+    return None
+
+
+def _missing_pods(workload: ObservedWorkload) -> Failure | None:
+    """Return a failure if a workload has no pods, although the API server has rejected none."""
+    owner = workload.owner
+    if owner is None or workload.pods:
+        return None
+    since = owner.metadata.creation_timestamp
     if workload.now - parse_time(since) <= STARTUP_GRACE_SECONDS:
         return None
-    return Failure(type="FailedCreate", message="No pod has been created.", since=since)
+    if workload.counts()[1]:
+        return Failure(type="FailedCreate", message="No pod has been created.", since=since)
+    if isinstance(owner, apps_v1.DaemonSet):
+        return selection_failure(owner.spec.template.spec, list(workload.nodes), since=since)
+    return None

@@ -7,10 +7,19 @@ from functools import partial
 from typing import Any
 
 from edgekube.api.edge.staged_rollouts import rollout_name
-from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
-from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.core_v1 import (
+    EVENTS,
+    NODES,
+    PERSISTENT_VOLUME_CLAIMS,
+    PERSISTENT_VOLUMES,
+    PODS,
+    REPLICATION_CONTROLLERS,
+)
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.index import Index
@@ -20,6 +29,7 @@ from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.check import Check
+from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import WorkloadKey, workload_of
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
 
@@ -34,6 +44,12 @@ The result can change with time, and with changes to nodes, claims and events.
 
 def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
     return (workload_of(pod),)
+
+
+def _deployments_of(obj: Object) -> Iterable[WorkloadKey]:
+    meta = obj.metadata
+    owners = (each for each in meta.owner_references if each.controller and each.kind == "Deployment")
+    return [WorkloadKey(meta.namespace, "Deployment", each.name) for each in owners]
 
 
 def _key_of(subject: Subject) -> Key:
@@ -62,7 +78,12 @@ class WorkloadController:
             "StatefulSet": informers.of(STATEFUL_SETS),
             "DaemonSet": informers.of(DAEMON_SETS),
             "Job": informers.of(JOBS),
+            "ReplicaSet": informers.of(REPLICA_SETS),
+            "ReplicationController": informers.of(REPLICATION_CONTROLLERS),
         }
+        self._sets_of = informers.index(REPLICA_SETS, _deployments_of)
+        self._classes = informers.of(STORAGE_CLASSES)
+        self._images = informers.of(PUSHED_IMAGES)
         self._nodes = informers.of(NODES)
         self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
         self._volumes = informers.of(PERSISTENT_VOLUMES)
@@ -80,6 +101,8 @@ class WorkloadController:
             self._claims,
             self._volumes,
             self._cron_jobs,
+            self._classes,
+            self._images,
         ]
         self._caches = (*caches, *self._owners.values())
         for cache in self._caches:
@@ -91,11 +114,11 @@ class WorkloadController:
 
     def check(self) -> Check:
         """Return the check that lists the problems of the workloads."""
-        return Check(
-            name="workloads",
-            find=lambda: (each.problem for each in self._diagnoses),
-            inputs=(self._diagnoses,),
-        )
+        return Check(name="workloads", find=self._find, inputs=(self._diagnoses, self._images))
+
+    def _find(self) -> Iterable[Problem]:
+        problems = [each.problem for each in self._diagnoses]
+        return (*problems, *misplaced_images(problems, self._images))
 
     def problem_of(self, workload: Subject) -> Problem | None:
         """Return the latest diagnosis of a workload, even if it is silenced."""
@@ -118,14 +141,18 @@ class WorkloadController:
             The seconds until the next check, or None if the workload is healthy.
         """
         owners = self._owners.get(key.kind)
+        owner = owners.get(Key(key.namespace, key.name)) if owners is not None else None
         workload = ObservedWorkload(
             key=key,
-            owner=owners.get(Key(key.namespace, key.name)) if owners is not None else None,
+            owner=None if owner and _deployments_of(owner) else owner,
             pods=self._pods_of.of(key),
             nodes=self._nodes,
             claims=self._claims,
             volumes=self._volumes,
             cron_jobs=self._cron_jobs,
+            classes=self._classes,
+            images=self._images,
+            replica_sets=self._sets_of.of(key),
             warnings=self._warnings,
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
@@ -139,8 +166,7 @@ class WorkloadController:
         finally:
             self._unchecked.discard(key)
             self._record(subject, problem)
-        ready, desired = workload.counts()
-        return RECHECK_SECONDS if problem or ready < max(desired, len(workload.active_pods)) else None
+        return RECHECK_SECONDS if problem or not workload.is_settled() else None
 
     def _record(self, subject: Subject, problem: Problem | None) -> None:
         key = _key_of(subject)
@@ -174,4 +200,4 @@ class WorkloadController:
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:
             key = WorkloadKey(owner.metadata.namespace, kind, owner.metadata.name)
-            self._enqueue(key)
+            self._enqueue(next(iter(_deployments_of(owner)), key))

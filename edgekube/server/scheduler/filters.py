@@ -7,6 +7,7 @@ node, worded as in kube-scheduler.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Self
 
 from edgekube.api.edge.node_conditions import has_memory_limit, lacks_memory_cgroup
 from edgekube.api.helpers.node_affinity import has_required_nodes, matches_node
@@ -24,10 +25,23 @@ from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 NodeFilter = Callable[[NodeInfo], Sequence[str]]
 
 
-class UnschedulableAndUnresolvable(str):
-    """A reason for rejecting a node that would still apply if pods were preempted."""
+class Reason(str):  # noqa: SLOT000 - a subclass of str cannot have slots for attributes
+    """The text with which a filter rejects a node, together with its `cause` in the problem catalog.
 
-    __slots__ = ()
+    A filter omits the cause if the node does not suit the pod at all, because that rarely explains a failure.
+    """
+
+    cause: str
+
+    def __new__(cls, text: str, cause: str = "") -> Self:
+        """Create a reason that is equal to `text`."""
+        reason = super().__new__(cls, text)
+        reason.cause = cause
+        return reason
+
+
+class UnschedulableAndUnresolvable(Reason):
+    """A reason for rejecting a node that would still apply if pods were preempted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +49,13 @@ class PreFilterRejected:
     """A PreFilter result that means that no node is feasible, even with preemption."""
 
     reason: str
+    cause: str = ""
 
 
 PreFilter = Callable[[PodInfo, Snapshot], NodeFilter | PreFilterRejected | None]
 FITS: Sequence[str] = ()
 """The result of a NodeFilter that accepts the node."""
+_SHORTAGES = {"cpu": "InsufficientCPU", "ephemeral-storage": "InsufficientStorage"}
 
 
 def node_unschedulable(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
@@ -86,7 +102,7 @@ def declared_features(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Reject nodes whose agent does not declare the features that the pod requires."""
     if not restarts_all_containers(pod.pod.spec):
         return None
-    reasons = ("node(s) didn't match Pod's required features",)
+    reasons = (Reason("node(s) didn't match Pod's required features", "AgentTooOld"),)
     return lambda node: FITS if RESTART_ALL_CONTAINERS in node.node.status.declared_features else reasons
 
 
@@ -94,7 +110,8 @@ def memory_cgroup(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Keep pods with a memory limit off nodes whose kernel cannot enforce it."""
     if not has_memory_limit(pod.pod.spec):
         return None
-    reasons = ("node(s) had no memory cgroup for the pod's memory limit (MemoryCgroupMissing)",)
+    text = "node(s) had no memory cgroup for the pod's memory limit (MemoryCgroupMissing)"
+    reasons = (Reason(text, "MemoryLimitsUnavailable"),)
     return lambda node: reasons if lacks_memory_cgroup(node.node) else FITS
 
 
@@ -102,7 +119,7 @@ def node_ports(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
     """Accept only nodes on which the pod's host ports are free."""
     if not pod.ports:
         return None
-    reasons = ("node(s) didn't have free ports for the requested pod ports",)
+    reasons = (Reason("node(s) didn't have free ports for the requested pod ports", "HostPortInUse"),)
     return lambda node: reasons if any(node.port_taken(port) for port in pod.ports) else FITS
 
 
@@ -113,12 +130,15 @@ def resources_fit(pod: PodInfo, _: Snapshot) -> NodeFilter:
     def check(node: NodeInfo) -> Sequence[str]:
         reasons = []
         if len(node.pods) + 1 > node.allocatable.get("pods", 0):
-            reasons.append("Too many pods")
+            reasons.append(Reason("Too many pods", "TooManyPods"))
         for name, amount in needs:
             allocatable = node.allocatable.get(name, 0)
             if amount > allocatable - node.requested.get(name, 0):
                 text = f"Insufficient {name}"
-                reasons.append(UnschedulableAndUnresolvable(text) if amount > allocatable else text)
+                cause = _SHORTAGES.get(name, "DeviceInUse" if "/" in name else "InsufficientMemory")
+                reasons.append(
+                    UnschedulableAndUnresolvable(text) if amount > allocatable else Reason(text, cause)
+                )
         return reasons
 
     return check

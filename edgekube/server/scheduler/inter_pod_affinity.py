@@ -8,13 +8,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from edgekube.api.helpers.selectors import matches
 from edgekube.api.types import core_v1
-from edgekube.server.scheduler.filters import FITS, NodeFilter, UnschedulableAndUnresolvable
+from edgekube.server.scheduler.filters import FITS, NodeFilter, Reason, UnschedulableAndUnresolvable
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 
 Term = core_v1.PodAffinityTerm
-_AFFINITY = (UnschedulableAndUnresolvable("node(s) didn't match pod affinity rules"),)
-_ANTI = ("node(s) didn't match pod anti-affinity rules",)
-_EXISTING = ("node(s) didn't satisfy existing pods anti-affinity rules",)
+_AFFINITY = (
+    UnschedulableAndUnresolvable("node(s) didn't match pod affinity rules", "PodAffinityUnsatisfied"),
+)
+_ANTI = (Reason("node(s) didn't match pod anti-affinity rules", "PodAntiAffinityConflict"),)
+_EXISTING = (Reason("node(s) didn't satisfy existing pods anti-affinity rules", "PodAntiAffinityConflict"),)
 
 
 def inter_pod_affinity(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:

@@ -11,14 +11,15 @@ from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.helpers.selectors import matches
 from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.api.types import core_v1
-from edgekube.server.scheduler.filters import FITS, NodeFilter, UnschedulableAndUnresolvable
+from edgekube.server.scheduler.filters import FITS, NodeFilter, Reason, UnschedulableAndUnresolvable
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 
 Constraint = core_v1.TopologySpreadConstraint
-_SKEW = ("node(s) didn't match pod topology spread constraints",)
+_SKEW = (Reason("node(s) didn't match pod topology spread constraints", "TopologySpreadUnsatisfied"),)
 _LABEL = (
     UnschedulableAndUnresolvable(
-        "node(s) didn't match pod topology spread constraints (missing required label)"
+        "node(s) didn't match pod topology spread constraints (missing required label)",
+        "TopologyLabelMissing",
     ),
 )
 

@@ -5,10 +5,15 @@ The functions in this module do no I/O.
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from edgekube.server.scheduler.equivalence_cache import EquivalenceCache, Evaluation, NodeEvaluator
-from edgekube.server.scheduler.filters import NodeFilter, PreFilterRejected, UnschedulableAndUnresolvable
+from edgekube.server.scheduler.filters import (
+    NodeFilter,
+    PreFilterRejected,
+    Reason,
+    UnschedulableAndUnresolvable,
+)
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.server.scheduler.plugins import FilterPlugin, Plugins, ScoreNormalization, ScorePlugin
 from edgekube.server.scheduler.scores import MAX_NODE_SCORE
@@ -40,6 +45,8 @@ class Unschedulable:
     """Nodes on which preemption might help."""
     preemption: str = ""
     """The part of the message that explains why preemption does not help."""
+    cause: str = ""
+    """The reason in the problem catalog for the node that came closest to running the pod."""
 
     def __str__(self) -> str:
         return f"{self.message} preemption: {self.preemption}" if self.preemption else self.message
@@ -80,7 +87,8 @@ def schedule_pod(
         return ScheduleResult(nominated_node.name, 0)
     found = _find_feasible_nodes(pod, snapshot, checks, evaluator, rest=rest, start=start)
     if not found.feasible:
-        return _unschedulable(pod, len(snapshot.nodes), found.rejected)
+        failure = _unschedulable(pod, len(snapshot.nodes), found.rejected)
+        return replace(failure, cause=_closest_cause(found, plugins))
     return ScheduleResult(_select_host(pod, snapshot, found, evaluator).name, found.evaluated_nodes)
 
 
@@ -157,7 +165,8 @@ def run_pre_filters(pod: PodInfo, snapshot: Snapshot, plugins: Plugins) -> NodeF
         if isinstance(node_filter, PreFilterRejected):
             head = f"0/{len(snapshot.nodes)} nodes are available"
             final = f"{head}: {len(snapshot.nodes)} {PREEMPTION_NOT_HELPFUL}."
-            return Unschedulable(f"{head}: {node_filter.reason}.", frozenset({plugin.name}), preemption=final)
+            message = f"{head}: {node_filter.reason}."
+            return Unschedulable(message, frozenset({plugin.name}), preemption=final, cause=node_filter.cause)
         if node_filter is not None:
             checks.append((plugin, node_filter))
     return checks
@@ -229,6 +238,17 @@ def _unschedulable(
     outcomes = {PREEMPTION_NOT_HELPFUL: total - len(candidates), NO_VICTIMS_FOUND: len(candidates)}
     preemption = Counter({reason_text: count for reason_text, count in outcomes.items() if count})
     return Unschedulable(text, rejecting_plugins, candidates, f"{head}: {_join_reasons(preemption)}.")
+
+
+def _closest_cause(found: _FeasibleNodes, plugins: Plugins) -> str:
+    """Return the cause for the node that passed the most filters, among those that suit the pod."""
+    order = {plugin.name: position for position, plugin in enumerate(plugins.filters)}
+    ranked = []
+    for _, plugin, reasons in found.rejected:
+        causes = [reason.cause if isinstance(reason, Reason) else "" for reason in reasons]
+        if all(causes):
+            ranked.append((-order[plugin.name], _is_unresolvable(plugin, reasons), min(causes)))
+    return min(ranked)[-1] if ranked else ""
 
 
 def _is_unresolvable(plugin: FilterPlugin, reasons: Sequence[str]) -> bool:

@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Mapping
 
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.resource_claims import are_claims_generated, pod_resource_claims
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_rejection
 from edgekube.api.helpers.conditions import find_condition
@@ -194,10 +195,11 @@ class Scheduler:
         if preemption is not None:
             await preemptor.preempt(pod, preemption)
         self._events[name].warning(pod.pod, "FailedScheduling", message)
-        await self._update_status(pod, message, nominated=preemption.node if preemption else "")
+        nominated = preemption.node if preemption else ""
+        await self._update_status(pod, message, cause=failure.cause or "Unschedulable", nominated=nominated)
 
-    async def _update_status(self, pod: PodInfo, message: str, *, nominated: str) -> None:
-        """Write the PodScheduled condition and the nominated node to the pod's status."""
+    async def _update_status(self, pod: PodInfo, message: str, *, cause: str, nominated: str) -> None:
+        """Write the PodScheduled condition, its cause and the nominated node to the pod's status."""
         status: dict[str, object] = {}
         known = find_condition(pod.pod.status.conditions, "PodScheduled")
         generation = pod.pod.metadata.generation
@@ -214,7 +216,8 @@ class Scheduler:
                 "lastTransitionTime": since,
                 "observedGeneration": generation,
             }
-            status |= {"conditions": [condition], "observedGeneration": generation}
+            explanation = {"type": CAUSE, "status": "True", "reason": cause, "lastTransitionTime": since}
+            status |= {"conditions": [condition, explanation], "observedGeneration": generation}
         if nominated and nominated != pod.pod.status.nominated_node_name:
             status["nominatedNodeName"] = nominated
         if status:

@@ -7,15 +7,18 @@ from dataclasses import dataclass
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.resource import Key
-from edgekube.server.scheduler.filters import FITS, NodeFilter, PreFilterRejected
+from edgekube.server.scheduler.filters import FITS, NodeFilter, PreFilterRejected, Reason
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage
 
 UNBOUND = "pod has unbound immediate PersistentVolumeClaims"
 NODE_CONFLICT = ("node(s) didn't match PersistentVolume's node affinity",)
-NO_MATCHING_VOLUME = ("node(s) didn't find available persistent volumes to bind",)
+NO_MATCHING_VOLUME = (Reason("node(s) didn't find available persistent volumes to bind", "ClaimUnbound"),)
 MISSING = ("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",)
-EXCLUSIVE = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
-ZONE = ("node(s) had no available volume zone",)
+EXCLUSIVE = Reason(
+    "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode",
+    "ClaimInUse",
+)
+ZONE = (Reason("node(s) had no available volume zone", "VolumeNodeConflict"),)
 ZONES = (
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
@@ -51,7 +54,7 @@ def volume_binding(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRe
         not rules.is_fully_bound(claim) and not rules.waits_for_first_consumer(claim, storage.classes)
         for claim in found
     ):
-        return PreFilterRejected(UNBOUND)
+        return PreFilterRejected(UNBOUND, "ClaimUnbound")
     ready = [claim for claim in found if rules.is_fully_bound(claim)]
     waiting = tuple(claim for claim in found if not rules.is_fully_bound(claim))
 

@@ -312,10 +312,12 @@ class FakeImages:
         self._machine.pulls.append(image)
         for key in (image, image.partition("/")[0]):
             if key in self._machine.pull_errors:
-                error_type = RegistryUnavailable if key in self._machine.unreachable else ImagePullError
-                raise error_type(f"{image}: {self._machine.pull_errors[key]}")
+                message = f"{image}: {self._machine.pull_errors[key]}"
+                if key in self._machine.unreachable:
+                    raise RegistryUnavailable(message, problem_reason="RegistryUnreachable")
+                raise ImagePullError(message, problem_reason="ImageNotFound")
         if self._machine.private.get(image, credentials) != credentials:
-            raise ImagePullError(f"{image}: unauthorized")
+            raise ImagePullError(f"{image}: unauthorized", problem_reason="ImageAccessDenied")
         if max_bytes is not None and self._machine.download_bytes.get(image, 0) > max_bytes:
             raise PullTooLarge(image)
         return self._machine.add_image(image)

@@ -61,7 +61,8 @@ class BoardDevices:
                 nodes = self._present[name].nodes
                 groups |= {self._files.path(node).stat().st_gid for node in nodes}
             except (KeyError, OSError) as error:
-                raise DeviceError(f"device {name} is not connected; waiting for it") from error
+                message = f"device {name} is not connected; waiting for it"
+                raise DeviceError(message, problem_reason="DeviceDisconnected") from error
             # Also expose each device under its host path, because libraries find that name in /sys.
             targets = {**{node: node for node in nodes}, f"{STABLE_FOLDER}/{stable}": nodes[0]}
             devices += [

@@ -32,6 +32,8 @@ Assignments = dict[str, dict[str, tuple[str, ...]]]
 class DeviceError(ConfigError):
     """A container's devices are currently unavailable. The container waits and shows this message."""
 
+    problem_reason = "DeviceSetupFailed"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceAllocation:
@@ -199,7 +201,10 @@ class DeviceManager:
             # A pod that bypassed the scheduler may already hold the device through its resource limits.
             taken = await asyncio.to_thread(self._all_assigned)
         if used := taken.intersection(claims.claimed.values()) - claims.admin_access:
-            raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
+            raise DeviceError(
+                f"device {min(used)} is in use by another container; waiting for it",
+                problem_reason="DeviceInUse",
+            )
         return self._prepare_claimed(claims.claimed)
 
     def _all_assigned(self) -> set[str]:
@@ -233,7 +238,10 @@ class DeviceManager:
         if len(by_container[container]) < count:
             raise DeviceError(
                 f"requested number of devices unavailable for {resource}. "
-                f"Requested: {count}, Available: {len(by_container[container])}"
+                f"Requested: {count}, Available: {len(by_container[container])}",
+                problem_reason="DeviceInUse"
+                if offer and len(offer.healthy) >= count
+                else "DeviceDisconnected",
             )
         StateFile(file, Assignments).save(assigned)
         return by_container[container]

@@ -106,7 +106,7 @@ def _env_from(pod: core_v1.Pod, source: core_v1.EnvFromSource, sources: Sources)
         if config_map is not None:
             variables |= config_map.data
         elif not reference.optional:
-            raise ConfigError(f'configmap "{reference.name}" not found')
+            raise ConfigError(f'configmap "{reference.name}" not found', problem_reason="ConfigMapMissing")
     if source.secret_ref is not None:
         name = source.secret_ref.name
         optional = source.secret_ref.optional
@@ -114,7 +114,7 @@ def _env_from(pod: core_v1.Pod, source: core_v1.EnvFromSource, sources: Sources)
         if secret is not None:
             variables |= {key: value.decode(errors="replace") for key, value in secret_data(secret).items()}
         elif not optional:
-            raise ConfigError(f'secret "{name}" not found')
+            raise ConfigError(f'secret "{name}" not found', problem_reason="SecretMissing")
     return {key: value for key, value in variables.items() if "=" not in key}
 
 
@@ -161,8 +161,11 @@ def _data_key(
     if found is None:
         if ref.optional:
             return None
-        raise ConfigError(f'{kind.lower()} "{ref.name}" not found')
+        raise ConfigError(f'{kind.lower()} "{ref.name}" not found', problem_reason=f"{kind}Missing")
     value = found.data.get(ref.key)
     if value is None and not ref.optional:
-        raise ConfigError(f"couldn't find key {ref.key} in {kind} {pod.metadata.namespace}/{ref.name}")
+        raise ConfigError(
+            f"couldn't find key {ref.key} in {kind} {pod.metadata.namespace}/{ref.name}",
+            problem_reason="KeyMissing",
+        )
     return value

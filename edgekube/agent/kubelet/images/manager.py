@@ -30,7 +30,7 @@ from edgekube.host.runtime.base import (
 from edgekube.host.runtime.registry.keyring import matching_entries
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, combine_attempts
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.formats.duration import format_duration
 from edgekube.lib.oci.reference import parse_reference
@@ -370,7 +370,7 @@ class NodeImages:
         except OSError as error:
             message = f"cannot record the access rights for image {image}: {error.strerror}"
             raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
-        failures: list[str] = []
+        failures: list[ImagePullError] = []
         is_unavailable = False
         for login in (*logins, None):
             if login is None and is_unavailable:
@@ -388,16 +388,15 @@ class NodeImages:
                     retry_after=DEFERRED_RETRY_SECONDS if self._deferral_reason else 1.0,
                 ) from error
             except ImagePullError as error:
-                failures.append(str(error))
+                failures.append(error.with_traceback(None))
                 is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
             else:
                 await self._pulled.add(image, identity, login)
                 self._backoff.forget(image)
                 return
-        # The last error alone would hide why the pod's own credentials failed.
-        message = "; ".join(dict.fromkeys(failures))
-        cause = RegistryUnavailable(message) if is_unavailable else ImagePullError(message)
-        raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from cause
+        error_type = RegistryUnavailable if is_unavailable else ImagePullError
+        cause = combine_attempts(failures, error_type, least_relevant=("ImageAccessDenied",))
+        raise ImageUnavailable("ErrImagePull", str(cause), retry_after=self._backoff.next(image)) from cause
 
     async def _pull_within_budget(
         self, image: str, login: PullLogin | None, *, on_fallback: Callable[[str], None]

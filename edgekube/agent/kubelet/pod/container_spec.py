@@ -76,7 +76,7 @@ class ContainerSpecBuilder:
         """
         if self.memory_cgroup_problem and has_memory_limit(pod.spec):
             # The pod was bound without the scheduler, or before a reboot that disabled the memory controller.
-            raise ConfigError(self.memory_cgroup_problem)
+            raise ConfigError(self.memory_cgroup_problem, problem_reason="MemoryLimitsUnavailable")
         if too_many := check_pod_size(pod):
             # Check again, because ephemeral containers are added after the sandbox is created.
             raise ConfigError(too_many)

@@ -70,6 +70,7 @@ from edgekube.host.runtime.base import (
 from edgekube.lib.architecture import architecture_mismatch
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
+from edgekube.lib.errors import problem_reason_of
 
 IMAGE_REASONS = ("ErrImage", "InvalidImageName")
 
@@ -83,17 +84,20 @@ class ContainerFailures:
         self._clock = clock
 
     def report(
-        self, pod: core_v1.Pod, name: str, *, reason: str, message: str, delay: float, image: str = ""
+        self, pod: core_v1.Pod, name: str, *, reason: str, error: Exception, delay: float, image: str = ""
     ) -> None:
         """Store why a container cannot be created, and record a Warning event for the pod.
 
         The next attempt is in `delay` seconds. If an unavailable image is the cause, `image` names it.
         """
-        self.store(name, reason=reason, message=message, delay=delay, image=image)
-        text = f"Error: {reason if reason.startswith(IMAGE_REASONS) else message}"
+        cause = problem_reason_of(error)
+        self.store(name, reason=reason, message=str(error), cause=cause, delay=delay, image=image)
+        text = f"Error: {reason if reason.startswith(IMAGE_REASONS) else error}"
         self._events.pod_event(pod, "Failed", text, warning=True, container=name)
 
-    def store(self, name: str, *, reason: str, message: str, delay: float, image: str = "") -> None:
+    def store(
+        self, name: str, *, reason: str, message: str, cause: str, delay: float, image: str = ""
+    ) -> None:
         """Store why the named container cannot be created. The next attempt is in `delay` seconds."""
         now = self._clock()
         previous = self._worker_state.failures.get(name)
@@ -103,6 +107,7 @@ class ContainerFailures:
             at=now,
             retry_at=now + delay,
             count=previous.count + 1 if previous else 1,
+            cause=cause,
             image=image,
         )
 
@@ -172,36 +177,30 @@ class PodImages:
                 is_static=is_static(pod),
             )
         except ImageUnavailable as error:
-            hint = (
-                ". Push the image with `edgekube image push`, or import it on the node with: "
-                "sudo edgekube image import FILE"
-                if image.startswith("localhost/")
-                and not self._images.pushed.resolve(pod.metadata.namespace, image)
-                else ""
-            )
-            pull_failure = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
+            if len(secrets) < len(pod.spec.image_pull_secrets):
+                _blame_missing_secret(error)
+            pull_failure = ("Failed", f'Failed to pull image "{image}": {error}')
             reason, text = {
                 "ErrImageNeverPull": ("ErrImageNeverPull", str(error)),
                 "InvalidImageName": ("InspectFailed", str(error)),
             }.get(error.reason, pull_failure)
             self._events.pod_event(pod, reason, text, warning=True, container=container.name)
             self._failures.report(
-                pod,
-                container.name,
-                reason=error.reason,
-                message=str(error),
-                delay=error.retry_after,
-                image=image,
+                pod, container.name, reason=error.reason, error=error, delay=error.retry_after, image=image
             )
             return False
         # Start the container anyway. The node may emulate that architecture, and some images are mislabeled.
-        if mismatch := architecture_mismatch(info.architecture, self._architecture):
-            text = f'Image "{image}" {mismatch}'
+        if text := self.mismatch(container, info):
             self._events.pod_event(
                 pod, "ImageArchitectureMismatch", text, warning=True, container=container.name
             )
         self._ensured[container.name] = info
         return True
+
+    def mismatch(self, container: core_v1.Container, image: ImageInfo) -> str:
+        """Explain that a container's image is built for another processor, or return "" if it is not."""
+        text = architecture_mismatch(image.architecture, self._architecture)
+        return text and f'Image "{container.image}" {text}'
 
     async def _image_of_update(self, reference: str) -> ImageInfo | None:
         """Return the image that an update has fixed for a reference, or None if the pull policy applies."""
@@ -292,6 +291,7 @@ class ContainerCreator:
                 container.name,
                 reason="ContainerCreating",
                 message=text,
+                cause="StartFailed",
                 delay=self._create_backoff.next(container.name),
             )
             self._events.pod_event(pod, "FailedCreatePodSandBox", text, warning=True)
@@ -303,11 +303,13 @@ class ContainerCreator:
                 pod,
                 container.name,
                 reason=reason,
-                message=str(error),
+                error=error,
                 delay=self._create_backoff.next(container.name),
             )
             return False
         self._specs.link_log(pod, spec, container_id=container_id)
+        if mismatch := self._images.mismatch(container, image):
+            worker_state.exit_causes[container_id] = ("ImageWrongArchitecture", mismatch)
         worker_state.failures.pop(container.name, None)
         self._create_backoff.forget(container.name)
         worker_state.attempts[container.name] = step.attempt
@@ -386,11 +388,16 @@ class ContainerRunner:
         except ContainerRuntimeError as error:
             now = self.clock()
             self.worker_state.start_errors[step.id] = Failure(
-                reason="RunContainerError", message=str(error), at=now, retry_at=now
+                reason="RunContainerError",
+                message=str(error),
+                at=now,
+                retry_at=now,
+                cause=problem_reason_of(error),
             )
             self.events.pod_event(pod, "Failed", f"Error: {error}", warning=True, container=step.container)
             await self.containers.refresh(step.id)
             return False
+        self.worker_state.slow_pulls.discard(step.container)
         self.events.pod_event(pod, "Started", "Container started", container=step.container)
         await self.containers.refresh(step.id)
         container = _require_container(pod, step.container)
@@ -407,12 +414,12 @@ class ContainerRunner:
     ) -> None:
         result = await self.stopper.run_hook(pod, hook, container=container, container_id=container_id)
         if not result.success:
-            self.events.pod_event(
-                pod,
-                "FailedPostStartHook",
-                f"PostStartHook failed: {result.output}",
-                warning=True,
-                container=container.name,
+            text = f"PostStartHook failed: {result.output}"
+            self.events.pod_event(pod, "FailedPostStartHook", text, warning=True, container=container.name)
+            # The output may contain secrets, and problems are also sent to readers outside of the cluster.
+            self.worker_state.exit_causes[container_id] = (
+                "PostStartHookFailed",
+                "The pod's events have the error.",
             )
             await self.stopper.stop_one(
                 pod,
@@ -430,6 +437,7 @@ class ContainerRunner:
             self.worker_state.messages,
             self.worker_state.start_errors,
             self.worker_state.health,
+            self.worker_state.exit_causes,
             self.worker_state.applied,
         ):
             by_container_id.pop(step.id, None)
@@ -498,6 +506,12 @@ class PodExecutor:
             return False
         with self._containers.defer_events(pod.metadata.uid):
             return await self._handlers[type(step)](pod, step)
+
+
+def _blame_missing_secret(error: ImageUnavailable) -> None:
+    # These are the ways in which registries refuse a private image to a client without credentials.
+    if problem_reason_of(error) in {"ImageAccessDenied", "ImageNotFound"}:
+        error.problem_reason = "PullSecretMissing"
 
 
 def _require_container(pod: core_v1.Pod, name: str) -> core_v1.Container:

@@ -213,17 +213,23 @@ def _check_not_reserved(name: str, image: ImageInfo, user: int | None) -> None:
         )
 
 
+class RootUserError(ConfigError):
+    """A container with runAsNonRoot could run as root."""
+
+    problem_reason = "RunsAsRoot"
+
+
 def _check_non_root(name: str, image: ImageInfo, user: int | None) -> None:
     if user is not None:
         if user == 0:
-            raise ConfigError(f'container\'s runAsUser breaks non-root policy (container: "{name}")')
+            raise RootUserError(f'container\'s runAsUser breaks non-root policy (container: "{name}")')
         return
     image_user = image.user.partition(":")[0]
     if image_user == "root" or not image_user.lstrip("0"):
-        raise ConfigError(f'container has runAsNonRoot and image will run as root (container: "{name}")')
+        raise RootUserError(f'container has runAsNonRoot and image will run as root (container: "{name}")')
     # The runtime treats non-ASCII digits as a user name, and larger numbers can wrap around to 0.
     if not re.fullmatch(r"[0-9]{1,10}", image_user) or int(image_user) >= 2**31:
-        raise ConfigError(
+        raise RootUserError(
             f"container has runAsNonRoot and image has non-numeric user ({image_user}), "
             "cannot verify user is non-root "
             f'(container: "{name}")'

@@ -41,7 +41,7 @@ from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, Network
 from edgekube.lib.aio import cancel_and_wait, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, problem_reason_of
 from edgekube.lib.tasks import gather
 
 HEAD_START_SECONDS = 0.03
@@ -54,6 +54,12 @@ EGRESS = "kubernetes.io/egress-bandwidth"
 MIN_BITS_PER_SECOND = 1000
 MAX_BITS_PER_SECOND = 10**15
 """The highest accepted limit. Both bounds come from Kubernetes' pkg/util/bandwidth."""
+FAILURES = {
+    "FailedCreatePodSandBox": ("Failed to create pod sandbox: ", "PodNetworkFailed"),
+    "FailedPrepareDynamicResources": ("Failed to prepare dynamic resources: ", "DeviceSetupFailed"),
+    "FailedMount": ("", "VolumeMountFailed"),
+}
+"""The start of the kubelet's message and the default problem reason, by the reason of the event."""
 
 
 class SandboxFailures:
@@ -65,17 +71,20 @@ class SandboxFailures:
         self._clock = clock
         self._backoff = Backoff[str](first=1.0, limit=120.0)
 
-    def record(self, pod: core_v1.Pod, reason: str, *, message: str) -> Failure:
+    def record(self, pod: core_v1.Pod, reason: str, *, error: Exception) -> Failure:
         """Store and return a failure to set up a pod's network or volumes.
 
         The failure is also recorded as a Warning event.
 
         Args:
-            reason: The reason of the failure and its event, such as "FailedCreatePodSandBox".
+            reason: The reason of the failure and its event, which is a key of `FAILURES`.
         """
         now = self._clock()
+        prefix, default_cause = FAILURES[reason]
+        message = f"{prefix}{error}"
+        cause = problem_reason_of(error) or default_cause
         failure = Failure(
-            reason=reason, message=message, at=now, retry_at=now + self._backoff.next("sandbox")
+            reason=reason, message=message, at=now, retry_at=now + self._backoff.next("sandbox"), cause=cause
         )
         self._worker_state.sandbox = failure
         self._events.pod_event(pod, reason, message, warning=True)
@@ -174,18 +183,14 @@ class SandboxNetwork:
         if network is None:
             return False
         if too_many := check_pod_size(pod):
-            self._failures.record(
-                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {too_many}"
-            )
+            self._failures.record(pod, "FailedCreatePodSandBox", error=NetworkError(too_many))
             return False
         try:
             self._worker_state.attachment, _ = await gather(
                 self._start_attaching(network, pod), self._prefetch(pod)
             )
         except NetworkError as error:
-            self._failures.record(
-                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
-            )
+            self._failures.record(pod, "FailedCreatePodSandBox", error=error)
             return False
         self._failures.clear()
         return True
@@ -231,9 +236,7 @@ class SandboxNetwork:
         try:
             self._worker_state.attachment = await task
         except NetworkError as error:
-            self._failures.record(
-                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
-            )
+            self._failures.record(pod, "FailedCreatePodSandBox", error=error)
 
     async def close(self) -> None:
         """Cancel a background network setup when the worker stops. Its next run repeats the setup."""
@@ -279,9 +282,7 @@ class SandboxVolumes:
                 is_refresh=worker_state.volumes_ready,
             )
         except (EdgekubeError, OSError) as error:
-            worker_state.volumes_refresh_at = self.failures.record(
-                pod, "FailedMount", message=str(error)
-            ).retry_at
+            worker_state.volumes_refresh_at = self.failures.record(pod, "FailedMount", error=error).retry_at
             return False
         worker_state.volumes_ready = True
         self.failures.clear()
@@ -293,7 +294,7 @@ class SandboxVolumes:
             await self.volumes.verify(pod)
         except (EdgekubeError, OSError) as error:
             self.worker_state.volumes_ready = False
-            self.failures.record(pod, "FailedMount", message=str(error))
+            self.failures.record(pod, "FailedMount", error=error)
             return False
         return True
 
@@ -301,8 +302,7 @@ class SandboxVolumes:
         try:
             await self.devices.prepare_claims(pod)
         except EdgekubeError as error:
-            message = f"Failed to prepare dynamic resources: {error}"
-            self.failures.record(pod, "FailedPrepareDynamicResources", message=message)
+            self.failures.record(pod, "FailedPrepareDynamicResources", error=error)
             return False
         return True
 

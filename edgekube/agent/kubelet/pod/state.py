@@ -24,6 +24,8 @@ class Failure:
     count: int = 1
     image: str = ""
     """The image that is unavailable, which belongs to the container or to one of its image volumes."""
+    cause: str = ""
+    """The reason in the problem catalog, or "" if nothing more specific than `reason` is known."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "message", self.message[:MAX_MESSAGE_LENGTH])
@@ -113,6 +115,10 @@ class WorkerState:
     """The highest attempt number that is known to have been created, by container name."""
     replace: set[str] = field(default_factory=set)
     """The IDs of containers that were stopped in order to restart them, regardless of their exit code."""
+    exit_causes: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """The problem reason and the message that explain why a container exits, by container ID."""
+    slow_pulls: set[str] = field(default_factory=set)
+    """The names of the containers whose start is delayed by a long image pull."""
     health: dict[str, Health] = field(default_factory=dict)
     """The probe results, by container ID."""
     messages: dict[str, str] = field(default_factory=dict)

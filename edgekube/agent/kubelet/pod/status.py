@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.pod.container_view import (
     PodSnapshot,
 )
 from edgekube.agent.kubelet.pod.state import Failure
+from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import texts_of_pod
@@ -34,6 +35,7 @@ SHOW_FAILURE_SECONDS = 3.0
 """The time for which a failure shows its own reason before the status changes to the back-off reason."""
 MAX_TERMINATION_MESSAGES_LENGTH = 12 * 1024
 """The maximum total length of the termination messages of a pod's containers, in characters."""
+MAX_DETAIL_LENGTH = 400
 REBOOT_MESSAGE = "The container was terminated when the node restarted"
 
 NEVER_RAN = core_v1.ContainerStateTerminated(
@@ -176,6 +178,11 @@ def _conditions(
         condition_values |= resize.conditions(snapshot)
         if worker_state.listeners is not None:
             condition_values[PORT_CLOSED] = (True, "ListensOnlyOn", worker_state.listeners)
+        for view in views:
+            cause, detail = _cause(snapshot, view)
+            if cause:
+                kind = CONTAINER_CAUSE_PREFIX + view.name
+                condition_values[kind] = (True, cause, detail[:MAX_DETAIL_LENGTH])
         if worker_state.update is not None:
             condition_values.update(worker_state.update.conditions)
     old = {condition.type: condition for condition in previous_status.conditions}
@@ -184,6 +191,30 @@ def _conditions(
         _condition(kind, condition_value, old.get(kind), now=snapshot.now, generation=pod.metadata.generation)
         for kind, condition_value in condition_values.items()
     )
+
+
+def _cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
+    """Return the problem reason and the details for a container that is waiting or keeps exiting.
+
+    The reason is "" if the container's status is all that is known.
+    """
+    state = snapshot.worker_state
+    if _waiting(snapshot, view) is not None:
+        if failure := state.failures.get(view.name) or (None if state.volumes_ready else state.sandbox):
+            return failure.cause, failure.image
+        if state.sandbox and not view.exited:
+            return state.sandbox.cause, ""
+        if view.name in state.slow_pulls and not view.exited:
+            return "PodStarting", ""
+    if view.start_error is not None:
+        return view.start_error.cause, ""
+    # Unlike the restart count, the delay does not grow with reboots and updates.
+    restart = state.restarts.get(view.name)
+    is_repeated = restart is not None and restart.delay > backoff.INITIAL_DELAY_SECONDS
+    last = view.current if view.exited else view.previous
+    if last is None or not (view.exited or is_repeated):
+        return "", ""
+    return state.exit_causes.get(last.id, ("CrashLoopBackOff" if is_repeated else "", ""))
 
 
 def _condition(

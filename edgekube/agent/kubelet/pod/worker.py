@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -60,6 +61,8 @@ from edgekube.protocol.base import Disconnected
 
 log = logging.getLogger(__name__)
 
+SLOW_PULL_SECONDS = 30.0
+"""A longer image pull is reported once, so that the server does not consider the pod stuck."""
 MAX_CONSECUTIVE_PLANS = 200
 """The number of consecutive plans after which the worker assumes an endless loop and raises an error."""
 STEPS_ALLOWED_WHILE_ATTACHING = frozenset({MakeVolumes, EnsureImage, CreateContainer})
@@ -383,8 +386,16 @@ class PodWorker:
         perform = self._timings.measure(step, partial(self._executor.perform, self.pod, step))
         if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._terminating.is_set():
             return await perform
-        done, _ = await run_until_event(self._terminating, perform)
+        with ExitStack() as stack:
+            if isinstance(step, EnsureImage):
+                loop = asyncio.get_running_loop()
+                stack.callback(loop.call_later(SLOW_PULL_SECONDS, self._report_slow_pull, step).cancel)
+            done, _ = await run_until_event(self._terminating, perform)
         return bool(done)
+
+    def _report_slow_pull(self, step: EnsureImage) -> None:
+        self.state.slow_pulls.add(step.container)
+        self._report(plan(self.pod, self._observer.observe(self.pod), self.state, self._clock()))
 
     def _report(self, next_plan: Plan) -> None:
         if _is_resizing(self.state.status) and not _is_resizing(next_plan.status) and not next_plan.final:
@@ -463,6 +474,8 @@ class PodWorker:
         if not result.success:
             text = f"{key.kind.title} probe failed: {result.output}"
             self._events.pod_event(self.pod, "Unhealthy", text, warning=True, container=name)
+            if verdict is False and key.kind is not ProbeKind.READINESS:
+                self.state.exit_causes[key.container] = ("KilledByProbe", text)
         elif result.warning:
             text = f"{key.kind.title} probe warning: {result.output}"
             self._events.pod_event(self.pod, "ProbeWarning", text, warning=True, container=name)

@@ -236,5 +236,8 @@ def select_files(
         if item.key in data:
             files[item.path] = VolumeFile(data[item.key], mode if item.mode is None else item.mode)
         elif not optional:
-            raise VolumeError(f"{what} references non-existent {what.partition(' ')[0]} key: {item.key}")
+            raise VolumeError(
+                f"{what} references non-existent {what.partition(' ')[0]} key: {item.key}",
+                problem_reason="KeyMissing",
+            )
     return files

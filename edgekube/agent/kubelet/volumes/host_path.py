@@ -4,8 +4,16 @@ import stat
 from collections.abc import Callable
 from pathlib import Path
 
-from edgekube.agent.kubelet.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
+from edgekube.agent.kubelet.volumes.base import (
+    MountedVolume,
+    VolumeContext,
+    VolumeError,
+    on_disk,
+    unmounted_message,
+)
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.filesystem.mounts import missing_mount
 
 _CHECKS: dict[str, tuple[Callable[[int], bool], str]] = {
     "Directory": (stat.S_ISDIR, "a directory"),
@@ -16,26 +24,35 @@ _CHECKS: dict[str, tuple[Callable[[int], bool], str]] = {
     "CharDevice": (stat.S_ISCHR, "a character device"),
     "BlockDevice": (stat.S_ISBLK, "a block device"),
 }
+_PLUGGABLE_DEVICES = ("/dev/tty", "/dev/serial/", "/dev/video")
 
 
 async def make(context: VolumeContext, volume: core_v1.Volume, _folder: Path) -> MountedVolume:
+    """Set up a hostPath volume."""
+    assert volume.host_path is not None
+    return MountedVolume(await prepare(context.disks, volume.host_path))
+
+
+async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) -> Path:
     """Check a hostPath volume's path, and create it if it is missing and its type allows that.
 
     Raises:
         VolumeError: The path has the wrong type or cannot be accessed.
     """
-    source = volume.host_path
-    assert source is not None
     path = Path(source.path)
-    kind = source.type
     try:
-        return MountedVolume(await on_disk(context.disks, path, lambda: _prepare_path(path, kind)))
+        return await on_disk(disks, path, lambda: _prepare_path(path, source.type))
     except OSError as error:
         raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
 
 
 def _prepare_path(path: Path, kind: str) -> Path:
     if not path.exists():
+        if mount_point := missing_mount(path):
+            raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
+        if not kind and str(path).startswith(_PLUGGABLE_DEVICES):
+            # A directory in its place would keep the device file from appearing.
+            raise VolumeError(f"device {path} is not connected", problem_reason="DeviceDisconnected")
         if kind in ("DirectoryOrCreate", ""):
             # Older runtimes created a missing directory if no type was set. Podman does not, so the agent
             # creates it.
@@ -44,5 +61,6 @@ def _prepare_path(path: Path, kind: str) -> Path:
             path.touch(mode=0o644)
     check = _CHECKS.get(kind)
     if check is not None and not (path.exists() and check[0](path.stat().st_mode)):
-        raise VolumeError(f"hostPath type check failed: {path} is not {check[1]}")
+        cause = "DeviceDisconnected" if kind.endswith("Device") and not path.exists() else "HostPathMissing"
+        raise VolumeError(f"hostPath type check failed: {path} is not {check[1]}", problem_reason=cause)
     return path

@@ -17,7 +17,7 @@ from edgekube.agent.kubelet.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFi
 from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.agent.kubelet.env.expand import expand, missing
 from edgekube.agent.kubelet.log.pod_logs import remove_pod_logs
-from edgekube.agent.kubelet.volumes import claim, etc, kubelet_layout
+from edgekube.agent.kubelet.volumes import claim, etc, host_path, kubelet_layout
 from edgekube.agent.kubelet.volumes.atomic import make_mount_point
 from edgekube.agent.kubelet.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
@@ -164,6 +164,13 @@ class VolumeManager:
         Raises:
             VolumeError: No container of the pod may start.
         """
+        # A device or a disk may have been unplugged since the volumes were set up.
+        for each in pod.spec.volumes:
+            if each.host_path is not None:
+                try:
+                    await host_path.prepare(self._disks, each.host_path)
+                except VolumeError as error:
+                    raise _setup_error(each.name, str(error)) from error
         for name, key, path in claim.local_paths(self._cache, pod):
             if self._guard and (volume := self._cache.local_volumes.get(key)):
                 await self._guard().check(volume)

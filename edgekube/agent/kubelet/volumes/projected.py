@@ -189,16 +189,16 @@ def _object_files(
     """
     key = Key(context.namespace, source.name)
     if isinstance(source, core_v1.SecretProjection):
-        kind = "secret"
+        kind = "Secret"
         data = secret_data(secret) if (secret := context.secret(key)) else None
     else:
-        kind = "configmap"
+        kind = "ConfigMap"
         data = config_map_data(config_map) if (config_map := context.config_map(key)) else None
     if data is None:
         if source.optional:
             return ProjectedFiles({})
-        raise VolumeError(f'{kind} "{source.name}" not found')
-    files = select_files(data, source.items, mode, what=kind, optional=bool(source.optional))
+        raise VolumeError(f'{kind.lower()} "{source.name}" not found', problem_reason=f"{kind}Missing")
+    files = select_files(data, source.items, mode, what=kind.lower(), optional=bool(source.optional))
     return ProjectedFiles(context.budget.spend(files))
 
 

@@ -87,7 +87,7 @@ class PodSecurity:
             spec = attributes.obj["spec"]
             level = policy.enforce.level
             if reason := inline_volume_refusal(spec, annotations, level=level):
-                raise attributes.forbid(reason)
+                raise attributes.forbid(reason, cause="PodSecurityViolated")
         else:
             self._check_template(attributes, policy, TEMPLATE_PATHS[resource])
 
@@ -111,7 +111,8 @@ class PodSecurity:
         _audit(attributes, policy.audit, obj["metadata"], obj["spec"])
         if violated := violations(policy.enforce, obj["metadata"], obj["spec"]):
             raise attributes.forbid(
-                violation_message(policy.enforce, violated).replace("violate", "violates", 1)
+                violation_message(policy.enforce, violated).replace("violate", "violates", 1),
+                cause="PodSecurityViolated",
             )
         _warn(attributes, policy.warn, obj["metadata"], obj["spec"])
 

@@ -149,6 +149,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
             kind=refusal.kind,
             name=refusal.name,
             causes=[Cause("", message, "")],
+            problem_reason="PolicyDenied",
         )
 
 

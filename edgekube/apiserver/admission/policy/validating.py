@@ -91,6 +91,7 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
                 kind=forbidden.kind,
                 name=forbidden.name,
                 causes=[Cause("", text, "")],
+                problem_reason="PolicyDenied",
             )
 
 

@@ -34,6 +34,7 @@ class QuotaRequest:
     dry_run: bool
     refusal: str | None = None
     """The reason for rejecting the write. It is "" if the write is allowed, and None before evaluation."""
+    cause: str = ""
     paid: dict[str, Cost] = field(default_factory=dict)
     """The amount that was charged to each quota, by quota name."""
 
@@ -145,6 +146,7 @@ class QuotaLedger:
                 request.paid.update({n: cost for n, cost in decision.charges if n == name})
         for request, decision in decisions:
             request.refusal = decision.refusal
+            request.cause = decision.cause
             if decision.refusal:
                 self.refund(namespace, request)
         return True
@@ -188,7 +190,7 @@ def _evaluate(trees: dict[str, JsonObject], request: QuotaRequest) -> evaluation
     ]
     decision = evaluation.decide(quotas, request.evaluator, request.obj, request.old)
     if decision.refusal or request.dry_run:
-        return evaluation.QuotaDecision(decision.refusal)
+        return evaluation.QuotaDecision(decision.refusal, cause=decision.cause)
     charges = tuple((name, cost) for name, cost in decision.charges if name not in request.paid)
     for name, cost in charges:
         trees[name] = evaluation.charged(trees[name], cost)

@@ -40,7 +40,7 @@ class ResourceQuota:
             evaluator=evaluator, obj=attributes.obj, old=attributes.old, dry_run=attributes.dry_run
         )
         if refusal := await self._ledger.charge(target.namespace, request):
-            raise attributes.forbid(refusal)
+            raise attributes.forbid(refusal, cause=request.cause)
         attributes.on_failure.append(lambda: self._ledger.refund(target.namespace, request))
 
 

@@ -171,6 +171,7 @@ class _WebhookDispatcher:
             code = 200
         except StatusError as refusal:
             code = refusal.code
+            refusal.problem_reason = "PolicyDenied"
             self._meter.refused(hook.name, attributes.operation, self.phase, error="no_error", code=code)
             raise
         finally:
@@ -216,11 +217,14 @@ class _WebhookDispatcher:
     def _handle_failure(self, hook: Webhook, attributes: Attributes, error: WebhookError) -> None:
         """Raise InternalError for a webhook that failed, unless its failurePolicy is Ignore."""
         text = f'failed calling webhook "{hook.name}": failed to call webhook: {error}'
+        text += f" ({self.row.kind.lower()}/{hook.configuration})"
         if not hook.fails_open:
             self._meter.refused(
                 hook.name, attributes.operation, self.phase, error="calling_webhook_error", code=0
             )
-            raise InternalError(f"Internal error occurred: {text}") from error
+            raise InternalError(
+                f"Internal error occurred: {text}", problem_reason="WebhookUnavailable"
+            ) from error
         self._meter.failed_open(hook.name, self.phase)
         log.warning(
             "%s. The request continues because the webhook's failurePolicy is Ignore", text, extra=EXPECTED

@@ -22,7 +22,8 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.host.runtime.docker.translate import image_info
-from edgekube.host.runtime.engine.connection import EngineApiError, pull_error
+from edgekube.host.runtime.engine.connection import EngineApiError
+from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.lib.filesystem.files import sync_file_system, sync_folder, write_atomic, write_changed
 from edgekube.lib.oci.reference import parse_reference
 from edgekube.lib.oci.saved_images import read_decompressed, read_image_names
@@ -155,7 +156,8 @@ class DockerImages:
                     stall.reschedule(asyncio.get_running_loop().time() + STALL_TIMEOUT_SECONDS)
         except TimeoutError as error:
             raise RegistryUnavailable(
-                f"the pull of {name} made no progress for {STALL_TIMEOUT_SECONDS:.0f} s"
+                f"the pull of {name} made no progress for {STALL_TIMEOUT_SECONDS:.0f} s",
+                problem_reason="RegistryUnreachable",
             ) from error
         except EngineApiError as error:
             raise pull_error(name, str(error)) from error

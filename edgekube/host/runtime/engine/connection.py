@@ -11,10 +11,9 @@ import msgspec
 
 from edgekube.host.runtime.base import (
     ContainerRuntimeError,
-    ImagePullError,
-    RegistryUnavailable,
     RuntimeUnavailable,
 )
+from edgekube.host.runtime.engine.messages import start_cause
 from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.lib.tasks import time_limit
 
@@ -22,23 +21,15 @@ MAX_RESPONSE_BYTES = 16 << 20
 CLOSE = {"Connection": "close"}
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 Params = Mapping[str, str | int]
-UNREACHABLE_PATTERNS = ("dial tcp", "Timeout exceeded", "timeout", "connection reset", "unexpected EOF")
-"""The texts with which Docker and podman report that the connection to a registry has failed."""
 
 
 class EngineApiError(ContainerRuntimeError):
     """Docker or podman returned an HTTP error. `cause` is the text of the innermost error."""
 
     def __init__(self, status: int, message: str, cause: str) -> None:
-        super().__init__(message)
+        super().__init__(message, problem_reason=start_cause(message))
         self.status = status
         self.cause = cause
-
-
-def pull_error(image: str, message: str) -> ImagePullError:
-    """Return the exception for the error message of a pull. It distinguishes a failed connection."""
-    is_unreachable = any(pattern in message for pattern in UNREACHABLE_PATTERNS)
-    return (RegistryUnavailable if is_unreachable else ImagePullError)(f"{image}: {message}")
 
 
 class EngineSocket:

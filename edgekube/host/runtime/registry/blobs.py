@@ -19,6 +19,7 @@ from edgekube.host.runtime.registry.client import (
     RegistryConnectionError,
     RegistryRefusal,
     RegistryResponse,
+    failure_of_all,
 )
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets_of
 from edgekube.host.runtime.registry.layer_server import BlobTicket
@@ -249,7 +250,8 @@ class BlobCache:
                 )
                 if backoff.failures("") >= MAX_ATTEMPTS:
                     raise RegistryConnectionError(
-                        f"cannot download image blob {digest}: {error} ({file.length} bytes are cached)"
+                        f"cannot download image blob {digest}: {error} ({file.length} bytes are cached)",
+                        problem_reason=error.problem_reason,
                     ) from error
                 await asyncio.sleep(delay)
             else:
@@ -258,9 +260,7 @@ class BlobCache:
     async def _download_from(self, digest: str, start: int) -> AsyncIterator[bytes]:
         """Yield an image blob from byte `start`, using the first registry or mirror that has it."""
         headers = {"Range": f"bytes={start}-"} if start else {}
-        failure: RegistryConnectionError | RegistryRefusal = RegistryRefusal(
-            "no registry is configured for the image"
-        )
+        failures = []
         for upstream in self._upstreams:
             has_started = False
             try:
@@ -274,14 +274,10 @@ class BlobCache:
             except (RegistryConnectionError, RegistryRefusal) as error:
                 if has_started:
                     raise
-                failure = (
-                    error
-                    if isinstance(error, RegistryConnectionError) or isinstance(failure, RegistryRefusal)
-                    else failure
-                )
+                failures.append(error.with_traceback(None))
             else:
                 return
-        raise failure
+        raise failure_of_all(failures)
 
     def _charge(self, digest: str, response: RegistryResponse, *, start: int) -> None:
         """Subtract a response's length from `bytes_left`, the pull's remaining download limit.

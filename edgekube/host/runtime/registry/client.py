@@ -8,7 +8,7 @@ import base64
 import math
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Hashable, Mapping
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +21,7 @@ from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.http_proxy import HttpProxy, ProxySettings
 from edgekube.host.runtime.registry.rate_limits import RateLimits, retry_after_seconds
 from edgekube.lib.aio import abort
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, combine_attempts
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.net.http1 import ClientConnection, HttpError
@@ -31,6 +31,7 @@ from edgekube.lib.tasks import time_limit
 
 CERTIFICATE_DIRS = (Path("/etc/containers/certs.d"), Path("/etc/docker/certs.d"))
 REDIRECT_STATUSES = frozenset((301, 302, 303, 307, 308))
+STATUS_CAUSES = {401: "ImageAccessDenied", 403: "ImageAccessDenied", 404: "ImageNotFound"}
 MAX_REDIRECTS = 10
 CONNECT_TIMEOUT_SECONDS = 15.0
 """The timeout for connecting, including the TLS handshake.
@@ -54,13 +55,22 @@ During a longer pause, requests fail at once, so that they do not delay other pu
 class RegistryConnectionError(EdgekubeError):
     """The connection to the registry failed. The caller should retry and resume the download."""
 
+    problem_reason = "RegistryUnreachable"
+
 
 class RegistryRefusal(EdgekubeError):
     """The registry refused the request, or its certificate is not trusted."""
 
-    def __init__(self, message: str, status: int = 502) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, status: int = 502, *, problem_reason: str = "") -> None:
+        super().__init__(message, problem_reason=problem_reason or STATUS_CAUSES.get(status, ""))
         self.status = status
+
+
+def failure_of_all(errors: Sequence[EdgekubeError]) -> EdgekubeError:
+    """Combine the errors of a registry and its mirrors. A retry may succeed if one was unreachable."""
+    is_temporary = any(isinstance(error, RegistryConnectionError) for error in errors)
+    error_type = RegistryConnectionError if is_temporary else RegistryRefusal
+    return combine_attempts(errors, error_type, least_relevant=("ImageNotFound", "RegistryUnreachable"))
 
 
 class _Error(msgspec.Struct):
@@ -175,7 +185,7 @@ class RegistryClient:
     async def _wait_for_pause(self, limit: Hashable) -> None:
         seconds, reason = self._rate_limits.remaining(limit)
         if seconds > MAX_WAIT_SECONDS:
-            raise RegistryConnectionError(reason)
+            raise RegistryConnectionError(reason, problem_reason="RegistryRateLimited")
         if seconds:
             await asyncio.sleep(seconds)
 
@@ -192,7 +202,8 @@ class RegistryClient:
             message += f" (it requested a pause of {math.ceil(seconds)} s)"
             self._rate_limits.pause(limit, seconds, reason=message)
         # The registry is busy or restarting, which does not mean that the image is unavailable.
-        return RegistryConnectionError(message)
+        is_limited = reply.status == 429 or seconds
+        return RegistryConnectionError(message, problem_reason="RegistryRateLimited" if is_limited else "")
 
     async def _authorize(self, challenge: str, *, challenge_url: str, limit: Hashable) -> str:
         scheme, _, rest = challenge.partition(" ")
@@ -231,7 +242,8 @@ class RegistryClient:
             raise RegistryConnectionError(
                 f"the registry {self._endpoint.host} returned a URL on {urlsplit(url).netloc[:80]!r} without "
                 "TLS, which is not allowed. Set the registry's external URL to an https:// URL, or "
-                "configure the registry as insecure"
+                "configure the registry as insecure",
+                problem_reason="RegistryUntrusted",
             )
 
     def _is_same_origin(self, url: str, first: str) -> bool:
@@ -272,22 +284,24 @@ class RegistryClient:
         secure = parts.scheme == "https"
         host = parts.hostname or ""
         is_registry_host = parts.netloc == self._netloc
+        prefix = f"{parts.netloc}:"
         try:
             async with time_limit(CONNECT_TIMEOUT_SECONDS):
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
                     return await self._open(host, port, context=context)
-                except (ssl.SSLError, ConnectionError):
+                except (ssl.SSLError, ConnectionError) as error:
                     if not (secure and is_registry_host and self._endpoint.insecure):
                         raise
+                    prefix += f" {_describe_error(error)}; without TLS:"
                 # As in podman, a registry that is configured as insecure may use plain HTTP.
                 connection = await self._open(host, parts.port or 80, context=None)
         except ssl.SSLError as error:
-            raise RegistryRefusal(f"{parts.netloc}: {error}") from error
+            raise RegistryRefusal(f"{prefix} {error}", problem_reason="RegistryUntrusted") from error
         except (OSError, ValueError, TimeoutError) as error:
             raise RegistryConnectionError(
-                f"{parts.netloc}: {_describe_error(error, CONNECT_TIMEOUT_SECONDS)}"
+                f"{prefix} {_describe_error(error, CONNECT_TIMEOUT_SECONDS)}"
             ) from error
         self._base = self._base.replace("https://", "http://", 1)
         return connection

@@ -9,6 +9,7 @@ layers that it already has.
 """
 
 import asyncio
+import errno
 import secrets
 from collections.abc import Sequence
 from contextlib import aclosing
@@ -22,10 +23,13 @@ from edgekube.host.runtime.registry.client import (
     RegistryConnectionError,
     RegistryRefusal,
     basic_authorization,
+    failure_of_all,
 )
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
+from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, digest_of
 from edgekube.lib.oci.reference import ImageReference
 
 REPOSITORY = "edgekube-pull"
@@ -38,10 +42,9 @@ MANIFEST_DEADLINE_SECONDS = 10.0
 """No manifest request is retried after this time, because an unresponsive registry delays pulls from others.
 """
 MAX_MANIFEST_BYTES = 4 << 20
-OCI_MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 MANIFEST_TYPES = (
-    "application/vnd.oci.image.index.v1+json",
-    OCI_MANIFEST_TYPE,
+    INDEX_TYPE,
+    MANIFEST_TYPE,
     "application/vnd.docker.distribution.manifest.list.v2+json",
     "application/vnd.docker.distribution.manifest.v2+json",
 )
@@ -69,13 +72,17 @@ class PullThroughRegistry:
         self._upstreams = upstreams
         self.blobs = BlobCache(folder, upstreams, owner=owner, exchange=exchange)
         self.credentials = RegistryCredentials("edgekube", secrets.token_hex(16))
-        self.connection_error = ""
-        """The reason why the registry was unreachable, or "" if it was reachable."""
-        self.refusals: list[str] = []
-        """The error message from each registry, if none of them returned the manifest."""
+        self.connection_error: EdgekubeError | None = None
+        """The reason why the registry was unreachable."""
+        self.refusal: EdgekubeError | None = None
+        """The errors of all registries, if none of them returned the manifest."""
+        self.blob_error: EdgekubeError | None = None
+        """The first failure to provide a blob. Podman sees only a closed connection."""
+        self.manifest = b""
+        """The last index or manifest that a registry has returned."""
         self.failed = asyncio.Event()
         """An event that is set together with `connection_error`, when the pull can no longer succeed."""
-        self._replacement: bytes | None = None
+        self.replacement: bytes | None = None
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -96,7 +103,8 @@ class PullThroughRegistry:
         """The temporary image name under which podman pulls from this local registry."""
         assert self._server is not None
         port = self._server.sockets[0].getsockname()[1]
-        end = f"@{self._reference.digest}" if self._reference.digest else f":{self._reference.tag}"
+        reference = self._reference.as_tag if self.replacement else self._reference
+        end = f"@{reference.digest}" if reference.digest else f":{reference.tag}"
         return f"127.0.0.1:{port}/{REPOSITORY}{end}"
 
     @staticmethod
@@ -132,14 +140,15 @@ class PullThroughRegistry:
         request = Request("GET", "", {"accept": ", ".join(MANIFEST_TYPES)})
         status, _, body = await self._fetch_manifest(request, path)
         if status != 200:
-            message = "; ".join(self.refusals)
-            self.refusals = []
+            message = str(self.refusal)
+            self.refusal = None
             raise RegistryRefusal(message, status)
         return body
 
     def replace_manifest(self, manifest: bytes | None) -> None:
         """Serve this OCI manifest in the next pull, or the registry's own manifest if it is None."""
-        self._replacement = manifest
+        self.replacement = manifest
+        self.blob_error = None
         self.blobs.record_progress()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -151,10 +160,16 @@ class PullThroughRegistry:
             await self._handle_request(await connection.read_request(), connection)
             writer.close()
         except (RegistryConnectionError, PullTooLarge) as error:
-            self.connection_error = str(error)
+            self.connection_error = error
+            release_frames(error)
             self.failed.set()
-        except (RegistryRefusal, OSError, HttpError):
-            pass  # Podman reports the closed connection, or retries with plain HTTP after a TLS handshake.
+        except RegistryRefusal as error:
+            self.blob_error = self.blob_error or error
+            release_frames(error)
+        except (OSError, HttpError) as error:
+            # Podman reports the closed connection, or retries with plain HTTP after a TLS handshake.
+            if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+                self.blob_error = RegistryRefusal(str(error), problem_reason="ImageDiskFull")
         finally:
             self._tasks.discard(task)
             if not writer.is_closing():
@@ -165,9 +180,9 @@ class PullThroughRegistry:
         kind, _, name = target.removeprefix(ROOT).partition("/")
         if request.headers.get("authorization") != basic_authorization(self.credentials):
             await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
-        elif kind == "manifests" and self._replacement is not None:
-            headers = {"content-type": OCI_MANIFEST_TYPE, "content-length": str(len(self._replacement))}
-            await connection.respond(200, HEADERS | headers, self._replacement)
+        elif kind == "manifests" and self.replacement is not None:
+            headers = {"content-type": MANIFEST_TYPE, "content-length": str(len(self.replacement))}
+            await connection.respond(200, HEADERS | headers, self.replacement)
         elif kind == "manifests" and target.startswith(ROOT):
             status, headers, body = await self._fetch_manifest(request, f"manifests/{name}")
             await connection.respond(status, HEADERS | headers, body)
@@ -199,9 +214,8 @@ class PullThroughRegistry:
         Return the HTTP status, the headers and the body.
         """
         status = 404
-        unreachable: list[str] = []
         accept = {"Accept": request.headers.get("accept", "*/*")}
-        refusals = []
+        errors: list[EdgekubeError] = []
         for upstream in self._upstreams:
             try:
                 async with upstream.request(path, accept, method=request.method) as response:
@@ -211,17 +225,20 @@ class PullThroughRegistry:
                     if request.method == "HEAD":
                         return 200, headers, b""
                     body = await response.read(MAX_MANIFEST_BYTES)
+                    # Podman cannot verify a manifest after its conversion.
+                    is_authentic = ":" not in path or path.endswith(digest_of(body))
+                    self.manifest = body if is_authentic else b""
                     self.blobs.add_manifest(self._reference.repository, body)
                     return 200, headers | {"content-length": str(len(body))}, body
             except RegistryConnectionError as error:
-                unreachable = [str(error)]
+                errors.append(error.with_traceback(None))
             except RegistryRefusal as error:
                 if request.method == "HEAD" and error.status == 405:
                     return 405, {}, b""  # A GET request to this mirror may succeed, so do not skip it.
                 status = error.status
-                refusals.append(str(error))
-        if unreachable:
-            raise RegistryConnectionError("; ".join((*refusals, *unreachable)))
+                errors.append(error.with_traceback(None))
+        if any(isinstance(each, RegistryConnectionError) for each in errors):
+            raise failure_of_all(errors)
         if request.method == "GET":
-            self.refusals = refusals
+            self.refusal = failure_of_all(errors)
         return status, {}, b""

@@ -14,9 +14,34 @@ ENTRIES = {
     ),
     "ImageNotFound": Entry(
         summary="needs an image that its registry does not have",
-        remedy="Push the image, or correct its name or tag. For a Deployment, run kubectl set image "
-        "deployment/NAME CONTAINER=IMAGE. Show the pod's containers and events:",
+        remedy="Push the image, or correct its name or tag in your manifest or with kubectl -n {namespace} "
+        "set image {kind}/{name} {container}=IMAGE. Show the pod's events:",
         command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
+    "ImageNotPushed": Entry(
+        summary="needs an image that was not pushed to its namespace",
+        remedy="Correct the image's name or tag, or push it from the computer that has it:",
+        command="edgekube image push {image} -n {namespace}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
+    "ImageInOtherNamespace": Entry(
+        summary="was pushed to another namespace",
+        remedy="Each namespace has its own images. Push the image again from the computer that has it:",
+        command="edgekube image push {image} -n {destination}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
+    "PushedImageUnavailable": Entry(
+        summary="cannot download its pushed image from a server",
+        remedy="Check that node {node} can reach the servers. If they have lost the image, push it again:",
+        command="edgekube image push {image} -n {namespace}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
+    "PullSecretMissing": Entry(
+        summary="needs a pull Secret that does not exist",
+        remedy="Create it with kubectl create secret docker-registry, or correct its name in "
+        "imagePullSecrets. List the existing Secrets:",
+        command="kubectl -n {namespace} get secrets",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
     "ImageAccessDenied": Entry(
@@ -28,14 +53,13 @@ ENTRIES = {
     ),
     "ImageNotImported": Entry(
         summary="needs an image that is not on its node",
-        remedy="Import the image on the node with edgekube image import, or change the imagePullPolicy. "
-        "Show the pod and its node:",
-        command="kubectl -n {namespace} get {target} -o wide",
+        remedy="Change the imagePullPolicy, or push the image from the computer that has it:",
+        command="edgekube image push {image} -n {namespace}",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
     "ImageWrongArchitecture": Entry(
         summary="has an image for another processor",
-        remedy="Build the image for the node's architecture, such as linux/arm64, or select other nodes. "
+        remedy="Build the image with --platform linux/{architecture} for node {node}, or select other nodes. "
         "List their architectures:",
         command="kubectl get nodes -L kubernetes.io/arch",
         docs="pods.md#an-image-cannot-be-pulled",
@@ -69,9 +93,9 @@ ENTRIES = {
     ),
     "RegistryUnreachable": Entry(
         summary="cannot reach its registry",
-        remedy="Check the registry's address, and the node's DNS and internet access. Without them, import "
-        "the image on the node. Show the pod's events:",
-        command="kubectl -n {namespace} describe {target}",
+        remedy="Check the registry's address, and the DNS and internet access of node {node}. If you have "
+        "built the image, or the node has no internet access, push it to this namespace:",
+        command="edgekube image push {image} -n {namespace}",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
     "ImagePullFailed": Entry(

@@ -39,14 +39,14 @@ ENTRIES = {
     ),
     "PodNetworkFailed": Entry(
         summary="cannot set up its network",
-        remedy="Run sudo edgekube status --local on the pod's node. If it finds no fault, correct the pod "
+        remedy="Run sudo edgekube status --local on node {node}. If it finds no fault, correct the pod "
         "setting that the message names. Show the pod's events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-container-cannot-start",
     ),
     "StartFailed": Entry(
         summary="cannot start a container",
-        remedy="Correct the container's command, environment or security context. Show the pod's events:",
+        remedy="Correct the setting that the message names. Show the pod's settings and events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-container-cannot-start",
     ),
@@ -82,6 +82,19 @@ ENTRIES = {
         remedy="Check the app, and the probe's port, path and timing. Show the pod's probes and events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "KilledByProbe": Entry(
+        summary="is restarted because it fails a liveness or startup probe",
+        remedy="Check the probe's port and path. If the app is slow, raise timeoutSeconds, or allow more "
+        "time with a startupProbe. Show the pod's probes and events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "PostStartHookFailed": Entry(
+        summary="is restarted because its postStart hook fails",
+        remedy="Correct or remove the hook of container {container}. Show the pod:",
+        command="kubectl -n {namespace} get {target} -o yaml",
+        docs="pods.md#a-container-keeps-restarting",
     ),
     "QuotaExceeded": Entry(
         summary="is blocked by a quota",
@@ -149,6 +162,20 @@ ENTRIES = {
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-rollout-is-stalled",
     ),
+    "UpdateBlockedByPod": Entry(
+        summary="cannot replace a pod that is not ready",
+        remedy="A StatefulSet waits for this pod even after you have corrected the template. Delete the pod:",
+        command="kubectl -n {namespace} delete {target}",
+        docs="pods.md#a-rollout-is-stalled",
+    ),
+    "UpdateDownloading": Entry(
+        severity="Info",
+        summary="is waiting for the images of its update",
+        remedy="Wait, or remove the cause that the message names. The old pod keeps running. Show its "
+        "events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
     "RolloutRolledBack": Entry(
         summary="was rolled back",
         remedy="Correct the new pod template, or restore the previous one. Show the nodes on which the "
@@ -163,12 +190,32 @@ ENTRIES = {
         command="kubectl -n {namespace} describe stagedrollout {rollout}",
         docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
     ),
-    "PodNotReady": Entry(
-        summary="does not become ready",
-        remedy="Check the pod's events for a step that does not finish, such as an image pull or an init "
-        "container. Show what the pod is waiting for:",
+    "InitContainerWaiting": Entry(
+        summary="is waiting for an init container",
+        remedy="Provide what the init container waits for, such as a database. Read its log:",
+        command="kubectl -n {namespace} logs {target} -c {container}",
+        docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "PodStarting": Entry(
+        severity="Info",
+        summary="is still starting",
+        remedy="Wait until the pod has started. Show its progress:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "PodNotReady": Entry(
+        summary="does not become ready",
+        remedy="Check the pod's events for a step that does not finish, such as a mount or a postStart hook. "
+        "Show what the pod is waiting for:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-pod-does-not-become-ready",
+    ),
+    "PodStuckTerminating": Entry(
+        summary="has a pod that does not terminate",
+        remedy="Check for a disk or a file server that does not respond. If the pod remains, reboot its "
+        "node:",
+        command="edgekube node reboot {node}",
+        docs="pods.md#a-pod-stays-terminating",
     ),
     "Failed": Entry(
         summary="has failed",

@@ -13,8 +13,8 @@ ENTRIES = {
     ),
     "NodesCordoned": Entry(
         summary="needs a node that is cordoned",
-        remedy="Run kubectl uncordon for the node when its maintenance is finished. List the nodes:",
-        command="kubectl get nodes",
+        remedy="Uncordon the node when its maintenance is finished:",
+        command="kubectl uncordon {node}",
         docs="pods.md#a-pod-stays-pending",
     ),
     "NodesUnavailable": Entry(
@@ -35,6 +35,13 @@ ENTRIES = {
         "labels:",
         command="kubectl get nodes --show-labels",
         docs="pods.md#a-pod-stays-pending",
+    ),
+    "DaemonSetWithoutNodes": Entry(
+        severity="Warning",
+        summary="runs on no node",
+        remedy="Correct its node selection or its tolerations, or add the label to a node. List the labels:",
+        command="kubectl get nodes --show-labels",
+        docs="pods.md#a-workload-has-no-pods",
     ),
     "InsufficientCPU": Entry(
         summary="requests more CPU than any node has free",
@@ -87,7 +94,7 @@ ENTRIES = {
     "AgentTooOld": Entry(
         summary="needs a feature that its nodes do not have",
         remedy="Upgrade edgekube on the nodes. List their versions:",
-        command="kubectl get nodes",
+        command="edgekube node list",
         docs="pods.md#a-pod-stays-pending",
     ),
     "PodAffinityUnsatisfied": Entry(
@@ -167,9 +174,9 @@ ENTRIES = {
     ),
     "DeviceDisconnected": Entry(
         summary="needs a device that was disconnected",
-        remedy="Connect the device to the same node again, and the container starts by itself. Show the pod "
-        "and its node:",
-        command="kubectl -n {namespace} get {target} -o wide",
+        remedy="Connect the device to node {node}, and the container starts by itself. If it is connected, "
+        "correct its name in the pod's spec. Show the pod:",
+        command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-device-is-missing",
     ),
     "DeviceSetupFailed": Entry(
@@ -252,6 +259,13 @@ ENTRIES = {
         "`edgekube volume move`. List the volumes and their locations:",
         command="kubectl describe persistentvolumes",
         docs="pods.md#a-pod-stays-pending",
+    ),
+    "HostPathMissing": Entry(
+        summary="needs a path that its node does not have",
+        remedy="Mount the disk or create the path on node {node}, or correct the hostPath and its type. If "
+        "another node has the path, add a nodeSelector. Show the pod's volumes:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#a-container-cannot-start",
     ),
     "VolumeMountFailed": Entry(
         summary="cannot mount a volume",

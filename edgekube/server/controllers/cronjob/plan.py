@@ -57,7 +57,7 @@ def plan(owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job], now: float, *, l
     try:
         schedule = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local)
     except cron.CronError as error:
-        reason = "UnknownTimeZone" if "time zone" in str(error) else "UnparseableSchedule"
+        reason = "UnknownTimeZone" if isinstance(error, cron.UnknownTimeZone) else "UnparseableSchedule"
         return _with_event(planned, WARNING, reason, f"invalid schedule: {owner.spec.schedule}: {error}")
     earliest = _earliest(owner, now)
     next_run = schedule.next(now)

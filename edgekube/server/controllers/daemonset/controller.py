@@ -128,7 +128,9 @@ class DaemonSetReconciler:
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
             if isinstance(error, StatusError):
-                self._events.warning(owner, "FailedCreate", f"Error creating: {error}")
+                self._events.warning(
+                    owner, "FailedCreate", f"Error creating: {error}", cause=error.problem_reason
+                )
             raise error from group_error
         return backoff_delay
 

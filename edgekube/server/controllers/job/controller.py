@@ -82,7 +82,9 @@ class JobReconciler:
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
             if isinstance(error, StatusError):
-                self._events.warning(job, "FailedCreate", f"Error creating: {error}")
+                self._events.warning(
+                    job, "FailedCreate", f"Error creating: {error}", cause=error.problem_reason
+                )
             raise error from group_error
 
     async def _delete_uncounted(self, job: batch_v1.Job, pod: core_v1.Pod) -> None:

@@ -119,7 +119,12 @@ class ReplicaSetReconciler(Generic[T]):
         message = str(error)
         if is_namespace_terminating(error):
             return
-        self._events.warning(self._adapter.as_replica_set(owner), reason, f"Error {action}: {message}")
+        self._events.warning(
+            self._adapter.as_replica_set(owner),
+            reason,
+            f"Error {action}: {message}",
+            cause=error.problem_reason,
+        )
         await self._write_status(
             owner, with_replica_failure(planned.status, reason=reason, message=message, now=self._clock())
         )

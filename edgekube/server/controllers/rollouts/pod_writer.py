@@ -75,7 +75,9 @@ class StepWriter:
             except StatusError as error:
                 # Without a policy, the workload's controller reports a rejection when it creates the pod. A
                 # quota may have room once the old pod is gone.
-                is_tolerated = not policy_name(self._workload.owner) or "exceeded quota" in str(error)
+                is_tolerated = (
+                    not policy_name(self._workload.owner) or error.problem_reason == "QuotaExceeded"
+                )
                 if not (is_rejection(error) and is_tolerated):
                     raise
                 secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets

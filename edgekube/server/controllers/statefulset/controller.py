@@ -150,7 +150,9 @@ class StatefulSetReconciler:
             await self.pods.writer.get_live(key_of(pod))
             raise
         except StatusError as error:
-            self._events.warning(owner, "FailedCreate", f"create {name} failed error: {error}")
+            self._events.warning(
+                owner, "FailedCreate", f"create {name} failed error: {error}", cause=error.problem_reason
+            )
             raise
         self._events.normal(owner, "SuccessfulCreate", f"create {name} successful")
 

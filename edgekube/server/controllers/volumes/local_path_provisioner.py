@@ -202,7 +202,8 @@ class LocalPathProvisioner:
         if problem := unsupported_reason(claim) or (
             _class_refusal(storage_class, node) if node else f'node "{name}" no longer exists'
         ):
-            self._events.warning(claim, "ProvisioningFailed", problem)
+            cause = "AccessModeUnsupported" if set(claim.spec.access_modes) - MODES else ""
+            self._events.warning(claim, "ProvisioningFailed", problem, cause=cause)
             if node is None or not rules.can_provision(storage_class, node.metadata.labels):
                 await self._clear_selected_node(claim)
             return

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
+from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
@@ -47,7 +48,6 @@ KUBELET_CONDITIONS = frozenset(
         PORT_CLOSED,
     }
 )
-"""Pod conditions that the node reports itself."""
 MAX_METADATA_CHARACTERS = 1024
 """The limit for the total length of the labels of a Service or EndpointSlice that is sent to nodes.
 
@@ -57,13 +57,18 @@ AGENT_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "e
 """The prefixes of the labels and annotations that agents may read. They are kept first."""
 
 
+def is_kubelet_condition(kind: str) -> bool:
+    """Return whether the node itself reports the pod conditions of a type."""
+    return kind in KUBELET_CONDITIONS or kind.startswith(CONTAINER_CAUSE_PREFIX)
+
+
 def _pod(pod: core_v1.Pod) -> core_v1.Pod:
     """Return a copy of the pod without the status fields that the pod's own node reports."""
     status = pod.status
     other_conditions = tuple(
         core_v1.PodCondition(type=c.type, status=c.status)
         for c in status.conditions
-        if c.type not in KUBELET_CONDITIONS and c.type != NODE_OFFLINE
+        if not is_kubelet_condition(c.type) and c.type != NODE_OFFLINE
     )
     phase = status.phase if status.phase in TERMINAL_PHASES else ""
     unneeded = tuple(core_v1.PodResourceClaimStatus(name=name) for name in unneeded_claims(pod))

@@ -21,7 +21,7 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.distinct import flat_key
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.protocol.wire import PodStatusReport, PodTerminated
-from edgekube.server.hub.downlink.node_view import KUBELET_CONDITIONS, to_json_tree
+from edgekube.server.hub.downlink.node_view import is_kubelet_condition, to_json_tree
 from edgekube.server.hub.node_clients import PERMANENT_ERRORS, NodeClients, RejectionLog
 from edgekube.server.hub.sessions.registry import ReportId
 from edgekube.server.hub.uplink.confirmation import MarkWritten, PendingLimit, add_report_id
@@ -211,8 +211,9 @@ def _merged_conditions(
 
     If the result differs from the pod's current conditions only in order, return the current conditions.
     """
-    reported_types = KUBELET_CONDITIONS.union([each.type for each in report.conditions])
-    merged = [*report.conditions, *[each for each in current.conditions if each.type not in reported_types]]
+    reported_types = {each.type for each in report.conditions}
+    others = [each for each in current.conditions if not is_kubelet_condition(each.type)]
+    merged = [*report.conditions, *[each for each in others if each.type not in reported_types]]
     if report.start_time and all(each.type != "PodScheduled" for each in merged):
         # The kubelet also sets this condition on pods that were not scheduled: mirror pods, and pods created
         # with a nodeName.

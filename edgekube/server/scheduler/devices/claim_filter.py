@@ -15,6 +15,7 @@ from edgekube.server.scheduler.filters import (
     FITS,
     NodeFilter,
     PreFilterRejected,
+    Reason,
     UnschedulableAndUnresolvable,
 )
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo, Snapshot
@@ -48,22 +49,27 @@ def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilte
             return None
         allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
     except AllocationError as error:
-        return PreFilterRejected(str(error))
+        return PreFilterRejected(str(error), "DeviceClaimInvalid")
     node_selectors = [each.status.allocation.node_selector for each in claims if each.status.allocation]
     actual_nodes = {node.name: node for node in snapshot.nodes}
 
     def check(node: NodeInfo) -> Sequence[str]:
         if not all(matches_node_selector(each, node.name, node.labels) for each in node_selectors if each):
-            return (UnschedulableAndUnresolvable("resourceclaim not available on the node"),)
+            return (
+                UnschedulableAndUnresolvable(
+                    "resourceclaim not available on the node", "DeviceClaimUnsatisfied"
+                ),
+            )
         # During preemption, `node` is a copy from which the victims have been removed.
         victims = actual_nodes[node.name].pods.keys() - node.pods.keys()
         try:
             if allocator.allocate(*state.of_node(node.name, node.labels, without=victims)) is not None:
                 return FITS
         except AllocationError as error:
-            return (UnschedulableAndUnresolvable(error),)
+            return (UnschedulableAndUnresolvable(str(error), "DeviceClaimInvalid"),)
         detail = f" (CEL runtime error: {allocator.selectors.error})" if allocator.selectors.error else ""
-        return (f"cannot allocate all claims{detail}",)
+        cause = "DeviceClaimInvalid" if detail else "DeviceClaimUnsatisfied"
+        return (Reason(f"cannot allocate all claims{detail}", cause),)
 
     return check
 

@@ -158,8 +158,9 @@ def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workl
         "container": {"volumeMounts": [{"name": "v", "mountPath": "/v"}]},
         "volumes": [{"name": "v", "secret": {"secretName": "tls"}}],
     }
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "none"}}}
     broken = [
-        ("RegistryUnreachable", workload("pull", container={"image": "localhost/missing:1"})),
+        ("ImageNotPushed", workload("pull", container={"image": "localhost/missing:1"})),
         ("CrashLoopBackOff", workload("crash", "echo boom; exit 7")),
         (
             "OOMKilled",
@@ -190,8 +191,27 @@ def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workl
         ),
         ("CommandNotFound", workload("command", container={"command": ["/missing"]})),
         ("ProbeFailed", workload("readiness", container={"readinessProbe": probe})),
-        ("ProbeFailed", workload("liveness", container={"livenessProbe": probe})),
-        ("RolloutStalled", stalled),
+        ("KilledByProbe", workload("liveness", container={"livenessProbe": probe})),
+        ("PodNotReady", stalled),
+        (
+            "InitContainerWaiting",
+            workload("init", initContainers=[{"name": "wait", "image": IMAGE, "command": ["sleep", "9999"]}]),
+        ),
+        (
+            "PostStartHookFailed",
+            workload("hook", container={"lifecycle": {"postStart": {"exec": {"command": ["false"]}}}}),
+        ),
+        (
+            "DeviceDisconnected",
+            workload("stick", volumes=[{"name": "v", "hostPath": {"path": "/dev/ttyUSB9"}}]),
+        ),
+        ("ServiceAccountMissing", workload("account", serviceAccountName="timeout")),
+        (
+            "PodAffinityUnsatisfied",
+            workload(
+                "beside", affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+            ),
+        ),
         ("QuotaExceeded", workload("quota", namespace="small")),
         ("QuotaExceeded", workload("db", kind="StatefulSet", namespace="small")),
         (
@@ -211,5 +231,6 @@ def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workl
 
     for problem in eventually(all_found, "every cause is reported", seconds=180):
         program, *arguments = shlex.split(problem["command"])
-        subprocess.run([BIN / program, *arguments], env=cluster.env, check=True, capture_output=True)
+        if problem["reason"] != "ImageNotPushed":  # This machine has no such image to push.
+            subprocess.run([BIN / program, *arguments], env=cluster.env, check=True, capture_output=True)
     print("\n" + cluster.edgekube("status").stdout)

@@ -5,9 +5,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED
 from edgekube.api.resource import key_of
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.clock import format_time
 from edgekube.lib.problems.catalog import CATALOG
@@ -22,7 +23,7 @@ HOST = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
 CAMERA = {"edgekube.io/camera": "1"}
 OFFLINE = [{"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"}]
-RESERVED = [{"key": "example.com/gpu-only", "effect": "NoSchedule"}]
+RESERVED = [{"key": "Insufficient", "value": "resourceclaims", "effect": "NoSchedule"}]
 WEB = {"matchLabels": {"app": "web"}}
 DATA = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
 PORT = {"ports": [{"containerPort": 80, "hostPort": 80}]}
@@ -43,11 +44,11 @@ def pod(on="", *, needs=(), container=(), **spec):
     return msgspec.convert({"metadata": meta, "spec": spec}, core_v1.Pod)
 
 
-def claim(volume_name="pv", *, mode="ReadWriteOnce", **meta):
+def claim(volume_name="pv", *, mode="ReadWriteOnce", storage_class="", **meta):
     meta |= {"name": "data", "namespace": "shop", "annotations": {BIND_COMPLETED: "yes"}}
     tree = {
         "metadata": meta,
-        "spec": {"volumeName": volume_name, "accessModes": [mode]},
+        "spec": {"volumeName": volume_name, "accessModes": [mode], "storageClassName": storage_class},
         "status": {"phase": "Bound" if volume_name else "Pending"},
     }
     return msgspec.convert(tree, core_v1.PersistentVolumeClaim)
@@ -87,17 +88,20 @@ def schedule(pending, objects):
     return schedule_pod(pod_info(pending), replace(cache.snapshot(), storage=storage), Plugins())
 
 
-def diagnose(pending, objects, *, message=None, event=("", "")):
+def diagnose(pending, objects, *, message=None, cause="", event=("", "")):
     condition = core_v1.PodCondition(
         type="PodScheduled", status="False", reason="Unschedulable", message=message
     )
-    status = core_v1.PodStatus(conditions=(condition,) if message else ())
-    warning = core_v1.Event(involved_object=core_v1.ObjectReference(), reason=event[0], message=event[1])
+    reported = core_v1.PodCondition(type=CAUSE, status="True", reason=cause)
+    status = core_v1.PodStatus(conditions=(condition, reported) if message else ())
+    meta = meta_v1.ObjectMeta(annotations={CAUSE: event[1]})
+    warning = core_v1.Event(metadata=meta, involved_object=core_v1.ObjectReference(), reason=event[0])
     cluster = ObservedCluster(
         nodes=ObjectCache(of_type(core_v1.Node, objects)),
         claims=ObjectCache(of_type(core_v1.PersistentVolumeClaim, objects)),
         volumes=ObjectCache(of_type(core_v1.PersistentVolume, objects)),
-        warnings=lambda _uid: [warning],
+        warnings=lambda _uid: [warning] if event[0] else [],
+        classes=ObjectCache(),
         now=NOW,
     )
     return scheduling_failure(msgspec.structs.replace(pending, status=status), cluster)
@@ -182,13 +186,20 @@ CASES = [
 def test_scheduling_failure_is_traced_to_its_cause(expected, pending, objects):
     result = schedule(pending, objects)
     assert isinstance(result, Unschedulable)
-    assert diagnose(pending, objects, message=str(result)).type == expected
+    assert diagnose(pending, objects, message=str(result), cause=result.cause).type == expected
     assert expected in CATALOG
 
 
 def test_every_filter_of_the_scheduler_has_a_case():
     covered = {name for _, pending, objects in CASES for name in schedule(pending, objects).plugins}
     assert covered == {plugin.name for plugin in FILTERS}
+
+
+def test_message_suggests_a_similar_label():
+    failure = diagnose(
+        pod(nodeSelector={"room": "bran"}), [node("a", labels={"room": "barn"})], message="0/1"
+    )
+    assert failure.message.endswith("did you mean room=barn?")
 
 
 def test_message_names_the_missing_device_and_the_removed_node():
@@ -209,11 +220,12 @@ def test_message_names_the_missing_device_and_the_removed_node():
         (None, pod(volumes=DATA), ("", "")),
         ("SchedulingGated", pod(schedulingGates=[{"name": "example.com/quota"}]), ("", "")),
         ("SchedulerMissing", pod(schedulerName="volcano"), ("", "")),
-        ("DeviceClaimInvalid", pod(), ("FailedResourceClaimCreation", "template not found")),
-        ("AccessModeUnsupported", pod(volumes=DATA), ("ProvisioningFailed", "unsupported access modes: RWX")),
-        ("StorageClassMissing", pod(volumes=DATA), ("", 'storageclass.storage.k8s.io "fast" not found')),
+        ("DeviceClaimInvalid", pod(), ("FailedResourceClaimCreation", "")),
+        ("AccessModeUnsupported", pod(volumes=DATA), ("ProvisioningFailed", "AccessModeUnsupported")),
+        ("StorageClassMissing", pod(volumes=DATA), ("ProvisioningFailed", "")),
     ],
 )
 def test_pod_that_the_scheduler_has_not_refused_is_reported_only_with_a_cause(expected, pending, event):
-    failure = diagnose(pending, [A, claim("")], event=event)
+    storage_class = "fast" if expected == "StorageClassMissing" else ""
+    failure = diagnose(pending, [A, claim("", storage_class=storage_class)], event=event)
     assert (failure and failure.type) == expected

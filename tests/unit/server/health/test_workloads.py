@@ -8,16 +8,19 @@ import msgspec
 import pytest
 import yaml
 
+from edgekube.api.edge.failure_causes import CAUSE
+from edgekube.api.edge.pushed_images import PushedImage, PushedImageSpec
 from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
-from edgekube.api.types import apps_v1, batch_v1, core_v1
+from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
 from edgekube.cli import main
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib import pki
 from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Subject
 from edgekube.server.health import boards, workloads
+from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import WorkloadKey
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
 from tests.support.kubeconfig import write_kubeconfig
@@ -28,13 +31,33 @@ META = {"name": "web", "namespace": "shop", "uid": "owner", "creationTimestamp":
 TEMPLATE = {"selector": {}, "template": {"spec": {"containers": []}}}
 
 
-def pod(*, ago=20, ready=False, node="n1", conditions=(), volumes=(), limit="", **container):
+def pod(
+    *,
+    ago=20,
+    ready=False,
+    node="n1",
+    conditions=(),
+    volumes=(),
+    limit="",
+    cause="",
+    detail="",
+    spec=(),
+    **container,
+):
+    if cause:
+        conditions = [
+            {"type": "cause.edgekube.io/main", "status": "True", "reason": cause, "message": detail}
+        ]
     since = format_time(NOW - ago)
     status = {"name": "main", "image": "", "imageID": "", "ready": ready, "restartCount": 0, **container}
     return pod_manifest(
         "web-1",
         {"nodeName": node, "volumes": volumes},
-        container={"image": "web:1", "resources": {"limits": {"memory": limit} if limit else {}}},
+        container={
+            "image": "web:1",
+            "resources": {"limits": {"memory": limit} if limit else {}},
+            **dict(spec),
+        },
         status={
             "phase": "Running",
             "conditions": [{"type": "Ready", "status": str(ready), "lastTransitionTime": since}, *conditions],
@@ -51,14 +74,37 @@ def waiting(reason, message=""):
     return {"waiting": {"reason": reason, "message": message}}
 
 
-def exited(reason="Error", *, ago=5, code=137):
+def exited(reason="Error", *, ago=5, code=137, ran=1):
     return {
         "terminated": {
             "exitCode": code,
             "reason": reason,
+            "startedAt": format_time(NOW - (ago or 0) - ran),
             "finishedAt": format_time(NOW - ago) if ago else "",
         }
     }
+
+
+def running(ago):
+    return {"running": {"startedAt": format_time(NOW - ago)}}
+
+
+def restarted(*, ago, ran=1, count=5, cause="CrashLoopBackOff", reason="Error"):
+    last = exited(reason, ago=ago, ran=ran)
+    return pod(ready=True, restartCount=count, state=running(ago), lastState=last, cause=cause)
+
+
+def pushed(namespace, image):
+    meta = meta_v1.ObjectMeta(namespace=namespace, name=image)
+    return PushedImage(metadata=meta, spec=PushedImageSpec(image=image, digest=""))
+
+
+def workload(kind, *, template=(), **status):
+    spec = {**TEMPLATE, "replicas": 1, "template": {"spec": {"containers": [], **dict(template)}}}
+    meta = META | {"creationTimestamp": format_time(NOW - 70)}
+    return msgspec.convert(
+        {"metadata": meta, "spec": spec} | ({"status": {"replicas": 1, **status}} if status else {}), kind
+    )
 
 
 def unschedulable(message, **options):
@@ -71,14 +117,33 @@ def deployment(*conditions):
     return msgspec.convert(tree, apps_v1.Deployment)
 
 
-def diagnose(*pods, owner=None, node_ready="True", annotations=(), events=(), cron_jobs=()):
+def diagnose(
+    *pods,
+    owner=None,
+    node_ready="True",
+    annotations=(),
+    events=(),
+    cron_jobs=(),
+    images=(),
+    sets=(),
+    cause="",
+):
     owner = owner or deployment()
     node = {
-        "metadata": {"name": "n1", "annotations": dict(annotations)},
+        "metadata": {
+            "name": "n1",
+            "labels": {"kubernetes.io/arch": "amd64"},
+            "annotations": dict(annotations),
+        },
         "status": {"conditions": [{"type": "Ready", "status": node_ready}]},
     }
     warnings = [
-        core_v1.Event(involved_object=core_v1.ObjectReference(), reason=reason, message=text)
+        core_v1.Event(
+            metadata=meta_v1.ObjectMeta(annotations={CAUSE: cause}),
+            involved_object=core_v1.ObjectReference(field_path="spec.containers{main}"),
+            reason=reason,
+            message=text,
+        )
         for reason, text in events
     ]
     seen = ObservedWorkload(
@@ -88,6 +153,9 @@ def diagnose(*pods, owner=None, node_ready="True", annotations=(), events=(), cr
         nodes=ObjectCache([msgspec.convert(node, core_v1.Node)]),
         claims=ObjectCache(),
         volumes=ObjectCache(),
+        classes=ObjectCache(),
+        images=ObjectCache(images),
+        replica_sets=sets,
         cron_jobs=ObjectCache(msgspec.convert(cron_jobs, list[batch_v1.CronJob])),
         warnings=lambda _uid: warnings,
         now=NOW,
@@ -95,6 +163,7 @@ def diagnose(*pods, owner=None, node_ready="True", annotations=(), events=(), cr
     return plan_problem(seen)
 
 
+PROBE = {"tcpSocket": {"port": 81}}
 CLAIM = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
 
 
@@ -103,22 +172,37 @@ CLAIM = [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]
     [
         (pod(ready=True), None),
         (pod(state=waiting("ContainerCreating")), None),
-        (pod(state=waiting("ContainerCreating"), ago=301), "PodNotReady"),
+        (pod(state=waiting("ContainerCreating"), ago=70), "PodNotReady"),
+        (pod(state=waiting("ContainerCreating"), ago=900, cause="PodStarting"), "PodStarting"),
+        (pod(state=running(200), ago=200, started=False, spec={"startupProbe": PROBE}), "PodStarting"),
+        (pod(state=running(5), ago=200, started=True, spec={"readinessProbe": PROBE}), "PodStarting"),
+        (
+            pod(state=waiting("ErrImagePull", "x509-certificate-exporter"), cause="ImageNotFound"),
+            "ImageNotFound",
+        ),
+        (pod(state=waiting("RunContainerError", 'secret "timeout" not found')), "StartFailed"),
+        (pod(state=waiting("RunContainerError"), cause="ExpectedOffline"), "StartFailed"),
+        (pod(state=waiting("CrashLoopBackOff"), cause="KilledByProbe", detail="404"), "KilledByProbe"),
         (pod(state=waiting("ImagePullBackOff")), "ImagePullFailed"),
-        (pod(state=waiting("ContainerCreating", 'volume "v": secret "tls" not found')), "SecretMissing"),
-        (pod(state=waiting("CreateContainerConfigError", 'configmap "a" not found')), "ConfigMapMissing"),
+        (pod(state=waiting("ContainerCreating"), cause="SecretMissing"), "SecretMissing"),
+        (pod(state=waiting("CreateContainerConfigError"), cause="ConfigMapMissing"), "ConfigMapMissing"),
         (pod(state=waiting("CrashLoopBackOff"), lastState=exited()), "CrashLoopBackOff"),
         (pod(state=waiting("CrashLoopBackOff"), lastState=exited("OOMKilled")), "NodeOutOfMemory"),
         (pod(state=waiting("CrashLoopBackOff"), lastState=exited("OOMKilled"), limit="8Mi"), "OOMKilled"),
         (pod(state=waiting("CrashLoopBackOff"), lastState=exited("Completed", code=0)), "ContainerCompletes"),
         (pod(state=waiting("ErrImageNeverPull")), "ImageNotImported"),
         (pod(state=waiting("InvalidImageName")), "InvalidImageName"),
-        (pod(ready=True, restartCount=5, lastState=exited()), "CrashLoopBackOff"),
-        (pod(ready=True, restartCount=5, lastState=exited(ago=600)), None),
+        (restarted(ago=5), "CrashLoopBackOff"),
+        (restarted(ago=70), None),
+        (restarted(ago=5, count=2), None),
+        (restarted(ago=290, ran=300, count=2), "CrashLoopBackOff"),
+        (restarted(ago=610, ran=300), None),
+        (restarted(ago=800, ran=900, cause="", reason="OOMKilled"), "NodeOutOfMemory"),
+        # The agent reports no cause for a restart after a reboot or an update.
+        (restarted(ago=5, cause=""), None),
         # A container that was lost in a power cut has no exit time.
         (pod(restartCount=5, state=exited(ago=None)), None),
         (pod(name="$(reboot)", state=waiting("CrashLoopBackOff")), None),
-        (unschedulable("1 Insufficient cpu."), "InsufficientCPU"),
         (unschedulable("1 node(s) failed a plugin of another package."), "Unschedulable"),
         (unschedulable('persistentvolumeclaim "data" not found', volumes=CLAIM), "ClaimMissing"),
     ],
@@ -129,47 +213,79 @@ def test_dashboard_derives_the_type_of_a_workload_problem_from_the_pod_status(tr
 
 
 @pytest.mark.parametrize(
-    ("reason", "message", "expected"),
+    ("image", "cause", "images", "expected"),
     [
-        ("ErrImagePull", "reading manifest 1 in docker.io/library/web: manifest unknown", "ImageNotFound"),
-        ("ErrImagePull", "requested access to the resource is denied", "ImageAccessDenied"),
-        ("ErrImagePull", "HTTP 429: You have reached your pull rate limit.", "RegistryRateLimited"),
-        ("ErrImagePull", "x509: certificate signed by unknown authority", "RegistryUntrusted"),
-        ("ErrImagePull", "registry-1.docker.io: Temporary failure in name resolution", "RegistryUnreachable"),
-        ("ErrImagePull", 'no image found in image index for architecture "arm"', "ImageWrongArchitecture"),
-        ("ErrImagePull", "pulls of over 10 MB are deferred: the node has spent", "ImagePullDeferred"),
-        ("ErrImagePull", "write /var/tmp/1: no space left on device", "ImageDiskFull"),
-        ("CreateContainerConfigError", "couldn't find key token in Secret shop/api", "KeyMissing"),
-        ("CreateContainerConfigError", "container has runAsNonRoot and image will run as root", "RunsAsRoot"),
-        ("CreateContainerError", "device camera0 is not connected; waiting for it", "DeviceDisconnected"),
-        ("RunContainerError", "crun: executable file `/missing` not found in $PATH", "CommandNotFound"),
-        ("RunContainerError", "something else", "StartFailed"),
+        ("localhost/web:1", "RegistryUntrusted", [], "ImageNotPushed"),
+        ("web:1", "ImageAccessDenied", [], "ImageNotPushed"),
+        ("ann/web:1", "ImageAccessDenied", [], "ImageAccessDenied"),
+        ("web:1", "RegistryUnreachable", ["db:1"], "RegistryUnreachable"),
+        ("web:1", "RegistryUnreachable", ["web:2"], "ImageNotPushed"),
+        ("web:1", "RegistryUnreachable", ["web:1"], "PushedImageUnavailable"),
+        ("localhost/web:1", "ImageWrongArchitecture", ["web:1"], "ImageWrongArchitecture"),
     ],
 )
-def test_message_of_a_waiting_container_selects_the_remedy(reason, message, expected):
-    assert diagnose(pod(state=waiting(reason, message))).reason == expected
+def test_pushed_images_of_the_namespace_explain_a_failed_pull(image, cause, images, expected):
+    failing = pod(state=waiting("ErrImagePull"), cause=cause, spec={"image": image})
+    assert diagnose(failing, images=[pushed("shop", each) for each in images]).reason == expected
+
+
+def test_image_in_another_namespace_is_named_only_in_a_problem_of_the_whole_cluster():
+    failing = pod(state=waiting("ErrImagePull"), cause="RegistryUnreachable")
+    images = [pushed("bank", "web:1"), pushed("bank", "web:2")]
+    problem = diagnose(failing, images=images)
+    assert problem == diagnose(failing)
+    (cause,) = misplaced_images([problem], images)
+    assert (cause.subject.namespace, cause.command) == ("", "edgekube image push web:1 -n shop")
+    assert problem.caused_by == (cause.subject,)
+    assert not list(misplaced_images([problem], images[1:]))
+
+
+def test_remedy_for_a_foreign_image_names_the_architecture_of_the_node():
+    assert (
+        "linux/amd64" in diagnose(pod(state=waiting("ErrImagePull"), cause="ImageWrongArchitecture")).remedy
+    )
+
+
+@pytest.mark.parametrize(("ago", "expected"), [(70, "PodStarting"), (100, "InitContainerWaiting")])
+def test_init_container_that_does_not_finish_is_reported(ago, expected):
+    tree = pod(ago=ago, state=running(ago))
+    tree["spec"] |= {"initContainers": tree["spec"]["containers"], "containers": []}
+    assert diagnose(tree).reason == expected
 
 
 @pytest.mark.parametrize(
-    ("message", "expected"),
+    ("ago", "grace", "ready", "expected"),
     [
-        ("failed quota: small: must specify limits.cpu", "QuotaRequiresResources"),
-        ("maximum memory usage per Container is 1Gi, but limit is 2Gi", "LimitRangeViolated"),
-        ('violates PodSecurity "baseline:latest": host namespaces', "PodSecurityViolated"),
-        ("error looking up service account shop/api", "ServiceAccountMissing"),
-        ('failed calling webhook "a.example.com"', "WebhookUnavailable"),
-        ('admission webhook "a.example.com" denied the request', "PolicyDenied"),
-        ("no PriorityClass with name high was found", "FailedCreate"),
+        (70, 30, "True", "PodStuckTerminating"),
+        (10, 30, "True", None),
+        (70, 0, "True", None),
+        (70, 30, "Unknown", None),
     ],
 )
-def test_rejection_by_the_api_server_selects_the_remedy(message, expected):
-    refusal = {"type": "ReplicaFailure", "status": "True", "message": message}
-    assert diagnose(owner=deployment(refusal)).reason == expected
+def test_pod_that_a_ready_node_does_not_remove_is_reported(ago, grace, ready, expected):
+    tree = pod()
+    tree["metadata"] |= {"deletionTimestamp": format_time(NOW - ago), "deletionGracePeriodSeconds": grace}
+    problem = diagnose(tree, pod(ready=True, node="n2"), node_ready=ready)
+    assert (problem and problem.reason) == expected
+
+
+@pytest.mark.parametrize(("architecture", "expected"), [("amd64", None), ("arm64", "DaemonSetWithoutNodes")])
+def test_daemon_set_that_selects_no_node_is_reported(architecture, expected):
+    template = {"nodeSelector": {"kubernetes.io/arch": architecture}}
+    problem = diagnose(owner=workload(apps_v1.DaemonSet, template=template))
+    assert (problem and problem.reason) == expected
+
+
+@pytest.mark.parametrize(("revision", "expected"), [("1", "ImagePullFailed"), ("2", "UpdateBlockedByPod")])
+def test_failing_pod_of_a_corrected_stateful_set_must_be_deleted(revision, expected):
+    tree = pod(state=waiting("ErrImagePull"))
+    tree["metadata"]["labels"] = {"controller-revision-hash": "1"}
+    assert diagnose(tree, owner=workload(apps_v1.StatefulSet, updateRevision=revision)).reason == expected
 
 
 def test_remedy_for_a_missing_image_names_the_command_that_changes_the_image():
-    problem = diagnose(pod(state=waiting("ErrImagePull", "manifest unknown")))
-    assert "kubectl set image deployment/NAME CONTAINER=IMAGE" in problem.remedy
+    problem = diagnose(pod(state=waiting("ErrImagePull", "manifest unknown"), cause="ImageNotFound"))
+    assert "kubectl -n shop set image deployment/web main=IMAGE" in problem.remedy
 
 
 @pytest.mark.parametrize(
@@ -200,16 +316,23 @@ def test_pod_that_is_on_standby_in_a_staged_rollout_is_no_problem(
 def test_failed_mount_is_reported_only_while_it_lasts():
     events = [("FailedMount", "NFS server nas is not responding")]
     blocked = waiting("ContainerCreating", events[0][1])
-    assert diagnose(pod(state=blocked, ago=40), events=events).reason == "VolumeMountFailed"
-    assert diagnose(pod(state=blocked, ago=10), events=events) is None
+    assert (
+        diagnose(pod(state=blocked, cause="VolumeMountFailed", ago=40), events=events).reason
+        == "VolumeMountFailed"
+    )
+    assert diagnose(pod(state=blocked, cause="VolumeMountFailed", ago=10), events=events) is None
     assert diagnose(pod(state=waiting("ContainerCreating"), ago=40), events=events) is None
 
 
 def test_failing_readiness_probe_is_reported_only_after_a_startup_grace_period():
     events = [("Unhealthy", "Readiness probe failed: 404\x1b[2J")]
-    assert diagnose(pod(ago=10), events=events) is None
-    problem = diagnose(pod(ago=40), events=events)
-    assert (problem.reason, problem.message) == ("ProbeFailed", "Readiness probe failed: 404 [2J")
+    spec = {"readinessProbe": PROBE, "ports": [{"containerPort": 80}]}
+    assert diagnose(pod(ago=40, state=running(40), started=True, spec=spec), events=events) is None
+    problem = diagnose(pod(ago=70, state=running(70), started=True, spec=spec), events=events)
+    assert (problem.reason, problem.message) == (
+        "ProbeFailed",
+        "The probe uses port 81, but the container declares 80. Readiness probe failed: 404 [2J",
+    )
 
 
 def test_dashboard_blames_a_workload_problem_on_the_offline_node_instead_of_stale_pod_status():
@@ -235,11 +358,16 @@ def test_dashboard_counts_a_daemon_set_pod_on_an_offline_node_as_not_ready():
     assert (problem.values["ready"], problem.values["desired"]) == ("1", "2")
 
 
-def test_dashboard_derives_quota_and_stalled_rollout_problems_from_deployment_conditions():
+def test_dashboard_derives_rejection_and_stalled_rollout_problems_from_deployment_conditions():
     quota = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
     stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}
     assert diagnose(owner=deployment()) is None
-    assert diagnose(owner=deployment(quota, stall)).reason == "QuotaExceeded"
+    refusal = {"events": [("FailedCreate", "a webhook says: exceeded quota")], "cause": "PolicyDenied"}
+    sets = [workload(apps_v1.ReplicaSet, conditions=[quota])]
+    assert diagnose(owner=deployment(stall), sets=sets, **refusal).reason == "PolicyDenied"
+    assert diagnose(sets=[workload(apps_v1.ReplicaSet)], **refusal) is None
+    for kind in (apps_v1.ReplicaSet, core_v1.ReplicationController):
+        assert diagnose(owner=workload(kind), **refusal).reason == "PolicyDenied"
     assert diagnose(pod(), owner=deployment(stall)).reason == "RolloutStalled"
     problem = diagnose(pod(state=waiting("ErrImagePull")), owner=deployment(stall))
     assert problem.message == 'The rollout has stalled. The image "web:1" cannot be pulled.'

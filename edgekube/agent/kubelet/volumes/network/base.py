@@ -96,7 +96,9 @@ def secret_values(context: VolumeContext, reference: core_v1.SecretReference | N
         return {}
     key = Key(reference.namespace or context.namespace, reference.name)
     if (secret := context.secret(key)) is None:
-        raise VolumeError(f'secret "{key.name}" not found in namespace "{key.namespace}"')
+        raise VolumeError(
+            f'secret "{key.name}" not found in namespace "{key.namespace}"', problem_reason="SecretMissing"
+        )
     return {name: value.decode(errors="replace") for name, value in secret_data(secret).items()}
 
 

@@ -74,6 +74,9 @@ class PodmanImages:
     async def _inspect(self, image: str) -> ImageInfo:
         # Podman gets only full names. It would match `app` with `ghcr.io/someone/app`.
         *preferred, last = (image,) if IMAGE_ID.fullmatch(image) else local_names(image)
+        if "@" in image:
+            # An image whose manifest was converted has another digest.
+            preferred.append(parse_reference(image).as_tag.exact)
         for name in preferred:
             with suppress(ImageNotFound):
                 return await self._inspect_exactly(name)

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,8 @@ from edgekube.host.runtime.base import (
     RegistryCredentials,
     RegistryUnavailable,
 )
-from edgekube.host.runtime.engine.connection import EngineApiError, pull_error
+from edgekube.host.runtime.engine.connection import EngineApiError
+from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
@@ -43,7 +43,9 @@ from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.rate_limits import RateLimits
 from edgekube.host.runtime.registry.registries_yaml import configured_endpoints
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.lib.oci.reference import ImageReference, is_local_registry, parse_reference
+from edgekube.lib.errors import combine_attempts
+from edgekube.lib.oci.manifests import convert_zstd_manifest, platforms_of
+from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, ImageReference, is_local_registry, parse_reference
 
 log = logging.getLogger(__name__)
 
@@ -127,14 +129,12 @@ class ImagePuller:
                 image_id = await self._pull_with_deltas(
                     relay, reference, is_metered=max_bytes is not None, on_fallback=on_fallback
                 )
-                image_id = image_id or await self._pull_through_relay(relay, reference, raises=True)
+                image_id = image_id or await self._pull_through_relay(relay, reference)
             except ImagePullError as error:
                 # A server refuses the node until it has received the pod and the push, which is temporary.
-                if relay.refusals:
-                    raise RegistryUnavailable(f"{reference.exact}: {'; '.join(relay.refusals)}") from error
-                raise type(error)(str(error).replace(relay.name, reference.exact)) from error
-            if not image_id:
-                raise RegistryUnavailable(f"{reference.exact}: the download has stalled")
+                if relay.refusal or relay.blob_error:
+                    raise RegistryUnavailable(str(error)) from error
+                raise
             await self._apply_real_name(relay, reference, None)
             # A failed attempt may have left deltas and rebuilt layers that this one did not need.
             relay.blobs.remove_all_attempts()
@@ -166,9 +166,12 @@ class ImagePuller:
         image_id = ""
         if manifest is not None:
             relay.replace_manifest(manifest)
-            image_id = await self._pull_through_relay(relay, reference)
-            if not image_id:
-                report("podman cannot use the node's layers")
+            try:
+                image_id = await self._pull_through_relay(relay, reference)
+            except ImagePullError as error:
+                if relay.failed.is_set():
+                    raise
+                report(f"podman cannot use the node's layers: {error}")
         relay.replace_manifest(None)
         return image_id
 
@@ -184,6 +187,8 @@ class ImagePuller:
         local: ImageInfo | None,
     ) -> str:
         reference = parse_reference(image)
+        if reference.tag.startswith(DIGEST_TAG_PREFIX):
+            raise ImagePullError(f"{image}: tags that start with {DIGEST_TAG_PREFIX} are reserved")
         endpoints = (
             await asyncio.to_thread(
                 configured_endpoints, self._options.registries, reference, warn=self._warn_once
@@ -192,46 +197,51 @@ class ImagePuller:
             else []
         )
         relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
-        if (
-            relay is not None
-            and local is not None
-            and await _is_up_to_date(local, relay, reference=reference)
-        ):
-            return local.id
-        # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
-        needs_relay = bool(
-            endpoints or (self._options.localhost_fallback and is_local_registry(reference.host))
-        )
-        if relay is not None:
-            relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
-            async with relay:
-                if image_id := await self._pull_through_relay(relay, reference):
-                    if needs_relay and reference.digest:
-                        # Podman may be unable to reach the registry, so give the image a tag. Podman finds an
-                        # image by digest in any repository in which the image has a tag.
-                        reference = replace(
-                            reference, tag=reference.digest.replace(":", "-")[:128], digest=""
-                        )
-                    image_id = await self._apply_real_name(relay, reference, credentials) or image_id
-                    relay.blobs.remove()
-                    return image_id
-        if relay is not None and relay.refusals and (needs_relay or max_bytes is not None):
-            raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
-        if max_bytes is not None:
-            raise PullTooLarge(
-                f"cannot pull {reference.exact} now: a download limit applies, and the image's "
-                "size is not known"
-            )
-        for endpoint in endpoints[:-1] if relay is None else ():
-            self._warn_once(
-                f"registry mirror {endpoint.host} from registries.yaml is ignored, because podman downloads "
-                "the image itself. This happens if a SOCKS proxy or a signature policy is configured. To use "
-                "the mirror, add it to podman's registries.conf"
-            )
-        configured_credentials = next(
+        credentials_for_podman = credentials or next(
             (endpoint.credentials for endpoint in endpoints if endpoint.host == reference.host), None
         )
-        return await self._pull_directly(reference, credentials or configured_credentials)
+        if relay is None:
+            if max_bytes is not None:
+                raise PullTooLarge(
+                    f"the size of {reference.exact} is not known, and a download limit applies"
+                )
+            for endpoint in endpoints[:-1]:
+                self._warn_once(
+                    f"registry mirror {endpoint.host} from registries.yaml is ignored, because podman "
+                    "downloads the image itself. This happens if a SOCKS proxy or a signature policy is "
+                    "configured. To use the mirror, add it to podman's registries.conf"
+                )
+            return await self._pull_directly(reference, credentials_for_podman)
+        if local is not None and await _is_up_to_date(local, relay, reference=reference):
+            return local.id
+        # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
+        needs_relay = endpoints or (self._options.localhost_fallback and is_local_registry(reference.host))
+        relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
+        try:
+            async with relay:
+                image_id = await self._pull_converting(relay, reference)
+                # Only a direct pull gives an image a digest name, so use a tag if podman cannot do that.
+                named = reference.as_tag if needs_relay or relay.replacement else reference
+                image_id = await self._apply_real_name(relay, named, credentials) or image_id
+        except ImagePullError as first:
+            if relay.failed.is_set() or max_bytes is not None or (relay.refusal and needs_relay):
+                raise
+            try:
+                return await self._pull_directly(reference, credentials_for_podman)
+            except ImagePullError as second:
+                raise combine_attempts((first, second), type(first)) from first
+        relay.blobs.remove()
+        return image_id
+
+    async def _pull_converting(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
+        """Pull an image through `relay`, and convert the manifest that podman selects if it rejects it."""
+        try:
+            return await self._pull_through_relay(relay, reference)
+        except ImagePullError:
+            if not (converted := convert_zstd_manifest(relay.manifest)):
+                raise
+        relay.replace_manifest(converted)
+        return await self._pull_through_relay(relay, reference)
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings and len(self._warnings) < MAX_WARNINGS:
@@ -301,17 +311,8 @@ class ImagePuller:
             rate_limits=self._rate_limits,
         )
 
-    async def _pull_through_relay(
-        self, relay: PullThroughRegistry, reference: ImageReference, *, raises: bool = False
-    ) -> str:
-        """Pull an image through the local pull-through registry `relay`.
-
-        Args:
-            raises: Whether to raise podman's ImagePullError instead of returning "".
-
-        Returns:
-            The image ID, or "" if podman should pull directly from the real registry instead.
-        """
+    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
+        """Pull an image through the local pull-through registry `relay`, and return the image ID."""
         work = self._run_podman_pull(relay.name, relay.credentials, secure=False, stall=None)
         pull = asyncio.create_task(work, name="pull")
         failed = asyncio.create_task(relay.failed.wait())
@@ -322,11 +323,13 @@ class ImagePuller:
                 )
             if relay.blobs.bytes_left < 0:
                 raise PullTooLarge(reference.exact)
-            if relay.connection_error:
-                raise RegistryUnavailable(f"{reference.exact}: {relay.connection_error}")
-            with suppress(*(() if raises else (ImagePullError,))):
-                return pull.result() if pull.done() else ""
-            return ""
+            if relay.connection_error or not pull.done():
+                cause = relay.connection_error or RegistryConnectionError("the download has stalled")
+                raise RegistryUnavailable(f"{reference.exact}: {cause}") from cause
+            try:
+                return pull.result()
+            except ImagePullError as error:
+                raise _original_error(error, relay, image=reference.exact) from None
         finally:
             await cancel_and_wait(pull, failed)
             del pull  # A failed task would form a reference cycle with its exception.
@@ -380,6 +383,16 @@ class ImagePuller:
         if failure or not image_id:
             raise pull_error(image, failure or "podman returned no image ID")
         return image_id
+
+
+def _original_error(error: ImagePullError, relay: PullThroughRegistry, *, image: str) -> ImagePullError:
+    """Return the failure behind an error of podman, which knows only the pull-through registry."""
+    if cause := relay.refusal or relay.blob_error:
+        return ImagePullError(f"{image}: {cause}", problem_reason=cause.problem_reason)
+    message = str(error).replace(relay.name, image)
+    if error.problem_reason == "ImageWrongArchitecture" and (platforms := platforms_of(relay.manifest)):
+        message = f"{image}: no match for platform in manifest. It is built for {', '.join(platforms)}"
+    return type(error)(message, problem_reason=error.problem_reason)
 
 
 async def _is_up_to_date(local: ImageInfo, relay: PullThroughRegistry, *, reference: ImageReference) -> bool:

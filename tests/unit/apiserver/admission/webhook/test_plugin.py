@@ -91,6 +91,7 @@ async def test_unreachable_webhook_is_handled_according_to_failure_policy(api, w
     await register(api, "Validating", "closed", webhooks.hook("/b", allow, clientConfig=unreachable))
     status = await api.post(MAPS, config("d"), 500)
     assert 'failed calling webhook "b.example.com": failed to call webhook' in status["message"]
+    assert status["message"].endswith('": Connection refused (validatingwebhookconfiguration/closed)')
     # The configuration of the broken webhook can still be deleted.
     await api.delete(f"{CONFIGS}/validatingwebhookconfigurations/closed")
     await api.post(MAPS, config("d"))

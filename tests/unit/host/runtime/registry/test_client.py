@@ -16,6 +16,7 @@ from edgekube.host.runtime.registry.client import (
     basic_authorization,
     bearer_authorization,
     error_message,
+    failure_of_all,
 )
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.pull_through import ROOT, PullThroughRegistry
@@ -155,7 +156,7 @@ async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fet
             parse_reference(f"{host}/a/b:1"), [upstream], tmp_path, owner="o"
         ) as relay:
             assert await manifest(relay) == b""
-        assert "no response" in relay.connection_error
+        assert "no response" in str(relay.connection_error)
         assert len(requests) == 1
 
 
@@ -228,3 +229,11 @@ async def test_mirror_without_head_support_leads_to_a_full_pull_although_the_reg
         assert await relay.current_digest() == "sha256:1"
         hub.failures = [b"HTTP/1.1 405 No\r\n\r\n"]
         assert await relay.current_digest() == ""
+
+
+def test_unreachable_registry_does_not_hide_the_refusal_of_a_mirror():
+    errors = [RegistryRefusal("a", 404), RegistryRefusal("b", 401), RegistryConnectionError("c")]
+    failure = failure_of_all(errors)
+    assert (str(failure), failure.problem_reason) == ("b; a; c", "ImageAccessDenied")
+    assert isinstance(failure, RegistryConnectionError)
+    assert isinstance(failure_of_all(errors[:2]), RegistryRefusal)

@@ -45,7 +45,7 @@ async def test_pod_is_not_touched_if_its_replacement_would_be_rejected(writer, a
     with pytest.raises(type(error)):
         await apply(action, [pod("a")], error=error)
     assert not writer.mock_calls
-    await apply(action, [pod("a")], error=Forbidden("exceeded quota"))
+    await apply(action, [pod("a")], error=Forbidden("exceeded quota", problem_reason="QuotaExceeded"))
     assert len(writer.mock_calls) == 1
 
 

@@ -6,11 +6,13 @@ import json
 import os
 import signal
 import subprocess
+import tarfile
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -21,11 +23,13 @@ from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.pull import owner_of
 from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.registry import blobs
-from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusal
+from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusal, basic_authorization
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets_of
 from edgekube.lib import pki
+from edgekube.lib.architecture import goarch
+from edgekube.lib.oci.manifests import digest_of
 from tests.support.runtime.machine import service_pid
 
 pytestmark = pytest.mark.root
@@ -393,3 +397,81 @@ async def test_cached_layer_is_deleted_as_soon_as_podman_can_unpack_it(tmp_path)
     assert all(file.exists() for file in files)
     assert [chunk async for chunk in base] == []
     assert not any(file.exists() for file in files)
+
+
+DOCKER = "application/vnd.docker."
+EXPORTER = "127.0.0.1:5000/x509-certificate-exporter"
+
+
+def upload(data, media_type, *, tag=""):
+    """Upload a blob, or a manifest with a tag, to the repository EXPORTER. Return its descriptor."""
+
+    def send(method, url, body=b""):
+        headers = {
+            "Authorization": basic_authorization(CREDENTIALS),
+            "Content-Type": media_type if tag else "application/octet-stream",
+        }
+        with build_opener(ProxyHandler({})).open(Request(url, body, headers, method=method)) as response:
+            return response.headers
+
+    base = f"http://{EXPORTER.replace('/', '/v2/')}"
+    if tag:
+        data = json.dumps({"schemaVersion": 2, "mediaType": media_type, **data}).encode()
+        send("PUT", f"{base}/manifests/{tag}", data)
+    else:
+        send("PUT", f"{send('POST', f'{base}/blobs/uploads/')['Location']}&digest={digest_of(data)}", data)
+    return {"mediaType": media_type, "digest": digest_of(data), "size": len(data)}
+
+
+@pytest.fixture
+def upload_zstd_image():
+    """Return a function that uploads an image as BuildKit writes it, and returns its ID and its digest."""
+    layer = tarfile.TarInfo("file").tobuf() + bytes(1024)
+    compressed = subprocess.run(["zstd"], input=layer, capture_output=True, check=True).stdout
+
+    def run(architecture):
+        platform = {"os": "linux", "architecture": architecture}
+        settings = json.dumps({**platform, "rootfs": {"type": "layers", "diff_ids": [digest_of(layer)]}})
+        config = upload(settings.encode(), f"{DOCKER}container.image.v1+json")
+        manifest = {"config": config, "layers": [upload(compressed, f"{DOCKER}image.rootfs.diff.tar.zstd")]}
+        entry = upload(manifest, f"{DOCKER}distribution.manifest.v2+json", tag="single")
+        index = {"manifests": [{**entry, "platform": platform}]}
+        listed = upload(index, f"{DOCKER}distribution.manifest.list.v2+json", tag="list")
+        return config["digest"].removeprefix("sha256:"), listed["digest"]
+
+    return run
+
+
+def test_docker_manifest_with_zstd_layers_is_pulled_by_tag_and_by_digest(run_in_machine, upload_zstd_image):
+    async def test(runtime):
+        images = runtime().images
+        image_id, digest = upload_zstd_image(goarch())
+        for name in (f"{EXPORTER}:single", f"{EXPORTER}:list", f"{EXPORTER}@{digest}"):
+            assert await images.pull(name, CREDENTIALS) == image_id
+            info = await images.inspect(name)
+            await images.remove(info.id)
+        # A registry must not be able to replace the tag that stands for the digest.
+        with pytest.raises(ImagePullError, match="reserved"):
+            await images.pull(info.names[0], CREDENTIALS)
+
+    run_in_machine(test)
+
+
+@pytest.mark.parametrize("has_relay", [True, False])
+def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
+    run_in_machine, registry, upload_zstd_image, has_relay
+):
+    async def test(runtime):
+        images = (runtime() if has_relay else PodmanRuntime(registry.paths.socket)).images
+        upload_zstd_image("s390x")
+        for tag, credentials, expected in (
+            ("timeout", CREDENTIALS, "ImageNotFound"),
+            ("list", None, "ImageAccessDenied"),
+            ("list", CREDENTIALS, "ImageWrongArchitecture"),
+        ):
+            with pytest.raises(ImagePullError) as failure:
+                await images.pull(f"{EXPORTER}:{tag}", credentials)
+            assert (failure.type, failure.value.problem_reason) == (ImagePullError, expected)
+        assert ("linux/s390x" in str(failure.value)) is has_relay
+
+    run_in_machine(test)

@@ -1,0 +1,63 @@
+"""Explain a failed image pull with the images that were pushed to the cluster.
+
+The problem of a workload depends only on its own namespace, because the users of that namespace can read it.
+The functions in this module do no I/O.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from edgekube.api.edge.pushed_images import PushedImage, short_image_name
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.health.pod_failures import Failure
+
+_NO_SOURCE = frozenset(
+    {"ImageNotFound", "ImageAccessDenied", "ImageNotImported", "RegistryUnreachable", "ImageNotPushed"}
+)
+"""The ways in which a pull fails if the image was meant to be pushed."""
+
+
+def with_pushes(failure: Failure, pushed: Iterable[PushedImage]) -> Failure:
+    """Return a more specific failure if its image is a pushed image, or is meant to be one.
+
+    Args:
+        pushed: The images in the pod's namespace.
+    """
+    if not (name := short_image_name(failure.image)):
+        return failure
+    names = sorted(short_image_name(each.spec.image) for each in pushed)
+    if name in names:
+        return replace(failure, type="PushedImageUnavailable") if failure.type in _NO_SOURCE else failure
+    other_tags = [each for each in names if each.rpartition(":")[0] == name.rpartition(":")[0]]
+    # Docker Hub denies access to names that do not exist, and none of its official images is private.
+    is_unknown = "/" not in name and failure.type == "ImageAccessDenied"
+    is_local = failure.image.startswith("localhost/")
+    if not (is_local or is_unknown or (other_tags and failure.type in _NO_SOURCE)):
+        return failure
+    known = f", which has only {', '.join(other_tags)}" if other_tags else ""
+    message = f'The image "{failure.image}" was not pushed to this namespace{known}.'
+    return replace(
+        failure, type="ImageNotPushed", message=message if is_local else f"{message} {failure.message}"
+    )
+
+
+def image_subject(namespace: str, image: str) -> Subject:
+    """Return the subject for an image that a namespace lacks. Only users of the whole cluster can read it."""
+    return Subject(kind="Image", name=f"{namespace}/{short_image_name(image)}")
+
+
+def misplaced_images(problems: Iterable[Problem], pushed: Iterable[PushedImage]) -> Iterator[Problem]:
+    """Yield a problem for each image that a workload cannot pull and that only another namespace has."""
+    holders = {short_image_name(each.spec.image): each.metadata.namespace for each in pushed}
+    for problem in problems:
+        namespace = problem.subject.namespace
+        image = problem.values.get("image", "")
+        if problem.reason in _NO_SOURCE and holders.get(short_image_name(image), namespace) != namespace:
+            holder = holders[short_image_name(image)]
+            yield Problem(
+                reason="ImageInOtherNamespace",
+                subject=image_subject(namespace, image),
+                message=f'"{image}" was pushed to the namespace {holder}, but a pod in {namespace} needs it.',
+                values={"image": image, "destination": namespace},
+                since=problem.since,
+            )

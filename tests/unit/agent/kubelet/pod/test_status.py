@@ -1,0 +1,83 @@
+"""Tests that the agent reports the cause of a container's failure in the pod's status."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.testing.runtime.runtime import FakeImages
+from tests.support.kubelet.pulled_images import runs
+
+pytestmark = pytest.mark.looptime
+
+
+def cause(harness):
+    statuses = harness.reporter.statuses.get("uid-web")
+    found = statuses and find_condition(statuses[-1].conditions, "cause.edgekube.io/main")
+    return found.reason if found else ""
+
+
+def start(harness, pod_factory, container=(), **spec):
+    harness.start()
+    pod = pod_factory({"containers": [{"name": "main", "image": "app:1", **dict(container)}], **spec})
+    harness.put(pod)
+    return pod
+
+
+def host_path(path, kind=""):
+    return {"volumes": [{"name": "v", "hostPath": {"path": str(path), "type": kind}}]}
+
+
+@pytest.mark.parametrize(
+    ("expected", "container", "spec"),
+    [
+        ("ImageNotFound", {"image": "x509:1"}, {}),
+        ("PullSecretMissing", {"image": "x509:1"}, {"imagePullSecrets": [{"name": "login"}]}),
+        ("SecretMissing", {"envFrom": [{"secretRef": {"name": "timeout"}}]}, {}),
+        ("ConfigMapMissing", {}, {"volumes": [{"name": "v", "configMap": {"name": "secret"}}]}),
+        ("RunsAsRoot", {"securityContext": {"runAsNonRoot": True}}, {}),
+        ("DeviceDisconnected", {}, host_path("/dev/zigbee", "CharDevice")),
+        ("DeviceDisconnected", {}, host_path("/dev/tty/usb")),
+        ("HostPathMissing", {}, host_path("/is not connected", "Directory")),
+    ],
+)
+async def test_cause_is_reported_without_a_status_report_of_its_own(
+    harness, pod_factory, expected, container, spec
+):
+    harness.machine.pull_errors["x509:1"] = "no such tag"
+    start(harness, pod_factory, container, **spec)
+    await harness.until(lambda: cause(harness) == expected)
+    await asyncio.sleep(15)
+    for old, new in pairwise(harness.reporter.statuses["uid-web"]):
+        assert old.container_statuses != new.container_statuses or old.conditions[:4] != new.conditions[:4]
+
+
+async def test_container_waits_for_a_host_path_that_has_disappeared(harness, pod_factory, tmp_path):
+    (stick := tmp_path / "stick").touch()
+    pod = start(harness, pod_factory, **host_path(stick, "File"))
+    await harness.until(lambda: runs(harness, pod))
+    stick.unlink()
+    harness.machine.end(harness.containers()[0].id, 1)
+    await harness.until(lambda: cause(harness) == "HostPathMissing")
+    stick.touch()
+    await harness.until(lambda: runs(harness, pod) and not cause(harness))
+
+
+async def test_only_a_repeated_exit_is_reported_for_a_running_container(harness, pod_factory):
+    start(harness, pod_factory)
+    for expected in ("", "", "CrashLoopBackOff"):
+        await asyncio.sleep(200)
+        assert cause(harness) == expected
+        harness.machine.end(harness.containers()[-1].id, 1)
+
+
+async def test_slow_pull_is_reported_until_the_container_runs(harness, pod_factory, monkeypatch):
+    async def pull(_self, image, _credentials, **_options):
+        await asyncio.sleep(100)
+        return harness.machine.add_image(image)
+
+    monkeypatch.setattr(FakeImages, "pull", pull)
+    pod = start(harness, pod_factory, {"image": "large:1"})
+    await harness.until(lambda: cause(harness) == "PodStarting", seconds=40)
+    await harness.until(lambda: runs(harness, pod) and not cause(harness), seconds=100)
