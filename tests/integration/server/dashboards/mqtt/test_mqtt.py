@@ -13,6 +13,8 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.problems import Problems
 from edgekube.protocol.base import Message
 from edgekube.protocol.mqtt import open_transport
 from edgekube.protocol.options import TransportOptions
@@ -358,3 +360,19 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
     assert device["components"]["backupTime"]["availability"] == [{"topic": f"{FLEET}/availability"}]
     await fleet.client.delete(LOCAL_VOLUMES, Key("", "pvc-db"))
     await until(lambda: not any("volume" in each for each in subscriber))
+
+
+async def test_lost_broker_is_a_problem_until_it_returns(
+    subscriber, external_broker, fleet, served, monkeypatch
+):
+    problems = Problems()
+    monkeypatch.setattr(
+        "edgekube.server.app.dashboards.mqtt.keep_reporting",
+        lambda find, **_: keep_reporting(find, problems, grace_seconds=0, interval_seconds=0.02),
+    )
+    await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
+    await until(lambda: CONFIG in subscriber and not problems.current)
+    external_broker.kill()
+    await until(lambda: problems.has("MqttFailing"))
+    external_broker.start()
+    await until(lambda: not problems.current)
