@@ -80,7 +80,7 @@ def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: C
 def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a budget keeps a pod on a cordoned node, and waiting will not change that."""
     status = budget.status
-    if status.disruptions_allowed or status.desired_healthy < status.expected_pods:
+    if status.disruptions_allowed or (status.desired_healthy or 0) < (status.expected_pods or 0):
         return
     for pod in cluster.within(PODS, budget.metadata.namespace):
         node = cluster.of(NODES).get(Key("", pod.spec.node_name))

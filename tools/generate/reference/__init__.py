@@ -10,7 +10,15 @@ The prose of a page is written by hand. Only the text between the lines `<!-- ge
 
 from pathlib import Path
 
-from tools.generate.reference import annotations, conditions, configuration, events, metrics, problems
+from tools.generate.reference import (
+    annotations,
+    conditions,
+    configuration,
+    coverage,
+    events,
+    metrics,
+    problems,
+)
 from tools.generate.reference.pages import fill
 from tools.generate.reference.source import Source
 
@@ -29,5 +37,6 @@ def generate(repository: Path) -> dict[str, bytes]:
         "docs/reference/configuration.md": configuration.blocks(),
         "docs/reference/events.md": events.blocks(source),
         "docs/reference/metrics.md": metrics.blocks(source),
+        "docs/reference/status-checks.md": coverage.blocks(),
     }
     return {path: fill((repository / path).read_text(), blocks).encode() for path, blocks in pages.items()}
