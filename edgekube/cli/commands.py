@@ -100,7 +100,9 @@ FIRST_PAGE = {
     ),
     "Monitoring": (
         Command("status", "find and fix problems of the cluster or of this machine", "status", NOTHING),
-        Command("alert", "get notified of problems by ntfy, email, Telegram or a webhook", "alert"),
+        Command(
+            "alert", "get notified of problems by ntfy, email, Telegram or a webhook, or silence one", "alert"
+        ),
         Command("dashboard", "open a web page that shows the health of the cluster", "dashboard"),
         Command("mqtt", "show the cluster in Home Assistant or another MQTT dashboard", "mqtt"),
     ),

@@ -27,16 +27,19 @@ def rollout_obstacle(workload: object) -> str:
 
 def remaining_work(workload: Workload) -> str:
     """Describe what the rollout in a workload's status still waits for, or return "" if it is complete."""
-    partition = 0
-    if isinstance(workload, apps_v1.DaemonSet):
-        desired = total = workload.status.desired_number_scheduled
-        updated = workload.status.updated_number_scheduled or 0
-        ready = workload.status.number_ready
+    status = workload.status
+    if status is None:
+        return "The rollout has not started."
+    if isinstance(status, apps_v1.DaemonSetStatus):
+        desired = total = status.desired_number_scheduled
+        updated = status.updated_number_scheduled or 0
+        ready = status.number_ready
     else:
-        desired = workload.spec.replicas or 0
-        total = workload.status.replicas or 0
-        updated = workload.status.updated_replicas or 0
-        ready = workload.status.ready_replicas or 0
+        desired = getattr(workload.spec, "replicas", 0) or 0
+        total = status.replicas or 0
+        updated = status.updated_replicas or 0
+        ready = status.ready_replicas or 0
+    partition = 0
     if isinstance(workload, apps_v1.StatefulSet) and (strategy := workload.spec.update_strategy):
         partition = (strategy.rolling_update.partition or 0) if strategy.rolling_update else 0
     if updated < desired - partition:

@@ -159,7 +159,7 @@ def state_of(target: workloads.Target) -> tuple[str, str]:
     if target.rollout:
         return target.rollout.status.phase, target.rollout.status.message
     workload = target.workload
-    if workload.status.observed_generation != workload.metadata.generation:
+    if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."
     if not (remaining := remaining_work(workload)):
         return "Complete", "The pods are updated and ready."

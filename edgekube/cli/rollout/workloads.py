@@ -91,14 +91,14 @@ def read(session: Session, name: Name) -> Target:
     deadline = deadline_after(MAX_CONTROLLER_DELAY_SECONDS)
     while time.monotonic() < deadline:
         workload: Workload = msgspec.convert(session.get(path_of(name)), TYPES[name.kind])
-        generation = workload.metadata.generation
+        generation = workload.metadata.generation or 0
         if workload.metadata.annotations.get(POLICY_ANNOTATION):
             selector = f"metadata.name={rollout_name(name.kind, name.name)}"
             for rollout in list_rollouts(session, name.namespace, fieldSelector=selector):
                 has_seen_spec = rollout.status.observed_generation == rollout.metadata.generation
                 if has_seen_spec and rollout.status.workload_generation >= generation:
                     return Target(name, workload, rollout)
-        elif workload.status.observed_generation == generation:
+        elif workload.status is not None and workload.status.observed_generation == generation:
             return Target(name, workload, None)
         time.sleep(POLL_SECONDS)
     raise NotSupported(f"the server has not processed the latest change of {name}. Check its events")

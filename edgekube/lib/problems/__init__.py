@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.lib.aio import Signal
 from edgekube.lib.errors import FatalError
 
 if TYPE_CHECKING:
@@ -198,6 +197,8 @@ class Problems:
     """
 
     def __init__(self) -> None:
+        from edgekube.lib.aio import Signal  # noqa: PLC0415 - the CLI needs `Problem`, but not asyncio
+
         self.changed = Signal()
         """Notified when a problem begins, changes or ends, and when a repair is recorded."""
         self.name = ""
