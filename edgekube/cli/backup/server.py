@@ -409,8 +409,6 @@ def _start_server(paths: ServerPaths) -> int:
     if root.name != settings.SERVER or not (data_dir / saved_options.FILE).exists():
         print("Now start the server, unless a supervisor restarts it.")
         return 0
-    saved = saved_options.load_options(data_dir)
-    flags = [f"--data-dir={data_dir}", *(f"--agent-flag={flag}" for flag in saved.agent_flags)]
     parser = argparse.ArgumentParser()
     up.add(parser)
-    return up.run(parser.parse_args([*flags, *(f"--disable={name}" for name in saved.disable)]))
+    return up.run(parser.parse_args([f"--data-dir={data_dir}"]))
