@@ -172,7 +172,8 @@ class TestInstalled:
     ):
         pods = machine.run(LIST_HTTPD_PIDS)
         assert not install(machine)["changed"]
-        assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
+        changed = json.loads(machine.run("edgekube config set max-pods=20 -o json"))
+        assert changed["restarted"] == ["edgekube-agent.service"]
         machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
         assert "edgekube-server.service must be restarted" in machine.run("edgekube status --local")
         assert install(machine)["restarted"] == ["edgekube-server.service"]
