@@ -14,12 +14,12 @@ from edgekube.lib.problems import Problem, Problems, merged
 PERIOD_SECONDS = 40.0
 
 
-def check_host(data_dir: Path, checks: Sequence[preflight.CheckFunction]) -> list[Problem]:
-    """Run checks on this machine. This function blocks."""
-    inputs = replace(LinuxBoard(server=False).check_inputs(), data_dir=str(data_dir.resolve()))
+async def check_host(data_dir: Path, checks: Sequence[preflight.CheckFunction]) -> list[Problem]:
+    """Run checks on this machine in a thread, because they block."""
+    inputs = replace(LinuxBoard(server=False).check_inputs(), data_dir=str(data_dir))
     if inputs.is_container:
         checks = [each for each in checks if each in preflight.IN_CONTAINER]
-    return preflight.run(inputs, checks)
+    return await asyncio.to_thread(preflight.run, inputs, checks)
 
 
 async def keep_checking(
@@ -35,7 +35,7 @@ async def keep_checking(
     async def find() -> list[Problem]:
         nonlocal needs_dns
         found = merged(await check((*preflight.BY_AGENT, network.dns) if needs_dns else preflight.BY_AGENT))
-        needs_dns = any(each.reason == "NoNameServer" for each in found)
+        needs_dns = any(each.reason == "UpstreamDnsFailing" for each in found)
         return found
 
     await asyncio.sleep(PERIOD_SECONDS)

@@ -110,7 +110,7 @@ async def _run_until_signal(
         agent = await build_agent(options, member, problems=problems, started=started, stop=task.cancel)
         async with RulesetMonitor(agent.rules_changed):
             problems.mark_started(member.node_name, *health_checks(agent))
-            check = partial(asyncio.to_thread, check_host, options.data_dir)
+            check = partial(check_host, options.data_dir.resolve())
             host = Component("host-checks", partial(keep_checking, problems, check))
             await race(supervise(*agent.components(), host), _wait_for_shutdown(agent, stop_requested))
 

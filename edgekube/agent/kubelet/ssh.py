@@ -32,7 +32,7 @@ async def serve_ssh(request: StreamRequest, stream: Stream, *, config: KubeletCo
         allowed = ",".join(map(str, config.ssh_ports)) or "none"
         log.info("refused an SSH stream of user %r to port %d", request.user, port)
         raise Forbidden(
-            f"the agent does not allow SSH streams to port {port}. Its setting --ssh-ports is "
+            f"the agent does not allow SSH streams to port {port}. Its setting ssh-ports is "
             f"{allowed}. To change that, run on the node: sudo edgekube config set ssh-ports={port}"
         )
     keys = await asyncio.to_thread(_read_host_keys, config.ssh_host_key_dir)

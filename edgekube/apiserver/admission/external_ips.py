@@ -33,7 +33,7 @@ class ServiceExternalIps:
                     "Use of external IPs is denied by admission control: "
                     f"spec.externalIPs[{index}]: {text} is not in an allowed CIDR ({cidrs}). Use "
                     "a Service of type LoadBalancer, or ask an administrator to allow the CIDR "
-                    "with edgekube server --external-ip-cidr"
+                    "with edgekube config set external-ip-cidr=CIDR"
                 )
 
     def _allows(self, text: str) -> bool:

@@ -15,12 +15,12 @@ from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.host.board.boot_folder import find_boot_folder
 from edgekube.host.board.checks import cgroups
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.install import units
 from edgekube.install.firmware import catalog, running_board, trial_gate
 from edgekube.install.firmware import trial as trials
 from edgekube.install.firmware.boot_config_edits import value_of
 from edgekube.install.firmware.preparation import Preparation, remove_empty
 from edgekube.install.steps import Step, plan_file
+from edgekube.install.units import FOLDER, unit_name
 
 BOOT_SECONDS = 180
 """The time allowed for booting, which is added to the timeout of the health check."""
@@ -130,7 +130,7 @@ def run(options: argparse.Namespace) -> int:
     trial = trials.load(boot)
     notes = []
     if options.resume:
-        steps = trial_gate.plan_resume(files, boot, health=lambda each: _await_health(files, each))
+        steps = trial_gate.plan_resume(files, boot, health=lambda each: health_problem(files, each))
     elif options.cancel:
         steps = (
             trials.plan_reject(boot, trial, reason="cancelled") if trial and trials.is_pending(boot) else []
@@ -188,12 +188,11 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
     return [*steps, *stage, *(trial_gate.plan_attempt(boot, trial) if options.reboot else ())]
 
 
-def _await_health(files: SystemFiles, trial: trials.Trial) -> str:
+def health_problem(files: SystemFiles, trial: trials.Trial) -> str:
     """Return why the updated system is not healthy, or "" if it is."""
     # `edgekube status` only warns of this, but an update must not stop all pods that have a memory limit.
-    if "memory" not in cgroups.controllers(files) and files.exists(
-        str(units.FOLDER / units.unit_name("agent"))
-    ):
+    has_agent = files.exists(str(FOLDER / unit_name("agent")))
+    if has_agent and "memory" not in cgroups.controllers(files):
         return "the kernel's memory cgroup is off"
     checks = [(*program(sudo=True), "status", "--local", "--quiet"), *trial_gate.own_checks(files)]
     return trial_gate.await_health(

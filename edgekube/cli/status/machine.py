@@ -42,6 +42,7 @@ EFFECTS = {
     "NotJoined": (health.NOT_STARTED,),
     "NotAdmitted": ("NotConnected",),
     "ReadonlyFilesystem": ("DiskNotWritable",),
+    "DiskFull": ("DiskAlmostFull",),
 }
 """The reasons that are not listed beside the reason that explains them. Every cause is a failure."""
 
@@ -174,8 +175,7 @@ def _unit_problems(rows: dict[str, str], installed: Settings) -> Iterator[Proble
                 values={"log_command": f"sudo journalctl -u {name} -n 50"},
             )
     yield from _settings_problems(installed, observed)
-    if rollback := upgrade_status.last_rollback():
-        yield Problem(reason="UpgradeRolledBack", message=rollback.describe())
+    yield from upgrade_status.find_rollbacks()
 
 
 def _settings_problems(installed: Settings, observed: ObservedServices) -> Iterator[Problem]:

@@ -243,7 +243,11 @@ class Alerts:
             self._loops[key][0].request_test(destination.test)
         if self._senders() and not self._delivery.is_installed():
             current_problems().report(
-                Problem(reason=MISSING, message="The program apprise is not installed.")
+                Problem(
+                    reason=MISSING,
+                    subject=Subject(kind="Server", name=current_problems().name),
+                    message="The program apprise is not installed.",
+                )
             )
         else:
             current_problems().clear(MISSING)

@@ -31,8 +31,8 @@ NOT_A_NODE_MESSAGE = (
 )
 PORT_TAKEN_MESSAGE = (
     "the built-in ingress controller uses ports 80 and 443 of the server's machine, so connections to these "
-    "ports there do not arrive here. Use other ports or an address pool, or start the server with "
-    "--disable traefik"
+    "ports there do not arrive here. Use other ports or an address pool, or run this on the server: "
+    "sudo edgekube config set disable=traefik"
 )
 POLL_SECONDS = 5.0
 """The interval at which a conflict or a missing agent is checked again, because no watch reports its end."""

@@ -299,7 +299,7 @@ class IngressStatus:
                 CONFLICT_REASON,
                 "Another controller keeps overwriting status.loadBalancer, so the built-in ingress "
                 "writes it less and less often. Set spec.ingressClassName to the class of only one "
-                "controller, or start the server with --disable traefik",
+                "controller, or run this on the server: sudo edgekube config set disable=traefik",
             )
             return delay
         # Keep the addresses of other nodes that serve the Ingress. Otherwise, the nodes would overwrite each

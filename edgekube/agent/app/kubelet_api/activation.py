@@ -71,7 +71,7 @@ class AllowedSources:
             self._logged.add(text)
             log.warning(
                 "refused a connection to the kubelet port from %s, which is not a pod or a node. "
-                "To allow it, start the agent with --kubelet-allow-cidr %s",
+                "To allow it, run: sudo edgekube config set kubelet-allow-cidr=%s",
                 text,
                 ip_network(address.packed),
             )

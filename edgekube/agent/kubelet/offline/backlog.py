@@ -144,7 +144,7 @@ class Backlog:
         if pod is not None and not self._link.in_sync:
             text = (
                 "The oldest part of the log was dropped while the node was offline; see "
-                "--container-log-max-size"
+                "the setting container-log-max-size"
             )
             self._events.pod_event(
                 pod, "LogDropped", text, warning=True, container=info.labels[labels.CONTAINER_NAME]

@@ -22,7 +22,6 @@ from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.problems import Problem
-from edgekube.lib.supervisor import current_problems
 
 STUBS = "stubDomains"
 UPSTREAMS = "upstreamNameservers"
@@ -160,9 +159,7 @@ class Upstreams:
         """Return the problems of the DNS ConfigMap and of the upstream servers that pods use."""
         found = list(self._mistakes)
         for forwarder in (self._default_forwarder, *self._stubs.values()):
-            if not current_problems().has("NoNameServer") and (
-                servers := await forwarder.find_unresponsive()
-            ):
+            if servers := await forwarder.find_unresponsive():
                 message = f"The DNS queries of pods get no response from {', '.join(servers)}."
                 found.append(Problem(reason="UpstreamDnsFailing", message=message))
         return found

@@ -42,7 +42,7 @@ def dns(inputs: CheckInputs) -> Iterator[Problem]:
     servers = [row[1] for row in rows if len(row) > 1 and row[0] == "nameserver"][:MAX_NAMESERVERS]
     if not any(map(_responds, servers)):
         message = f"No name server responds. {RESOLV_CONF} lists {', '.join(servers) or 'none'}."
-        yield Problem(reason="NoNameServer", message=message)
+        yield Problem(reason="UpstreamDnsFailing", message=message)
 
 
 def broker(inputs: CheckInputs) -> Iterator[Problem]:

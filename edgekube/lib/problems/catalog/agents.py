@@ -57,8 +57,8 @@ ENTRIES = {
     ),
     "KubeletPortUnavailable": Entry(
         summary="cannot open the port for its metrics",
-        remedy="Stop the program that uses the port, or start the agent with another --kubelet-port. Show "
-        "the program:",
+        remedy="Stop the program that uses the port, or run `sudo edgekube config set kubelet-port=PORT`. "
+        "Show the program:",
         command="sudo ss -tlnp sport = :{port}",
         docs="installation.md#a-port-is-in-use",
     ),

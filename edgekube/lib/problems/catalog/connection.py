@@ -66,8 +66,8 @@ ENTRIES = {
             "Local": _MERGE,
             "Clock": Fix("Check the date on this computer. Then check it on {machine}:", "timedatectl"),
             "Address": Fix(
-                "Use an address that the server's certificate lists, or start the server with --tls-san "
-                "{host}."
+                "Use an address that the server's certificate lists, or add this one on the server with "
+                "`sudo edgekube config set tls-san={host}`."
             ),
         },
     ),

@@ -127,12 +127,6 @@ ENTRIES = {
         command="sudo apt-get install -y iptables",
         docs="network.md#a-firewall-blocks-pods",
     ),
-    "NoNameServer": Entry(
-        severity="Warning",
-        summary="cannot resolve names, such as those of registries",
-        remedy="Check the router's DHCP settings. A network without Internet access needs no name server.",
-        docs="network.md#dns-does-not-work-in-pods",
-    ),
     "NotRoot": Entry(
         summary="requires root privileges for this command",
         remedy="Run the command again with sudo.",

@@ -72,8 +72,8 @@ ENTRIES = {
     ),
     "TooManyPods": Entry(
         summary="finds no node with room for another pod",
-        remedy="Remove pods, raise the agent's --max-pods, or add a node. List the number of pods on each "
-        "node:",
+        remedy="Remove pods, add a node, or run `sudo edgekube config set max-pods=NUMBER` on a node. "
+        "List the number of pods on each node:",
         command="kubectl get boards",
         docs="pods.md#a-pod-stays-pending",
     ),

@@ -161,7 +161,7 @@ class DashboardPage:
         port = self._options.dashboard_port
         if not port:
             raise ServiceUnavailable(
-                "the dashboard is disabled because the server runs with --dashboard-port 0"
+                "the dashboard is disabled. On the server, run: sudo edgekube config unset dashboard-port"
             )
         code = await self._sessions.create_link(
             user.name, user.groups, origin=origin_of(request), namespace=namespace

@@ -58,7 +58,7 @@ RETRY_SECONDS = 30.0
 FIELD_MANAGER = "edgekube-servicelb"
 _STATUS_FIELD = ("f:status", "f:loadBalancer", "f:ingress")
 _FINALIZER_FIELD = ("f:metadata", "f:finalizers", f'v:"{FINALIZER}"')
-_REMEDY = "If you use another load balancer, such as MetalLB, start the server with --disable servicelb"
+_REMEDY = "If you use another load balancer, such as MetalLB, run: sudo edgekube config set disable=servicelb"
 
 
 class LoadBalancerReconciler:

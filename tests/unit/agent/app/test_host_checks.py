@@ -10,7 +10,7 @@ from edgekube.lib.problems import Problem, Problems
 @pytest.mark.looptime
 async def test_only_lasting_problems_are_reported_and_dns_queries_stop_after_a_response():
     problems = Problems()
-    results = [["NoNameServer", "ProgramMissing"], ["NoNameServer"], []]
+    results = [["UpstreamDnsFailing", "ProgramMissing"], ["UpstreamDnsFailing"], []]
     seen = []
 
     async def check(checks):
@@ -19,4 +19,4 @@ async def test_only_lasting_problems_are_reported_and_dns_queries_stop_after_a_r
 
     with pytest.raises(IndexError):
         await keep_checking(problems, check)
-    assert seen == [([], True), ([], True), (["NoNameServer"], True), ([], False)]
+    assert seen == [([], True), ([], True), (["UpstreamDnsFailing"], True), ([], False)]

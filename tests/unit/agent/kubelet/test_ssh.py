@@ -14,7 +14,7 @@ async def test_kubelet_refuses_a_port_other_than_22_by_default(harness):
     pipe = Pipe()
     await serve(harness, pipe, kind="nodessh", port=10250)
     assert pipe.status()["code"] == 403
-    assert "--ssh-ports is 22" in pipe.status()["message"]
+    assert "ssh-ports is 22" in pipe.status()["message"]
 
 
 @pytest.mark.parametrize(("flag", "label"), [("2222,22", "2222"), ("none", None), ("", None)])

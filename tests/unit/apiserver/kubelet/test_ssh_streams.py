@@ -134,7 +134,7 @@ async def test_agent_refuses_a_listening_port_that_its_configuration_omits(echoi
     assert await attempt(echoing_node) == (101, "")
     echoing_node.agent.configure(ssh_ports=(22,))
     code, message = await attempt(echoing_node)
-    assert (code, "--ssh-ports is 22" in message) == (403, True)
+    assert (code, "ssh-ports is 22" in message) == (403, True)
 
 
 async def test_refusals_name_their_cause(echoing_node):

@@ -11,7 +11,7 @@ from tests.support.boards.linux import board
 
 
 def problems(*reasons, **fields):
-    return [Problem(reason=reason, message="m", **fields) for reason in reasons]
+    return [Problem(reason=reason, message="A cause.", **fields) for reason in reasons]
 
 
 def test_each_cause_is_listed_once_and_hides_its_effects():

@@ -2,16 +2,18 @@
 
 import itertools
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
 from edgekube.cli.main import run
+from edgekube.cli.node.try_boot import health_problem
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.install.firmware import trial as trials
 from edgekube.install.firmware import trial_gate
 from edgekube.install.steps import RunCommand
 from edgekube.lib.errors import EdgekubeError
-from tests.support.boards import firmware
+from tests.support.boards import file_trees, firmware
 from tests.support.boards.cards import contents, flash, write_files
 
 OLD_KERNEL = "\0kernel8.img"
@@ -152,3 +154,15 @@ def test_trial_boot_of_a_new_root_file_system_installs_the_boot_health_check_the
         False,
         True,
     ]
+
+
+@pytest.mark.parametrize("has_memory_cgroup", [True, False])
+def test_trial_boot_of_a_node_requires_the_memory_cgroup(tmp_path, monkeypatch, has_memory_cgroup):
+    monkeypatch.setattr(trial_gate, "await_health", lambda *_, **__: "")
+    files = {
+        "etc/systemd/system/edgekube-agent.service": "",
+        "sys/fs/cgroup/cgroup.controllers": "cpu memory" if has_memory_cgroup else "cpu",
+    }
+    file_trees.write(tmp_path, files)
+    problem = health_problem(SystemFiles(tmp_path), SimpleNamespace(timeout_seconds=1, settle_seconds=1))
+    assert problem == ("" if has_memory_cgroup else "the kernel's memory cgroup is off")

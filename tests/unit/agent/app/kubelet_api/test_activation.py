@@ -22,7 +22,7 @@ def test_only_pods_nodes_and_allowed_cidrs_may_connect(caplog):
     allowed = ("::ffff:10.42.3.4", "fd00:42::9", "::ffff:192.168.1.2", "127.0.0.1", "::1")
     assert all(map(sources.allows, allowed))
     assert not any(map(sources.allows, ("::ffff:192.168.1.3", "192.168.1.3", "fd00:43::9")))
-    assert caplog.text.count("--kubelet-allow-cidr 192.168.1.3/32") == 1
+    assert caplog.text.count("kubelet-allow-cidr=192.168.1.3/32") == 1
 
 
 async def test_busy_port_is_a_problem_until_it_becomes_free(tmp_path, monkeypatch):

@@ -123,7 +123,7 @@ def test_board_check_does_not_switch_to_4k_page_kernel_if_kernel8_img_is_missing
         ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {}, "OtherPlatform"),
         ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {"is_container": True}, ""),
         ({"proc/sys/net/ipv4/conf/cni0": ""}, {"is_container": True}, "OtherPlatform"),
-        ({"proc/net/route": "eth0\t00000000\t0101A8C0"}, {}, "NoNameServer"),
+        ({"proc/net/route": "eth0\t00000000\t0101A8C0"}, {}, "UpstreamDnsFailing"),
         ({"proc/net/route": "eth0\t0001A8C0\t00000000\t1"}, {}, ""),
         ({"sys/fs/cgroup/cgroup.controllers": "io"}, {"agent": False}, ""),
         ({}, {"certificates": {"a": (0, NOW + 1e7)}}, ""),

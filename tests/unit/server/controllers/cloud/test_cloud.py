@@ -318,7 +318,7 @@ async def test_service_is_left_to_a_controller_that_writes_its_own_address(contr
     await write_status(control_plane, "metallb", "192.0.2.240")
     message = await wait_for_conflict(control_plane)
     assert "metallb wrote status.loadBalancer" in message
-    assert "--disable servicelb" in message
+    assert "disable=servicelb" in message
     released = await wait_for_release(control_plane)
     assert [entry.ip for entry in released.status.load_balancer.ingress] == ["192.0.2.240"]
     assert ANNOUNCED_BY_ANNOTATION not in released.metadata.annotations
