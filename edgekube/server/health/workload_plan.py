@@ -17,6 +17,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
+from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
@@ -304,7 +305,8 @@ def _creation_problem(workload: ObservedWorkload) -> Problem | None:
     if (event := next(events, None)) is None:
         return None
     cause = cause_of_event(event) or "FailedCreate"
-    return _problem(workload, Failure(type=cause, message=event.message, since=event.first_timestamp))
+    message = event.message.removeprefix(COMBINED)
+    return _problem(workload, Failure(type=cause, message=message, since=event.first_timestamp))
 
 
 def _node_problem(workload: ObservedWorkload) -> Problem | None:

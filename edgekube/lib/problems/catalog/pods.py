@@ -92,8 +92,8 @@ ENTRIES = {
     ),
     "PostStartHookFailed": Entry(
         summary="is restarted because its postStart hook fails",
-        remedy="Correct or remove the hook of container {container}. Show the pod:",
-        command="kubectl -n {namespace} get {target} -o yaml",
+        remedy="Correct or remove the hook of container {container}. Show the pod's events:",
+        command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-container-keeps-restarting",
     ),
     "QuotaExceeded": Entry(
