@@ -24,7 +24,7 @@ from edgekube.server.app import leader
 from tests.support.pushed_images import Server, server_starter
 from tests.support.waiting import until
 
-KEY = "the master key of the tests"
+KEY = "ab" * 32
 NEVER = "@every 8760h"
 
 

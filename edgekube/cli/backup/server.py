@@ -242,8 +242,10 @@ def restore_server(options: argparse.Namespace) -> int:
     name = options.backup or options.name or SERVER
     with tempfile.TemporaryDirectory(dir=MEMORY_FOLDER) as folder:
         key = _read_key(options) if options.key_file or options.destination else ""
-        key_file = Path(folder, "key") if key else None
-        if key_file:
+        key_file = Path(options.key_file) if options.key_file else None
+        if key_file and (options.key_file == "-" or not key_file.is_file()):
+            # A pipe can be read only once.
+            key_file = Path(folder, "key")
             key_file.write_text(key)
         if not options.destination and ("/" in name or Path(name).is_file()):
             return _restore_file(options, Path(name), key_file=key_file, source=name)

@@ -52,7 +52,7 @@ class _Pipe:
         return data
 
 
-def decompressed(file: io.BufferedReader) -> Iterator[bytes]:
+def decompressed(file: "io.BufferedReader[Any]") -> Iterator[bytes]:
     """Return the blocks of a file, which may be compressed."""
     start = file.peek()
     source = next((opener(file) for magic, opener in DECOMPRESSORS.items() if start.startswith(magic)), file)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.api.edge.backups import SERVER_BACKUP_PATH
+from edgekube.api.edge.backups import KEY_PATH, SERVER_BACKUP_PATH
 from edgekube.lib.process.programs import run_program
-from tests.support.backups import backup_server
+from tests.support.backups import KEY, backup_server
 from tests.support.waiting import until
 
 
@@ -24,7 +24,9 @@ async def test_wrong_key_and_damaged_backup_change_nothing_and_an_older_backup_w
         return (result.stderr if result.exit_code else result.stdout).decode()
 
     async with backup_server(tmp_path, monkeypatch) as server:
-        key = (await server.configure(key=""))["key"]
+        # As after a CA rotation, the destination's first key is not the server's current one.
+        await server.configure()
+        key = (await server.call("GET", KEY_PATH)).decode()
         await until(lambda: any(server.destination.glob("server-verified/*")), seconds=120, interval=0.1)
         packs = set(server.destination.glob("server/data/*/*"))
         newest = (await server.call("POST", SERVER_BACKUP_PATH))["items"][-1]["id"][:8]
@@ -35,6 +37,7 @@ async def test_wrong_key_and_damaged_backup_change_nothing_and_an_older_backup_w
     assert f"the backup {newest} is damaged" in await restore(key)
     assert not (tmp_path / "new").exists()
     older = (await restore(key, command="list")).splitlines()[1].split()[1]
+    assert "cannot be read with" in await restore(KEY, older)
     assert f"restored the backup {older}" in await restore(key, older)
     assert (tmp_path / "new/tls/client-ca.crt").read_bytes() == (
         tmp_path / "server1/tls/client-ca.crt"
