@@ -248,7 +248,7 @@ async def test_dashboard_with_1000_nodes_redraws_only_changed_zones_at_most_once
             await asyncio.gather(
                 fleet.report(f"{changed[step % 10]}-oven", **conditions), asyncio.sleep(0.05)
             )
-        await expect(page.get_by_text("5 boards have a worn SD card")).to_be_visible()
+        await expect(page.get_by_text("Each of 5 nodes has a worn SD card")).to_be_visible()
         seen = await page.evaluate(
             "({ ...seen, cells: [...seen.cells], heap: performance.memory.usedJSHeapSize })"
         )

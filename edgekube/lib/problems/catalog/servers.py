@@ -33,7 +33,7 @@ ENTRIES = {
     "ChecksPending": Entry(
         severity="Info",
         summary="has not been checked completely yet",
-        remedy="This is normal shortly after a server has started. Check again in a minute.",
+        remedy="This is normal shortly after a server has started. If it lasts, check that most servers run.",
         docs="server.md#the-list-of-problems-is-incomplete",
     ),
     "ChecksFailing": Entry(
@@ -49,7 +49,7 @@ ENTRIES = {
     ),
     "ServerNotResponding": Entry(
         summary="does not respond",
-        remedy="Check its power and its network connection. To find other causes, run:",
+        remedy="If you cannot, check its power and its network connection. Otherwise, find the cause:",
         command=LOCAL_STATUS,
         docs="server.md#one-of-several-servers-fails",
     ),

@@ -86,12 +86,18 @@ function workloadsOf(sources, boards, problems) {
   return [...found.values()].sort((a, b) => !a.problem - !b.problem || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
 
+/* Add the text from the list to a Board's problems. An unchanged result keeps its identity, so that it is not drawn again. */
+const described = new WeakMap();
+function withText(board, listed) {
+  const problems = board.problems.map((p) => listed.find(({ type }) => type === p.type) || p);
+  if (JSON.stringify(problems) !== JSON.stringify(described.get(board)?.problems)) described.set(board, { ...board, problems });
+  return described.get(board);
+}
+
 export function fleetOf(sources, namespace) {
   const problems = sources.problems.all, joinRequests = sources.joinRequests.all.filter(Boolean), causes = problems.filter((p) => !p.foldedInto);
   const bySubject = groupBy(problems, ({ id }) => id), problemsOf = (kind, { namespace = "", name }) => bySubject.get(idOf({ namespace, kind, name })) || [];
-  // A Board has only the reasons of its problems. Their text arrives with the next list.
-  const withText = (b) => ({ ...b, problems: b.problems.map((p) => problemsOf("Node", b).find(({ type }) => type === p.type) || p) });
-  const boards = sources.boards.all.map((b) => (b.problems.length ? withText(b) : b));
+  const boards = sources.boards.all.map((b) => (b.problems.length ? withText(b, problemsOf("Node", b)) : b));
   // The page of a workload already shows which of its nodes are offline.
   const shown = problems.filter((p) => p.isWorkload && !(p.foldedInto && p.type === "NodeNotReady"));
   const workloads = workloadsOf(sources, namespace ? boardsOfPods(sources.pods.all, problems) : boards, shown);
