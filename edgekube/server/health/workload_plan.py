@@ -6,12 +6,12 @@ The functions in this module do no I/O.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.node_conditions import NODE_NOT_READY
+from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_DEFERRED, DOWNLOADING, update_condition
 from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.staged_rollouts import rollout_name
-from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
@@ -197,6 +197,8 @@ def _problem(workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[st
         "VolumeNodeUnavailable": (Subject.node(failure.node),),
         "VolumeNodeRemoved": (Subject(kind="Volume", namespace=namespace, name=failure.claim),),
     }
+    if node and has_condition(node.status.conditions, f"{AGENT_PROBLEM_PREFIX}RuntimeFailing"):
+        causes["PodNotReady"] = (Subject.node(failure.node),)
     return Problem(
         reason=failure.type,
         message=printable(failure.message, MAX_MESSAGE).strip(),

@@ -121,6 +121,7 @@ def diagnose(
     *pods,
     owner=None,
     node_ready="True",
+    node_conditions=(),
     annotations=(),
     events=(),
     cron_jobs=(),
@@ -135,7 +136,7 @@ def diagnose(
             "labels": {"kubernetes.io/arch": "amd64"},
             "annotations": dict(annotations),
         },
-        "status": {"conditions": [{"type": "Ready", "status": node_ready}]},
+        "status": {"conditions": [{"type": "Ready", "status": node_ready}, *node_conditions]},
     }
     warnings = [
         core_v1.Event(
@@ -497,3 +498,10 @@ async def test_status_command_explains_that_the_client_certificate_is_from_anoth
     (tmp_path / "other").write_text(json.dumps(config))
     assert await asyncio.to_thread(main.run, ["status", f"--kubeconfig={tmp_path / 'other'}"]) == 4
     assert "FAIL Unauthorized" in capsys.readouterr().out
+
+
+def test_pod_without_progress_is_an_effect_of_its_nodes_failing_runtime():
+    stuck = pod(state=waiting("ContainerCreating"), ago=70)
+    failing = {"type": "agent.edgekube.io/RuntimeFailing", "status": "True"}
+    assert not diagnose(stuck).caused_by
+    assert [each.name for each in diagnose(stuck, node_conditions=[failing]).caused_by] == ["n1"]
