@@ -8,6 +8,8 @@ from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import EVENTS, PODS, REPLICATION_CONTROLLERS
+from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
+from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
 from edgekube.api.resource import Object, Resource
 from edgekube.api.types import core_v1
 from edgekube.client.control.events import subject_of
@@ -46,6 +48,11 @@ class Cluster:
         self.time_zone = local_time_zone()
         self._informers = informers
         self._warnings = informers.of(EVENTS, fields="type=Warning")
+        # An index subscribes to its cache, which a running loop must not do.
+        self._pods_with = informers.index(PODS, indexed_labels)
+        indexed: tuple[Resource[Any], ...] = (*WORKLOADS, PODS, ENDPOINT_SLICES, INGRESSES, NETWORK_POLICIES)
+        for resource in indexed:
+            informers.index(resource, namespace_of)
 
     def check_each(
         self, resource: Resource[T], check: Callable[[T, "Cluster"], Iterable[Problem]]
@@ -64,7 +71,7 @@ class Cluster:
 
     def pods_of(self, service: core_v1.Service) -> Iterator[core_v1.Pod]:
         """Yield the pods that a Service selects, and that have an address and have not ended."""
-        index = self._informers.index(PODS, indexed_labels)
+        index = self._pods_with
         labels = [(service.metadata.namespace, *pair) for pair in service.spec.selector.items()]
         for pod in index.of(min(labels, key=index.count)) if labels else ():
             has_ended = pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES
