@@ -158,7 +158,7 @@ def _exit_code(status: UpgradeStatus) -> int:
 
 def _check_health(seconds: float, *, is_offline: bool) -> int:
     """Run the health gate of `edgekube node try-boot`, and print the problem if it fails."""
-    status = (*program(sudo=True), "status", "--local", "--quiet", *(() if is_offline else ("--online",)))
+    status = (*program(sudo=True), "status", "--gate", *(() if is_offline else ("--online",)))
     problem = trial_gate.await_health(
         [status, *trial_gate.own_checks(SystemFiles(installation.ROOT))],
         timeout_seconds=seconds,

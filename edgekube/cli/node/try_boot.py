@@ -194,7 +194,7 @@ def health_problem(files: SystemFiles, trial: trials.Trial) -> str:
     has_agent = files.exists(str(FOLDER / unit_name("agent")))
     if has_agent and "memory" not in cgroups.controllers(files):
         return "the kernel's memory cgroup is off"
-    checks = [(*program(sudo=True), "status", "--local", "--quiet"), *trial_gate.own_checks(files)]
+    checks = [(*program(sudo=True), "status", "--gate"), *trial_gate.own_checks(files)]
     return trial_gate.await_health(
         checks, timeout_seconds=trial.timeout_seconds, settle_seconds=trial.settle_seconds
     )

@@ -82,7 +82,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="a machine-readable format to print instead of text (default: none)",
     )
     parser.add_argument(
-        "-q", "--quiet", action="store_true", help="print only the failures, without the summary and warnings"
+        "--gate", action="store_true", help="like --local, but only for failures that roll back an upgrade"
     )
     add_namespace(parser, "check only this namespace (default: the whole cluster)")
     add_api_options(parser)
@@ -92,7 +92,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Print the status and return the exit code."""
     is_fixing = options.fix or options.undo
-    options.local |= is_fixing
+    options.local |= is_fixing or options.gate
     if is_fixing and not (sys.platform.startswith("linux") and os.geteuid() == 0):
         raise UsageError(
             "only root can change the boot files, on the board itself. Log in to it, for example with "
@@ -100,8 +100,8 @@ def run(options: argparse.Namespace) -> int:
         )
     if options.online and not options.local:
         raise UsageError("--online requires --local")
-    if options.quiet and options.output:
-        raise UsageError("--quiet cannot be combined with --output")
+    if options.gate and options.output:
+        raise UsageError("--gate cannot be combined with --output")
     report = StatusReport()
     has_fixed = False
     if _checks_machine(options):
@@ -122,7 +122,7 @@ def run(options: argparse.Namespace) -> int:
             _check_cluster(report, local, sudo="SUDO_USER" in os.environ)
     else:
         _check_cluster(report, options, sudo=False)
-    if options.quiet:
+    if options.gate:
         print(report.failures_as_text(), end="")
     else:
         print(report.as_json() if options.output else report.as_text())

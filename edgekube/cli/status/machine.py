@@ -34,17 +34,8 @@ from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.duration import format_age
 from edgekube.lib.problems import Problem, ProblemError, merged
+from edgekube.lib.problems.catalog.effects import ON_SAME_MACHINE
 from edgekube.lib.version import package_version
-
-EFFECTS = {
-    "ServiceStopped": (health.NOT_STARTED, "ApiNotReady"),
-    "CrashLoop": (health.NOT_STARTED,),
-    "NotJoined": (health.NOT_STARTED,),
-    "NotAdmitted": ("NotConnected",),
-    "ReadonlyFilesystem": ("DiskNotWritable",),
-    "DiskFull": ("DiskAlmostFull",),
-}
-"""The reasons that are not listed beside the reason that explains them. Every cause is a failure."""
 
 
 def check_machine(report: StatusReport, options: argparse.Namespace) -> dict[str, str]:
@@ -61,7 +52,7 @@ def check_machine(report: StatusReport, options: argparse.Namespace) -> dict[str
         return {}
     results = health.check(services, online=options.online)
     report.local_names = {each.service: each.name for each in results}
-    report.add(*plan_problems(found, health.problems_of(results)))
+    report.add(*plan_problems(found, health.problems_of(results), is_gate=options.gate))
     if not any(each.service == SERVER and each.is_serving for each in results):
         return {}
     kubeconfig = ServerPaths(services[0].files.data_dir).kubeconfig
@@ -70,14 +61,17 @@ def check_machine(report: StatusReport, options: argparse.Namespace) -> dict[str
     return {"kubeconfig": str(kubeconfig), "server": server} if kubeconfig.exists() else {}
 
 
-def plan_problems(found: Sequence[Problem], reported: Sequence[Problem]) -> list[Problem]:
+def plan_problems(
+    found: Sequence[Problem], reported: Sequence[Problem], *, is_gate: bool = False
+) -> list[Problem]:
     """Return each cause once, from the problems that were just found and those that the services report.
 
-    A problem with a subject concerns an object of the cluster. It is left to the server's list, so that it
-    cannot make this machine roll back an upgrade.
+    A problem with a subject concerns an object of the cluster. It is left to the server's list. With
+    `is_gate`, only the failures that roll back an upgrade count.
     """
     problems = merged(each for each in (*found, *reported) if not each.subject.kind)
-    effects = {effect for each in problems for effect in EFFECTS.get(each.reason, ())}
+    problems = [each for each in problems if each.fails_gate or not is_gate]
+    effects = {effect for each in problems for effect in ON_SAME_MACHINE.get(each.reason, ())}
     specific = {each.reason for each in reported} - health.SYMPTOMS
     return sorted(
         (each for each in problems if each.reason not in effects),

@@ -28,6 +28,7 @@ from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.lib.process.liveness import DiskWaits
 from edgekube.lib.repeated_errors import RepeatedErrors
 from edgekube.lib.supervisor import Component, Restart, Supervisor, supervise
+from edgekube.lib.version import package_version
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +59,7 @@ class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
         count: The number of consecutive exits.
         uptime: The seconds for which the process ran.
         time: The time of the exit on the monotonic clock, in seconds.
+        version: The package version of the process. Exits of another version are no part of a crash loop.
     """
 
     problem: Problem
@@ -66,6 +68,7 @@ class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
     count: int
     uptime: float
     time: float
+    version: str
 
 
 class HealthResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -215,7 +218,9 @@ class HealthPublisher:
         self.supervisor = Supervisor(problems)
         self._files = files
         self._problems = problems
-        self._previous = files.last_exit() or files.last_kill()
+        self._version = package_version()
+        previous = files.last_exit() or files.last_kill()
+        self._previous = previous if previous and previous.version == self._version else None
         self._is_publishing = False
         self._began = time.monotonic()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -340,6 +345,7 @@ class HealthPublisher:
             count=self._previous.count + 1 if self._previous and uptime < STABLE_SECONDS else 1,
             uptime=uptime,
             time=now,
+            version=self._version,
         )
         with suppress(OSError):
             write_unsynced(file, msgspec.json.encode(record))

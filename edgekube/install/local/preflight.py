@@ -33,7 +33,7 @@ def check(report: Callable[[str], None]) -> None:
     """
     failures = run_checks(LinuxBoard().check_inputs(), preflight.BEFORE_UP)
     for failure in failures:
-        if failure.severity != "Critical":
+        if not failure.fails_gate:
             report(describe(failure))
     raise_if_fatal(failures)
 
@@ -47,7 +47,7 @@ def describe(problem: Problem) -> str:
 
 def raise_if_fatal(failures: Sequence[Problem]) -> None:
     """Raise PreflightError if any of these failed system checks must keep the node from starting."""
-    if failures := [each for each in failures if each.severity == "Critical"]:
+    if failures := [each for each in failures if each.fails_gate]:
         raise PreflightError("this machine is not ready:\n" + "\n".join(map(describe, failures)))
 
 

@@ -112,6 +112,11 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, ren
         return self._entry.severity
 
     @property
+    def fails_gate(self) -> bool:
+        """Whether the problem prevents an installation, and rolls back an upgrade or a trial boot."""
+        return self.severity == "Critical" and not self._entry.is_external
+
+    @property
     def title(self) -> str:
         """A short label, such as "Too hot"."""
         return self._entry.title or self.reason

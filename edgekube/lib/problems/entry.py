@@ -59,6 +59,8 @@ class Entry:
     """The text for one reason. `remedy` and `command` are the parts of its default `Fix`.
 
     Attributes:
+        is_external: Whether a machine's failure is caused by something that an upgrade does not change, such
+            as the owner's files, another program or the network. See `Problem.fails_gate`.
         title: A short label for the tile and the history of a node, such as "Too hot".
         summary: The words that follow the subject, such as "is too hot".
         docs: The section of docs/troubleshooting that explains the problem.
@@ -66,6 +68,7 @@ class Entry:
     """
 
     severity: Severity = "Critical"
+    is_external: bool = False
     title: str = ""
     summary: str
     remedy: str = ""

@@ -60,7 +60,7 @@ def _problems(health: ServerHealth | None, reference: str) -> Iterator[Problem]:
         yield Problem(reason="ServerNotResponding", message=message)
         return
     yield from health.problems
-    if not health.is_ready and not any(each.severity == "Critical" for each in health.problems):
+    if not health.is_ready and not any(each.fails_gate for each in health.problems):
         yield Problem(reason="ServerUnhealthy", message="It cannot reach etcd or the leader.")
     if skew := health.clock_problem(time.time(), reference):
         yield Problem(reason="ServerClockDiffers", message=skew)

@@ -18,6 +18,7 @@ from edgekube.api.edge.problems import (
     shortened,
 )
 from edgekube.lib.problems import Problem, Subject, merged
+from edgekube.lib.problems.catalog.effects import ON_ANY_OBJECT, ON_SAME_MACHINE
 from edgekube.server.health.pod_failures import printable
 
 MIN_GROUP_SIZE = 3
@@ -35,7 +36,7 @@ def plan_list(findings: Iterable[Problem], silenced: Container[str] = ()) -> Pro
         )
         for key, each in problems.items()
     }
-    return ProblemList(_grouped(_folded(items, _causes(problems))))
+    return ProblemList(_grouped(_folded(items, _causes(problems, silenced))))
 
 
 def _bounded(problem: Problem) -> Problem:
@@ -66,20 +67,33 @@ def _limited(problems: Sequence[Problem], silenced: Container[str]) -> list[Prob
     return machines + [each for turn in zip_longest(*shares.values()) for each in turn if each]
 
 
-def _causes(problems: Mapping[str, Problem]) -> dict[str, list[str]]:
+def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[str, list[str]]:
     """Return the IDs of the direct causes of each problem. A warning is never a cause."""
     failures: dict[Subject, list[str]] = {}
-    for key, each in problems.items():
+    explained: dict[tuple[str, str], str] = {}
+    # A failure with an external cause, such as a port in use, rarely explains the state of a node's pods.
+    for key, each in sorted(problems.items(), key=lambda item: not item[1].fails_gate):
         if each.severity != "Warning":
             failures.setdefault(each.subject, []).append(key)
+        # The tables name only a likely cause, so its silence must not extend to the effects.
+        if key not in silenced:
+            for effect in (ON_SAME_MACHINE if _machine(each) else ON_ANY_OBJECT).get(each.reason, ()):
+                explained.setdefault((effect, _machine(each)), key)
     causes: dict[str, list[str]] = {key: [] for key in problems}
     for key, each in problems.items():
-        for subject in each.caused_by:
-            cause = next((other for other in failures.get(subject, ()) if other != key), "")
+        named = (
+            next((other for other in failures.get(subject, ()) if other != key), "")
+            for subject in each.caused_by
+        )
+        for cause in (*named, explained.get((each.reason, _machine(each)))):
             # Problems that name each other as their cause would all disappear.
             if cause and key not in _ancestors(cause, causes):
                 causes[key].append(cause)
     return causes
+
+
+def _machine(problem: Problem) -> str:
+    return problem.subject.name if problem.subject.kind in {"Node", "Server"} else ""
 
 
 def _ancestors(key: str, causes: Mapping[str, Sequence[str]]) -> set[str]:

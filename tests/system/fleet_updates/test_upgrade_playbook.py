@@ -70,7 +70,7 @@ def remote_laptop(laptop):
 
 
 def wait_until_node_works(laptop):
-    NODE.wait_until("edgekube status --local --online")
+    NODE.wait_until("edgekube status --gate --online")
     laptop.kubectl("wait", "--for=condition=Ready", f"node/{NODE.name}", "pod/till", "--timeout=120s")
 
 
@@ -103,7 +103,7 @@ def test_server_that_crashes_returns_to_the_baseline_and_no_node_is_upgraded(lap
     run = laptop.play("upgrade", airgap_dir=broken_package(tmp_path).parent, fails=True)
     assert "to 99 was rolled back" in run.output
     assert version_of(SERVER) == version_of(NODE) == version_in(previous_package())
-    SERVER.wait_until("edgekube status --local")
+    SERVER.wait_until("edgekube status --gate")
     assert SERVER.run("dpkg --verify edgekube | grep -v /usr/share/ || true") == ""
     assert SERVER.path("/var/lib/edgekube/server/before-upgrade.snapshot").exists()
     assert invocation(NODE, "agent") == agent
@@ -151,7 +151,7 @@ def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
     wait_until_node_works(remote_laptop)
     assert pod_process() == process
     wait_for_rollback_problem(remote_laptop, f"to {version} was rolled back", reason)
-    assert "WARN UpgradeRolledBack" in NODE.run("edgekube status --local")
+    assert "FAIL UpgradeRolledBack" in NODE.attempt("edgekube status --local").stdout
     print(status_of(NODE).describe())
 
 

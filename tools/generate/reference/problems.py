@@ -79,7 +79,7 @@ def blocks(source: Source, repository: Path) -> dict[str, str]:
         rows = (
             (
                 code(reason),
-                code(LABELS[each.severity]),
+                code(LABELS[each.severity]) + (" (external)" if each.is_external else ""),
                 f"It {each.summary}.",
                 _advice(each),
                 links[each.docs],

@@ -56,6 +56,7 @@ ENTRIES = {
         docs="network.md#dns-does-not-work-in-pods",
     ),
     "KubeletPortUnavailable": Entry(
+        is_external=True,
         summary="cannot open the port for its metrics",
         remedy="Stop the program that uses the port, or run `sudo edgekube config set kubelet-port=PORT`. "
         "Show the program:",
@@ -120,18 +121,21 @@ ENTRIES = {
         docs="nodes.md#a-disk-is-not-writable",
     ),
     "StaticPodUnreadable": Entry(
+        is_external=True,
         summary="cannot read the manifest of a static pod",
         remedy="Copy the original file there again, or remove the pod:",
         command="{command}",
         docs="nodes.md#a-nodes-files-are-damaged",
     ),
     "ImageDecompressorMissing": Entry(
+        is_external=True,
         summary="cannot decompress an image archive",
         remedy="The agent loads the archive soon after you install the program:",
         command="{command}",
         docs="pods.md#an-image-archive-cannot-be-loaded",
     ),
     "ImageArchiveDamaged": Entry(
+        is_external=True,
         summary="has a damaged image archive",
         remedy="The node cannot restore its images. Copy the original file to the same folder under a new "
         "name, and then remove the damaged archive:",
@@ -153,26 +157,26 @@ ENTRIES = {
         docs="README.md",
     ),
     "StaticPodInvalid": Entry(
-        severity="Warning",
+        is_external=True,
         summary="cannot run a static pod",
         remedy="Correct or delete that file on the node.",
         docs="server.md#a-manifest-is-not-applied",
     ),
     "RegistrySettingsInvalid": Entry(
-        severity="Warning",
+        is_external=True,
         summary="has a mistake in its registries.yaml",
         remedy="Correct that file on the node. The agent needs no restart.",
         docs="nodes.md#registriesyaml-has-a-mistake",
     ),
     "DnsSettingsInvalid": Entry(
-        severity="Warning",
+        is_external=True,
         summary="ignores the settings of the cluster DNS",
         remedy="Correct the ConfigMap:",
         command="kubectl -n kube-system edit configmap edgekube-dns",
         docs="network.md#dns-does-not-work-in-pods",
     ),
     "UpstreamDnsFailing": Entry(
-        severity="Warning",
+        is_external=True,
         summary="cannot resolve names outside the cluster",
         remedy="Check that DNS server, or replace it in the node's /etc/resolv.conf or in the ConfigMap "
         "kube-system/edgekube-dns.",
@@ -186,39 +190,41 @@ ENTRIES = {
         docs="network.md#new-connections-are-dropped-under-load",
     ),
     "EndpointUnreachable": Entry(
-        severity="Warning",
+        is_external=True,
         summary="cannot reach some pods of a Service",
         remedy="Run those pods without hostNetwork, or at their clients' site.",
         docs="network.md#pods-on-different-nodes-cannot-connect",
     ),
     "PortReserved": Entry(
-        severity="Warning",
+        is_external=True,
         summary="does not forward a port",
         remedy="Choose another port in the Service, or another hostPort in the pod. List the Services:",
         command="kubectl get services -A",
         docs="network.md#a-service-does-not-respond",
     ),
     "HealthCheckPortInUse": Entry(
-        severity="Warning",
+        is_external=True,
         summary="cannot respond to the health checks of load balancers",
         remedy="Stop the program that uses the port. Show it:",
         command="sudo ss -tulnp sport = :{port}",
         docs="installation.md#a-port-is-in-use",
     ),
     "PortNotPublished": Entry(
+        is_external=True,
         summary="cannot publish a port on your computer",
         remedy="Show the program that uses the port:",
         command="sudo ss -tulnp sport = :{port}",
         docs="installation.md#a-port-is-in-use",
     ),
     "BackupStalled": Entry(
-        severity="Warning",
+        is_external=True,
         summary="has a backup or a restore that makes no progress",
         remedy="Check the backup destination and the connection to it. To start again, restart the agent:",
         command="sudo systemctl restart edgekube-agent",
         docs="nodes.md#a-backup-makes-no-progress",
     ),
     "CompanionFailing": Entry(
+        is_external=True,
         summary="cannot pass requests on to apps",
         remedy="Fix the cause, and restart `edgekube ingress`. If you no longer use it, stop it and run:",
         command="sudo rm -f /run/edgekube-health/ingress-*",

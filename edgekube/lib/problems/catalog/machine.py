@@ -43,9 +43,9 @@ ENTRIES = {
         docs="installation.md#a-setting-has-no-effect",
     ),
     "UpgradeRolledBack": Entry(
-        severity="Warning",
+        is_external=True,
         summary="has rolled back an upgrade",
-        remedy="Fix the cause, and upgrade again. To dismiss this warning instead, run:",
+        remedy="Fix the cause, and upgrade again. To dismiss this problem instead, run:",
         command="sudo rm /var/lib/edgekube-upgrade/status",
         docs="installation.md#an-upgrade-was-rolled-back",
     ),

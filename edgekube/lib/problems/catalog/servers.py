@@ -164,6 +164,7 @@ ENTRIES = {
         },
     ),
     "SnapshotDamaged": Entry(
+        is_external=True,
         summary="has a damaged snapshot",
         remedy="The SD card may be failing, so also save a snapshot on another disk. To take a new snapshot "
         "if one is needed and delete the damaged ones, run:",
@@ -172,6 +173,7 @@ ENTRIES = {
         docs="server.md#a-snapshot-fails",
     ),
     "AlertDeliveryFailed": Entry(
+        is_external=True,
         summary="cannot be delivered",
         remedy=(
             "Check the server's connection to the service. If the URL is no longer valid, remove the alert "
@@ -181,24 +183,28 @@ ENTRIES = {
         docs="server.md#alerts-are-not-delivered",
     ),
     "AppriseMissing": Entry(
+        is_external=True,
         summary="cannot send alerts",
         remedy="Install Apprise:",
         command="sudo apt-get install -y apprise",
         docs="server.md#alerts-are-not-delivered",
     ),
     "ServerBackupFailed": Entry(
+        is_external=True,
         summary="could not be backed up",
         remedy="The existing backups are kept. After you have fixed the cause, run:",
         command="sudo edgekube backup add",
         docs="server.md#the-backup-of-the-server-fails",
     ),
     "ManifestDamaged": Entry(
+        is_external=True,
         summary="has a damaged manifest",
         remedy="Its objects are unchanged. Copy the original file there again. To set this file aside, run:",
         command="sudo mv {path} {path}.damaged",
         docs="server.md#a-key-or-a-manifest-is-damaged",
     ),
     "PushedImageMissing": Entry(
+        is_external=True,
         summary="lacks a pushed image",
         remedy="If no server has a copy, push the image again or delete its PushedImage. Otherwise, fix the "
         "error in the object's status. Show the copies:",
@@ -206,6 +212,7 @@ ENTRIES = {
         docs="server.md#a-pushed-image-is-missing",
     ),
     "CertificateRotationStalled": Entry(
+        is_external=True,
         summary="cannot finish a CA rotation",
         remedy="Start all servers, or remove lost ones with `edgekube admin etcd remove NAME`. The rotation "
         "then continues by itself. To show its state, run:",
@@ -238,12 +245,14 @@ ENTRIES = {
         docs="installation.md#a-port-is-in-use",
     ),
     "DashboardBrokerFailing": Entry(
+        is_external=True,
         summary="cannot run its MQTT broker for dashboards",
         remedy="Stop any other program that uses the port, and free disk space if necessary. Check both:",
         command="sudo ss -tlnp sport = :{port}; sudo df -h {path}",
         docs="server.md#mqtt-dashboards-get-no-data",
     ),
     "MqttFailing": Entry(
+        is_external=True,
         summary="does not work",
         remedy="Start the broker, or correct its URL with `edgekube mqtt add`. If it is gone, run:",
         command="edgekube mqtt remove {name}",

@@ -20,13 +20,18 @@ def test_each_cause_is_listed_once_and_hides_its_effects():
     assert machine.plan_problems(problems("NotAdmitted"), reported) == problems("SwapOnFlash", "NotAdmitted")
 
 
-def test_only_failures_of_this_machine_fail_the_health_check_of_an_upgrade():
-    report = StatusReport()
-    warnings = problems("MemoryCgroupMissing", "UpgradeRolledBack", "BrokerUnreachable", "SettingsPending")
-    report.add(*machine.plan_problems(warnings, problems("NotReady", subject=Subject.node("other"))))
-    assert report.exit_code == HEALTHY
-    report.add(*machine.plan_problems([], problems("RuntimeFailing")))
-    assert report.exit_code == UNHEALTHY
+def test_gate_of_an_upgrade_fails_only_for_what_a_new_version_can_cause():
+    def exit_code(found, *, is_gate):
+        report = StatusReport()
+        report.add(*machine.plan_problems([], found, is_gate=is_gate))
+        return report.exit_code
+
+    warnings = problems("MemoryCgroupMissing", "BrokerUnreachable", "SettingsPending")
+    assert exit_code(warnings + problems("NotReady", subject=Subject.node("other")), is_gate=True) == HEALTHY
+    for each in problems("DiskFull", "UpgradeRolledBack", "StaticPodInvalid", "DashboardBrokerFailing"):
+        assert (exit_code([each], is_gate=False), exit_code([each], is_gate=True)) == (UNHEALTHY, HEALTHY)
+    assert exit_code(problems("RuntimeFailing"), is_gate=True) == UNHEALTHY
+    assert exit_code(problems("DiskHanging", "NotResponding"), is_gate=True) == UNHEALTHY
 
 
 def test_fix_names_the_file_and_changes_it_unless_it_is_a_dry_run(tmp_path, monkeypatch):

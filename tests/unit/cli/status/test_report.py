@@ -21,7 +21,7 @@ def test_problem_points_to_its_section_in_text_and_json():
 @pytest.mark.parametrize(
     ("reason", "code"), [("Offline", 3), ("WeakWifi", 0), ("ExpectedOffline", 0), ("ChecksPending", 4)]
 )
-def test_exit_code_and_quiet_output_depend_on_the_severity(reason, code):
+def test_exit_code_and_gate_output_depend_on_the_severity(reason, code):
     report = StatusReport()
     report.add(Problem(reason=reason, message=""))
     assert (report.exit_code, bool(report.failures_as_text())) == (code, code == 3)

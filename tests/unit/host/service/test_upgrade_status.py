@@ -39,5 +39,5 @@ def test_failed_trial_boot_is_a_warning_whose_remedy_removes_its_record(tmp_path
     file.parent.mkdir(parents=True)
     file.write_bytes(msgspec.json.encode(trial.Trial(slot="slot-a", state=state, reason=reason)))
     found = list(upgrade_status.find_rollbacks(tmp_path))
-    assert [each.severity for each in found] == ["Warning"] * count
+    assert [(each.severity, each.fails_gate) for each in found] == [("Critical", False)] * count
     assert all(f" /{file.relative_to(tmp_path)}" in each.command for each in found)

@@ -168,3 +168,11 @@ def test_process_that_keeps_being_killed_is_reported(service):
         service.files.kill_file.write_bytes(records[-1])
         (problem,) = find_companion_problems(service.files)
         assert "was killed" in problem.message
+
+
+def test_new_version_does_not_inherit_the_crash_loop_of_the_old_one(service, monkeypatch):
+    for version, expected in (("", ["CrashLoop"]), ("2", [])):
+        for _ in range(3):
+            exit_with(service, KeyError(), after_start=True)
+        monkeypatch.setattr("edgekube.host.service.health_socket.package_version", version.strip)
+        assert [each.reason for each in start_and_query(service, Problems())] == expected

@@ -60,3 +60,21 @@ def test_incomplete_list_cannot_be_silenced_and_is_incomplete_in_every_namespace
         [problem("ChecksFailing", CLUSTER, message="secret")], {"kube-system/cluster.checksfailing"}
     )
     assert [(each.reason, each.message) for each in listed.within("shop").shown] == [("ChecksFailing", "")]
+
+
+def test_full_disk_of_one_machine_is_listed_once_unless_the_cause_is_silenced():
+    server = Subject(kind="Server", name="pi")
+    found = [problem("DiskAlmostFull", PI), problem("DiskPressure", PI), problem("DiskFull", server)]
+    assert shown(plan_list(found)) == [("DiskPressure", (server,))]
+    assert len(plan_list([*found, problem("DiskAlmostFull", Subject.node("other"))]).shown) == 2
+    assert not plan_list(found, {"kube-system/node.pi.diskpressure"}).is_healthy
+
+
+def test_webhook_without_a_service_explains_the_workloads_that_it_blocks():
+    hook = problem("WebhookWithoutService", Subject(kind="ValidatingWebhookConfiguration", name="a"))
+    assert shown(plan_list([problem("WebhookUnavailable", WEB), hook])) == [(hook.reason, (WEB,))]
+
+
+def test_effect_is_not_attributed_to_an_unrelated_failure_of_its_node():
+    found = [problem("PortNotPublished", PI), problem("MemoryPressure", PI), EFFECTS[0]]
+    assert dict(shown(plan_list(found))) == {"PortNotPublished": (), "MemoryPressure": (WEB,)}

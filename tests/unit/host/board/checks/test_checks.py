@@ -137,7 +137,7 @@ def test_preflight_checks_report_the_expected_reason_for_each_host_problem(tmp_p
     found = check(tmp_path, **inputs)
     assert [each.reason for each in found] == expected.split()
     # A failure would refuse an installation and roll back an upgrade.
-    assert all((each.severity == "Critical") == (expected == "ReadonlyFilesystem") for each in found)
+    assert all(each.fails_gate == (expected == "ReadonlyFilesystem") for each in found)
 
 
 def test_network_checks_detect_port_in_use_and_unreachable_broker():

@@ -1,0 +1,24 @@
+"""The problems that explain other problems, so that each cause is listed once.
+
+These tables relate problems that are found independently. Code that knows the cause sets `Problem.caused_by`.
+"""
+
+_FAILED_WRITES = ("DiskNotWritable", "DesiredStateNotSaved", "CredentialsNotRestored", "ImageStoreFailing")
+ON_SAME_MACHINE = {
+    "ServiceStopped": ("NotStarted", "ApiNotReady"),
+    "CrashLoop": ("NotStarted",),
+    "NotJoined": ("NotStarted",),
+    "NotAdmitted": ("NotConnected",),
+    "ServerNotResponding": ("Offline",),
+    "EtcdFailing": ("ServerIsolated",),
+    "CertificateRenewalFailing": ("CertificateExpiring",),
+    "PodmanNotStarting": ("RuntimeFailing",),
+    "PodNetworkSetupFailed": ("NetworkUnavailable", "DnsFailing"),
+    "ReadonlyFilesystem": (*_FAILED_WRITES, "DiskErrors"),
+    "StoreNotWritable": ("DiskPressure", "DiskAlmostFull", "SnapshotFailed"),
+    "DiskPressure": ("DiskFull", "DiskAlmostFull"),
+    "DiskFull": ("DiskAlmostFull",),
+    "DiskHanging": ("NotResponding", "SlowDisk"),
+}
+"""The effects of each failure. A node and a server with the same name are one machine."""
+ON_ANY_OBJECT = {"WebhookWithoutService": ("WebhookUnavailable",)}
