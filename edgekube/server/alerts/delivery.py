@@ -10,6 +10,7 @@ import re
 import shutil
 import ssl
 from http import HTTPStatus
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -27,6 +28,15 @@ APPRISE_SECONDS = 90.0
 HEARTBEAT_SECONDS = 20.0
 MAX_OUTPUT_BYTES = 65536
 PROXY_VARIABLES = frozenset({"http_proxy", "https_proxy", "no_proxy"})
+_VERIFY_SMTP = """
+import functools, runpy, smtplib, ssl, sys
+context = ssl.create_default_context()
+smtplib.SMTP_SSL = functools.partial(smtplib.SMTP_SSL, context=context)
+smtplib.SMTP.starttls = functools.partialmethod(smtplib.SMTP.starttls, context=context)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Starts Apprise with a verifying TLS context for smtplib, which otherwise accepts any certificate."""
 _ERROR_LINE = re.compile(r"^[\d :,-]+ - (?:WARNING - |ERROR - |DEBUG - Socket Exception)(.*)", re.MULTILINE)
 _CAUSES = {
     r"error=(\d{3})": r"the service responded with HTTP status \1",
@@ -107,7 +117,7 @@ class Delivery:
             **{name: value for name, value in os.environ.items() if name.lower() in PROXY_VARIABLES},
         )
         try:
-            command = ALERT_USER.command(PROGRAM, "--disable-async", *arguments)
+            command = ALERT_USER.command(*_program(url), "--disable-async", *arguments)
             async with self._running, time_limit(APPRISE_SECONDS):
                 with memory_file(body.encode()) as stdin:
                     return await run_program(
@@ -117,6 +127,15 @@ class Delivery:
             raise DeliveryError("Apprise did not finish in time") from error
         except OSError as error:
             raise DeliveryError(f"Apprise could not run: {error.strerror or 'it hung'}") from error
+
+
+def _program(url: str) -> tuple[str, ...]:
+    """Return the command that starts Apprise for a URL."""
+    if not url.lower().startswith("mailto") or re.search(r"[?&]verify=no(&|$)", url):
+        return (PROGRAM,)
+    script = shutil.which(PROGRAM) or PROGRAM
+    interpreter = Path(script).read_text(errors="replace").partition("\n")[0].removeprefix("#!").split()
+    return (*interpreter, "-c", _VERIFY_SMTP, script)
 
 
 def _candidates(url: str) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 import email
 import email.policy
 import ssl
+from contextlib import suppress
 from socketserver import StreamRequestHandler
 
 import pytest
@@ -94,6 +95,28 @@ async def test_email():
     (mail,) = (email.message_from_bytes(each, policy=email.policy.default) for each in server.received)
     assert (mail["To"], mail["Subject"].split()) == ("owner@example.com", MESSAGE.title.split())
     assert "&lt;b&gt;hot" in mail.get_body().get_content()
+
+
+@pytest.mark.parametrize("mode", ["ssl", "starttls"])
+async def test_email_is_sent_to_an_untrusted_server_only_on_request(internet, mode):
+    class TlsMailServer(MailServer):
+        def handle(self):
+            if mode == "starttls":
+                for response in (b"220 ready\r\n", b"250-ok\r\n250 STARTTLS\r\n"):
+                    self.wfile.write(response)
+                    self.rfile.readline()
+                self.wfile.write(b"220 ready\r\n")
+            with suppress(OSError), internet.tls.wrap_socket(self.connection, server_side=True) as connection:
+                if mode == "starttls":
+                    connection.recv(1024)
+                MailServer(connection, self.client_address, self.server)
+
+    with receiving(TlsMailServer) as server:
+        url = f"mailtos://{server.address}?from=pi@example.com&mode={mode}"
+        with pytest.raises(DeliveryError, match="does not trust the TLS certificate"):
+            await send(url)
+        await send(url + "&verify=no")
+    assert len(server.received) == 1
 
 
 @pytest.mark.parametrize(
