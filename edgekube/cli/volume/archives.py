@@ -10,7 +10,7 @@ import sys
 import tarfile
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Self, cast
 
@@ -22,6 +22,11 @@ DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"BZh": bz2.open,
 }
 BLOCK_BYTES = 1 << 15
+MAX_HEADER_BYTES = 4 << 20
+"""The limit for the name, the attributes and the sparse map of one file, which tarfile reads into memory."""
+MAX_DEFERRED_BYTES = 256 << 20
+ENTRY_BYTES = 400
+"""The approximate memory of a deferred directory or link, in addition to its text."""
 
 Write = Callable[[bytes], object]
 
@@ -45,9 +50,14 @@ class _Pipe:
     def __init__(self, blocks: Iterator[bytes], write: Write) -> None:
         self._blocks = blocks
         self.write = write
+        self.limit = MAX_HEADER_BYTES
+        self._position = 0
 
     def read(self, _size: int = 0) -> bytes:
+        if self._position > self.limit:
+            raise tarfile.ReadError("a header is too large")
         if data := next(self._blocks, b""):
+            self._position += len(data)
             self.write(data)
         return data
 
@@ -59,12 +69,19 @@ def decompressed(file: "io.BufferedReader[Any]") -> Iterator[bytes]:
     return iter(lambda: source.read(BLOCK_BYTES), b"")
 
 
-@contextmanager
-def _reading(blocks: Iterator[bytes], write: Write) -> Iterator[tarfile.TarFile]:
+def _read(
+    blocks: Iterator[bytes], write: Write, *, visit: Callable[[tarfile.TarFile, tarfile.TarInfo], None]
+) -> None:
+    """Pass each member of an archive to `visit`. The memory use does not depend on the archive."""
     pipe = _Pipe(blocks, write)
     try:
         with tarfile.open(fileobj=cast("IO[bytes]", pipe), mode="r|", tarinfo=_StrictHeader) as archive:
-            yield archive
+            while member := archive.next():
+                pipe.limit = archive.offset + MAX_HEADER_BYTES
+                visit(archive, member)
+                archive.members.clear()  # type: ignore[attr-defined]
+                archive.pax_headers = {}
+        pipe.limit = sys.maxsize
         while pipe.read():
             pass  # A checksum or an error can follow the end of the archive.
     except (
@@ -72,6 +89,7 @@ def _reading(blocks: Iterator[bytes], write: Write) -> Iterator[tarfile.TarFile]
         EOFError,
         ValueError,
         OverflowError,
+        RecursionError,
         zlib.error,
         lzma.LZMAError,
         gzip.BadGzipFile,
@@ -81,8 +99,7 @@ def _reading(blocks: Iterator[bytes], write: Write) -> Iterator[tarfile.TarFile]
 
 def copy_archive(blocks: Iterator[bytes], write: Write) -> None:
     """Copy an archive unchanged. Raise VolumeError unless it is complete."""
-    with _reading(blocks, write) as archive:
-        archive.getmembers()
+    _read(blocks, write, visit=lambda _archive, _member: None)
 
 
 def pack(directory: Path, write: Write, *, owner: tuple[int, int] | None) -> None:
@@ -104,27 +121,48 @@ def unpack(blocks: Iterator[bytes], root: Path) -> None:
     filters of tarfile are no alternative, because Debian 12 lacks them.
     """
     root.mkdir()
-    with _reading(blocks, lambda _data: None) as archive:
-        members = {}
-        for member in archive:
-            path = _below(root, member.name)
-            (path if member.isdir() else path.parent).mkdir(parents=True, exist_ok=True)
-            if member.islnk():
-                path.hardlink_to(_below(root, member.linkname))
-            elif member.isreg() and (content := archive.extractfile(member)):
-                with path.open("xb") as file:
-                    shutil.copyfileobj(content, file)
-            elif not (member.isdir() or member.issym()):
-                print(f"Warning: skipped the special file {member.name!r}", file=sys.stderr)
-                continue
-            members[path] = member
-        for path, member in reversed(members.items()):
-            if member.issym():
-                path.symlink_to(member.linkname)
-            else:
-                os.utime(path, (member.mtime, member.mtime))
-                path.chmod(member.mode & 0o777)
-            archive.chown(member, str(path), numeric_owner=True)  # This has an effect only for root.
+    deferred: list[Callable[[], None]] = []
+    deferred_bytes = 0
+
+    def create(archive: tarfile.TarFile, member: tarfile.TarInfo) -> None:
+        nonlocal deferred_bytes
+        path = _below(root, member.name)
+        (path if member.isdir() else path.parent).mkdir(parents=True, exist_ok=True)
+        link = member.linkname if member.issym() else None
+        finish = partial(
+            _finish, str(path), link, mode=member.mode, mtime=member.mtime, owner=(member.uid, member.gid)
+        )
+        if member.islnk():
+            path.hardlink_to(_below(root, member.linkname))
+        elif member.isreg() and (content := archive.extractfile(member)):
+            with path.open("xb") as file:
+                shutil.copyfileobj(content, file)
+            finish()
+        elif member.isdir() or member.issym():
+            deferred.append(finish)
+            deferred_bytes += ENTRY_BYTES + len(repr(finish))
+            if deferred_bytes > MAX_DEFERRED_BYTES:
+                raise VolumeError("the volume has too many directories and links. Export it to a .tar file")
+        else:
+            print(f"Warning: skipped the special file {member.name!r}", file=sys.stderr)
+
+    _read(blocks, lambda _data: None, visit=create)
+    for finish in reversed(deferred):
+        finish()
+
+
+def _finish(path: str, link: str | None, *, mode: int, mtime: float, owner: tuple[int, int]) -> None:
+    """Create a symbolic link, or set the time and the mode of another file. Root also sets the owner."""
+    try:
+        if link is not None:
+            Path(path).symlink_to(link)
+        else:
+            os.utime(path, (mtime, mtime))
+            Path(path).chmod(mode & 0o777)
+        if sys.platform != "win32" and os.geteuid() == 0:
+            os.lchown(path, *owner)
+    except (ValueError, OverflowError) as error:
+        raise VolumeError(f"the node sent invalid attributes for {path!r}: {error}") from error
 
 
 def _below(root: Path, name: str) -> Path:

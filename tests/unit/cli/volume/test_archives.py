@@ -1,6 +1,7 @@
 """Tests that a truncated archive is noticed, and that a node's archive cannot harm the user's computer."""
 
 import tarfile
+from contextlib import nullcontext
 
 import pytest
 
@@ -35,3 +36,17 @@ def test_files_and_links_are_unpacked_without_devices_and_setuid_bits(tmp_path):
     unpack(iter([data]), tmp_path / "new")
     assert (tmp_path / "new/link").stat().st_mode == 0o100745
     assert not (tmp_path / "new/disk").exists()
+
+
+def test_endless_header_is_rejected_but_a_large_file_is_not():
+    for kind in (tarfile.REGTYPE, tarfile.GNUTYPE_LONGNAME):
+        blocks = iter([member("a", size=8 << 20, type=kind).tobuf(), *[bytes(1 << 15)] * 257])
+        with nullcontext() if kind == tarfile.REGTYPE else pytest.raises(VolumeError, match="too large"):
+            copy_archive(blocks, len)
+
+
+def test_only_directories_and_links_are_kept_in_memory_up_to_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.cli.volume.archives.MAX_DEFERRED_BYTES", 2000)
+    unpack(iter([archive_of(*map(member, range(9)))]), tmp_path / "files")
+    with pytest.raises(VolumeError, match="too many"):
+        unpack(iter([archive_of(*(symlink(name, "a") for name in range(9)))]), tmp_path / "links")
