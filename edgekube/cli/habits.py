@@ -1,5 +1,6 @@
 """Name the edgekube command for a command that users know from kubectl, k3s or Docker."""
 
+import re
 import shlex
 from collections.abc import Sequence
 
@@ -117,3 +118,13 @@ def advice(words: Sequence[str]) -> str:
         if template := templates.get(" ".join(typed)):
             arguments = f" {shlex.join(words)}" if words else ""
             line = f"\nUse this command instead: {template.replace(' {}', arguments)}"
+
+
+def with_kubectl_name(words: Sequence[str]) -> Sequence[str]:
+    """Rewrite a name that `status` prints, as in `logs Deployment shop/web`, because kubectl rejects it."""
+    if words and words[0] in {"delete", "describe", "edit", "exec", "get", "logs", "scale"}:
+        for end in (2, 3):
+            if found := re.fullmatch(r"(\w[\w.]*)[ /]([\w-]+)/([\w.-]+)", " ".join(words[1:end])):
+                kind, namespace, name = found.groups()
+                return [words[0], f"{kind.lower()}/{name}", f"--namespace={namespace}", *words[end:]]
+    return words

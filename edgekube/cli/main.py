@@ -31,7 +31,7 @@ def run(words: Sequence[str]) -> int:
             return _run_kubectl_command([*topic, "--help"])
         return _run_own_command(["help", "kubectl", *topic])
     if (arguments := kubectl.arguments_for(words, os.environ)) is not None:
-        return _run_kubectl_command(arguments)
+        return _run_kubectl_command(habits.with_kubectl_name(arguments))
     return _run_own_command(words)
 
 

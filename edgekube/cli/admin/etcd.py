@@ -121,7 +121,8 @@ def call(session: Session, action: str = "", body: object = None) -> Any:
             else session.get(SERVERS_PATH)
         )
     except NotFound as error:
-        if "could not find the requested resource" not in str(error):
+        if action:
+            call(session)  # If the members can be listed, the error is about the action's target.
             raise
         raise UsageError(
             "this cluster has a single server without etcd. To use etcd, restart it with --cluster-init"

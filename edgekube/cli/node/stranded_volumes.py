@@ -30,13 +30,14 @@ def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolu
     try:
         volumes = session.get("/api/v1/persistentvolumes")["items"]
         nodes = session.get("/api/v1/nodes")["items"] if volumes else ()
+        summaries = list_summaries(session)
     except Forbidden as error:
         print(f"Warning: the volumes of the boards were not checked: {error}", file=sys.stderr)
         return []
     metas = (node["metadata"] for node in nodes)
     return plan_stranded(
         msgspec.convert(volumes, list[core_v1.PersistentVolume]),
-        list_summaries(session),
+        summaries,
         leaving={meta["name"]: meta.get("labels", {}) for meta in metas if meta["name"] in names},
     )
 

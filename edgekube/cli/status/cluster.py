@@ -48,7 +48,10 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
         for each in session.get(resource.path(namespace))["items"]
     }
     _add_workloads(report, is_ready, namespace=namespace)
-    _add_volumes(report, list_summaries(session, namespace))
+    try:
+        _add_volumes(report, list_summaries(session, namespace))
+    except Forbidden:
+        report.rows["Volumes"] = "not counted, because you do not have permission to list them"
 
 
 def add_problems(report: StatusReport, listed: ProblemList) -> None:

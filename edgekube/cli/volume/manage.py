@@ -134,14 +134,8 @@ def _notes(summary: VolumeSummary) -> Iterator[str]:
 
 
 def list_summaries(session: Session, namespace: str = "") -> list[VolumeSummary]:
-    """Return the summaries of the volumes in one namespace, or in all namespaces.
-
-    The list is empty if the user may not read them.
-    """
-    try:
-        return msgspec.convert(session.get(VOLUME_SUMMARIES.path(namespace))["items"], list[VolumeSummary])
-    except Forbidden:
-        return []
+    """Return the summaries of the volumes in one namespace, or in all namespaces."""
+    return msgspec.convert(session.get(VOLUME_SUMMARIES.path(namespace))["items"], list[VolumeSummary])
 
 
 def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()) -> str:

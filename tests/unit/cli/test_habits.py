@@ -33,3 +33,19 @@ def test_habit_that_starts_with_a_linux_command_is_explained_on_a_laptop(monkeyp
     monkeypatch.setattr("edgekube.cli.commands.is_supported", lambda command: command.name != "config")
     with pytest.raises(UsageError, match="instead: edgekube kubectl config view"):
         run(["config", "view"])
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("logs Deployment shop/web -f", "logs deployment/web --namespace=shop -f"),
+        ("kubectl describe pod/shop/web", "describe pod/web --namespace=shop"),
+        ("get pod/a pod/b", "get pod/a pod/b"),
+        ("get -f shop/web", "get -f shop/web"),
+        ("cp file shop/web", "cp file shop/web"),
+    ],
+)
+def test_kubectl_receives_a_printed_name_in_its_own_form(monkeypatch, words, expected):
+    monkeypatch.setattr("edgekube.cli.kubectl.program.find", lambda *_: "kubectl")
+    monkeypatch.setattr("edgekube.cli.kubectl.program.run", lambda _path, passed, **_: " ".join(passed))
+    assert run(words.split()) == expected
