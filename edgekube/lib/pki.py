@@ -11,6 +11,7 @@ import binascii
 import hashlib
 import ipaddress
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -348,6 +349,16 @@ def hosts_of(certificate: bytes) -> frozenset[str]:
 def not_before(certificate: bytes) -> datetime:
     """Return the start of a certificate's validity period, in UTC."""
     return x509.load_pem_x509_certificate(certificate).not_valid_before_utc
+
+
+def validity_periods(files: Iterable[Path]) -> dict[str, tuple[float, float]]:
+    """Return the start and the end of each readable certificate's validity in Unix seconds, by path."""
+    found = {}
+    for file in sorted(files):
+        with suppress(OSError, ValueError):
+            pem = file.read_bytes()
+            found[str(file)] = not_before(pem).timestamp(), not_after(pem).timestamp()
+    return found
 
 
 def not_after(certificate: bytes) -> datetime:

@@ -1,6 +1,6 @@
 """The list of preflight checks, which detect problems that keep a machine from working as a node.
 
-The agent and the commands `up`, `install` and `status` each run a part of the list.
+The agent, the server and the commands `up`, `install` and `status` each run a part of the list.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -22,8 +22,16 @@ CONDITIONS: Sequence[CheckFunction] = (cgroups.memory, system.clock)
 _KERNEL: Sequence[CheckFunction] = (cgroups.cpu_and_pids, kernel.features, kernel.page_size)
 IN_CONTAINER: Sequence[CheckFunction] = (programs.installed, network.packet_filters, system.leftovers)
 """The checks of an agent in a sandbox or a container, whose kernel and disks belong to the host."""
-BY_AGENT: Sequence[CheckFunction] = (*IN_CONTAINER, *_KERNEL, system.file_system, system.swap)
+BY_AGENT: Sequence[CheckFunction] = (
+    *IN_CONTAINER,
+    *_KERNEL,
+    system.file_system,
+    system.free_space,
+    system.swap,
+)
 """The checks that the agent repeats. They only read files, and no Node condition covers them."""
+BY_SERVER: Sequence[CheckFunction] = (*BY_AGENT, system.clock, system.disk, system.watchdog)
+"""The checks that a server repeats if its machine has no agent."""
 BEFORE_UP: Sequence[CheckFunction] = (*CONDITIONS, programs.installed, programs.podman_version, *_KERNEL)
 BEFORE_INSTALL: Sequence[CheckFunction] = (
     *CONDITIONS,

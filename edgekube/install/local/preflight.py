@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.config.options import API_PORT, BROKER_PORT
@@ -108,10 +107,4 @@ def failures_of(
 def _certificate_dates(settings: Settings) -> dict[str, tuple[float, float]]:
     from edgekube.lib import pki  # noqa: PLC0415 - takes seconds to load on a small board
 
-    files: list[Path] = sorted(settings.data_dir.glob("*/tls/*.crt"))
-    found = {}
-    for file in files:
-        with contextlib.suppress(OSError, ValueError):
-            pem = file.read_bytes()
-            found[str(file)] = pki.not_before(pem).timestamp(), pki.not_after(pem).timestamp()
-    return found
+    return pki.validity_periods(settings.data_dir.glob("*/tls/*.crt"))

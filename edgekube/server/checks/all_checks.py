@@ -1,6 +1,7 @@
 """Lists the checks of API objects, and runs the few that must send requests to the API server."""
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -26,7 +27,7 @@ from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
-from edgekube.api.types import authorization_v1
+from edgekube.api.types import authorization_v1, core_v1
 from edgekube.client.control.access_review import is_allowed
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
@@ -51,6 +52,8 @@ SETTLE_SECONDS = 1.0
 """The time that the controllers get to report their problems after a start."""
 SLOW_GRACE_SECONDS = 80.0
 """The grace time of the states that a controller normally ends by itself."""
+CONTROLLER_NAMES = {"networking.k8s.io": "ingress|traefik", "gateway.networking.k8s.io": "gateway|traefik"}
+"""The pattern in the name of a controller's pod, by API group. The default is the group's first word."""
 
 
 class ObjectChecks:
@@ -171,7 +174,10 @@ class ObjectChecks:
         }.values()
 
     async def _has_controller(self, resource: AnyResource, namespace: str) -> bool:
-        """Return whether any pod has the permission that a controller of a resource needs."""
+        """Return whether any pod has the permission that a controller of a resource needs.
+
+        That proves nothing if the pod may do everything, so it must then also be named like the controller.
+        """
         pods = self._cluster.of(PODS)
         if (known := self._controller_pods.get(resource.group)) and pods.get(known):
             return True
@@ -184,11 +190,25 @@ class ObjectChecks:
             subresource=subresource,
             namespace=namespace,
         )
-        accounts = {f"{pod.metadata.namespace}:{pod.spec.service_account_name}": pod for pod in pods}
-        for account, pod in accounts.items():
-            user = f"system:serviceaccount:{account}"
-            spec = authorization_v1.SubjectAccessReviewSpec(user=user, resource_attributes=attributes)
-            if await is_allowed(self._client, spec):
+        everything = authorization_v1.ResourceAttributes(
+            verb=verb, group="*", resource="*", namespace=namespace
+        )
+        names = CONTROLLER_NAMES.get(resource.group, resource.group.partition(".")[0])
+        accounts = {
+            (
+                pod.metadata.namespace,
+                pod.spec.service_account_name,
+                bool(re.search(names, pod.metadata.name)),
+            ): pod
+            for pod in pods
+        }
+        for (_, _, is_named), pod in accounts.items():
+            if await self._may(pod, attributes) and (is_named or not await self._may(pod, everything)):
                 self._controller_pods[resource.group] = key_of(pod)
                 return True
         return False
+
+    async def _may(self, pod: core_v1.Pod, attributes: authorization_v1.ResourceAttributes) -> bool:
+        user = f"system:serviceaccount:{pod.metadata.namespace}:{pod.spec.service_account_name}"
+        spec = authorization_v1.SubjectAccessReviewSpec(user=user, resource_attributes=attributes)
+        return await is_allowed(self._client, spec)

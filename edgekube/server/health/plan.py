@@ -14,6 +14,9 @@ from edgekube.api.edge.board_annotations import (
     CONNECTION_ANNOTATION,
     FIRMWARE_ANNOTATION,
     LINK_KINDS,
+    REBOOT_ANNOTATION,
+    REBOOT_FAILURE_ANNOTATION,
+    REBOOT_TIME_ANNOTATION,
     SERIAL_ANNOTATION,
     VERSION_ANNOTATION,
 )
@@ -221,6 +224,17 @@ def _problems(
             other = problem("OtherCondition", f"{kind}: {each.message}", began=each.last_transition_time)
             yield other.with_values(condition=printable(kind))
     yield from (problem("PodmanUntested", message) for message in _untested_runtime(node))
+    yield from _failed_reboot(node, subject)
+
+
+def _failed_reboot(node: core_v1.Node, subject: Subject) -> Iterator[Problem]:
+    """Yield a problem if the last request to end the node's current boot has failed."""
+    annotations = node.metadata.annotations
+    requested_at, _, message = annotations.get(REBOOT_FAILURE_ANNOTATION, "").partition(" ")
+    info = node.status.node_info
+    is_requested = info and annotations.get(REBOOT_ANNOTATION) == info.boot_id
+    if message and is_requested and annotations.get(REBOOT_TIME_ANNOTATION, "") == requested_at:
+        yield Problem(reason="RebootFailed", message=printable(message, MAX_MESSAGE), subject=subject)
 
 
 def _untested_runtime(node: core_v1.Node) -> Iterator[str]:

@@ -17,6 +17,8 @@ PeerProblems = Callable[[], Coroutine[Any, Any, Sequence[Problem]]]
 POLL_SECONDS = 15.0
 PEER_GRACE_SECONDS = 45.0
 """The time for which another server may fail before it is listed, for example while it restarts."""
+SIGNS_OF_RESTART = frozenset({"ServerNotResponding", "ServerUnhealthy", "ServerClockDiffers"})
+"""The problems that get this time. A server reports the others only after a grace time of its own."""
 
 
 class ServerChecks:
@@ -35,11 +37,12 @@ class ServerChecks:
     def checks(self) -> list[Check]:
         """Return the checks for a new term as the leader."""
         self._polled = ObjectCache()
+        self._others = ()
         return [
-            Check(name="this server", find=self._own, interval_seconds=0),
+            Check(name="reports of servers", find=self._reported, interval_seconds=0),
             Check(
                 name="other servers",
-                find=lambda: self._others,
+                find=lambda: (each for each in self._others if each.reason in SIGNS_OF_RESTART),
                 inputs=(self._polled,),
                 grace_seconds=PEER_GRACE_SECONDS,
                 interval_seconds=0,
@@ -60,6 +63,9 @@ class ServerChecks:
         """Return the problems of the servers, and the notice that nothing else was checked."""
         others = await self._peers() if self._peers else ()
         return plan_list([*self._own(), *others, pending("No server runs the controllers at the moment.")])
+
+    def _reported(self) -> list[Problem]:
+        return self._own() + [each for each in self._others if each.reason not in SIGNS_OF_RESTART]
 
     def _own(self) -> list[Problem]:
         return [each.about(self._server) for each in self._problems.current]

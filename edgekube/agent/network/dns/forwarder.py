@@ -54,7 +54,7 @@ _MAX_ENTRY_BYTES = 4608
 _PROBE = bytes.fromhex("0000 0100 0001 0000 0000 0000 00 0002 0001")
 """A query for the name servers of the root zone."""
 _PROBE_SECONDS = 600.0
-"""The time after a pod's last unanswered query for which the servers count as needed."""
+"""The time after a pod's last failed query for which the servers count as needed."""
 _TRUNCATED = 0x200
 _FAILURES = {ResponseCode.SERVFAIL, ResponseCode.REFUSED}
 
@@ -156,25 +156,32 @@ class Forwarder:
                 # Try the next server, which may be able to resolve the name.
                 failed = query[:2] + answer[2:]
             elif answer is not None:
+                self._probe_until = float("-inf")
                 self._prefer(server)
                 self._cache_response(query, answer)
                 return query[:2] + answer[2:]
+        self._probe_until = loop.time() + _PROBE_SECONDS
         if failed is None:
             self._record_unanswered(query)
         return stale or failed
 
-    async def find_unresponsive(self) -> list[str]:
-        """Return the servers' addresses if none responds. They are probed only after a query has failed."""
-        if not self._unanswered or asyncio.get_running_loop().time() > self._probe_until:
+    async def find_failing(self, *, is_recursive: bool) -> list[str]:
+        """Return the servers' addresses if none works. They are probed only after a query has failed.
+
+        Args:
+            is_recursive: Whether the servers must resolve the root zone. Otherwise, any response suffices.
+        """
+        if asyncio.get_running_loop().time() > self._probe_until:
             return []
         for server in tuple(self._upstreams):
-            if await self._exchange(_PROBE, server, tcp=False, timeout_seconds=_TIMEOUT_SECONDS):
+            answer = await self._exchange(_PROBE, server, tcp=False, timeout_seconds=_TIMEOUT_SECONDS)
+            if answer and not (is_recursive and answer[3] & 0xF == ResponseCode.SERVFAIL):
                 self._unanswered.clear()
+                self._probe_until = float("-inf")
                 return []
         return sorted(address for address, _ in self._upstreams)
 
     def _record_unanswered(self, query: bytes) -> None:
-        self._probe_until = asyncio.get_running_loop().time() + _PROBE_SECONDS
         if len(self._unanswered) < _UNRESPONSIVE_AFTER_NAMES:
             self._unanswered.add(read_name(query, 12)[0])
         if len(self._unanswered) >= _UNRESPONSIVE_AFTER_NAMES:

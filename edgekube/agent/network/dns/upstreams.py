@@ -159,8 +159,8 @@ class Upstreams:
         """Return the problems of the DNS ConfigMap and of the upstream servers that pods use."""
         found = list(self._mistakes)
         for forwarder in (self._default_forwarder, *self._stubs.values()):
-            if servers := await forwarder.find_unresponsive():
-                message = f"The DNS queries of pods get no response from {', '.join(servers)}."
+            if servers := await forwarder.find_failing(is_recursive=forwarder is self._default_forwarder):
+                message = f"The DNS queries of pods get SERVFAIL or no response from {', '.join(servers)}."
                 found.append(Problem(reason="UpstreamDnsFailing", message=message))
         return found
 

@@ -5,7 +5,7 @@ The cloud controller assigns the addresses.
 
 import asyncio
 from functools import cached_property
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 from edgekube.agent.network.services.endpoints import FAMILIES
 from edgekube.agent.state.cluster_cache import ClusterCache
@@ -97,12 +97,20 @@ class ServiceAddressAnnouncer:
             self._problems.report(Problem(reason="PoolAddressInUse", subject=POOLS, message=message))
         else:
             self._problems.clear("PoolAddressInUse")
-        # An IPv6 pool often has a prefix of its own, so only IPv4 addresses are compared.
-        ipv4 = sorted(each for each in self._last if ":" not in each)
-        interfaces = lan_interfaces().values() if ipv4 else ()
-        subnets = {each.network for addresses in interfaces for each in addresses if each.version == 4}
-        outside = [each for each in ipv4 if not any(ip_address(each) in subnet for subnet in subnets)]
-        if outside and subnets:
+        # The interfaces lack the length of an IPv6 prefix, which is 64 bits on a LAN (RFC 7421).
+        subnets = {
+            each.network if each.version == 4 else ip_network((each.ip, 64), strict=False)
+            for addresses in (lan_interfaces().values() if self._last else ())
+            for each in addresses
+            if not each.is_link_local
+        }
+        versions = {subnet.version for subnet in subnets}
+        outside = [
+            str(each)
+            for each in map(ip_address, sorted(self._last))
+            if each.version in versions and not any(each in subnet for subnet in subnets)
+        ]
+        if outside:
             own = ", ".join(sorted(map(str, subnets)))
             message = f"The load balancer address {', '.join(outside)} is not in the node's subnet {own}."
             self._problems.report(Problem(reason="PoolOutsideSubnet", subject=POOLS, message=message))

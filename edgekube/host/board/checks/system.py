@@ -75,7 +75,7 @@ def file_system(inputs: CheckInputs) -> Iterator[Problem]:
 
 
 def disk(inputs: CheckInputs) -> Iterator[Problem]:
-    """Check that the data directory's file system is writable, healthy and not full."""
+    """Check that the data directory's file system is writable and healthy."""
     folder = inputs.data_dir
     device, point, _, options = _mount_of(inputs, folder)
     if not point:
@@ -86,10 +86,15 @@ def disk(inputs: CheckInputs) -> Iterator[Problem]:
     if int(errors := inputs.files.text(f"/sys/fs/ext4/{PurePath(device).name}/errors_count") or "0"):
         message = f"The file system on {device} has had {errors} errors."
         yield Problem(reason="DiskErrors", variant="Local", message=message)
-    space = os.statvfs(inputs.files.path(point))
-    if (free := space.f_bavail * space.f_frsize) < MIN_FREE_BYTES:
-        message = f"Only {free >> 20} MiB are free for {folder}."
-        yield Problem(reason="DiskAlmostFull", message=message, values={"path": point})
+
+
+def free_space(inputs: CheckInputs) -> Iterator[Problem]:
+    """Check that the data directory's file system is not almost full."""
+    if point := _mount_of(inputs, inputs.data_dir)[1]:
+        space = os.statvfs(inputs.files.path(point))
+        if space.f_bavail * space.f_frsize < MIN_FREE_BYTES:
+            message = f"Less than {MIN_FREE_BYTES >> 30} GiB is free on {point}."
+            yield Problem(reason="DiskAlmostFull", message=message, values={"path": point})
 
 
 def watchdog(inputs: CheckInputs) -> Iterator[Problem]:

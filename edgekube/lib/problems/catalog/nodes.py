@@ -240,6 +240,14 @@ ENTRIES = {
         remedy=f"Install podman {' or '.join(TESTED_PODMAN_VERSIONS)} and reboot, or upgrade edgekube.",
         docs="installation.md#the-version-of-podman-is-untested",
     ),
+    "RebootFailed": Entry(
+        is_external=True,
+        title="Reboot failed",
+        summary="has not rebooted as requested",
+        remedy="Fix the cause and reboot the node, or withdraw the request:",
+        command="kubectl annotate node {name} edgekube.io/reboot-",
+        docs="nodes.md#a-node-does-not-reboot",
+    ),
     "OtherCondition": Entry(
         severity="Warning",
         title="Other condition",

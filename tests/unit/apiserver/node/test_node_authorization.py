@@ -593,9 +593,9 @@ async def test_node_cannot_remove_the_finalizers_of_its_terminating_node(api, we
 
 
 @pytest.mark.attack("stolen board", "misleads controllers and monitoring with false data")
-@pytest.mark.parametrize("name", ["cordon-time", "reboot-time", "pending"])
-async def test_node_cannot_change_the_time_of_the_last_mqtt_command(api, web_pod, name):
-    patch = {"metadata": {"annotations": {f"edgekube.io/mqtt-{name}": "1"}}}
+@pytest.mark.parametrize("name", ["mqtt-cordon-time", "mqtt-reboot-time", "mqtt-pending", "connection"])
+async def test_node_cannot_change_its_mqtt_commands_or_excuse_its_outage(api, web_pod, name):
+    patch = {"metadata": {"annotations": {f"edgekube.io/{name}": "intermittent"}}}
     refusal = await api.patch("/api/v1/nodes/one", patch, code=403, user=NODE_ONE)
     assert "not allowed to modify the annotation" in refusal["message"]
     await api.patch("/api/v1/nodes/one", patch)

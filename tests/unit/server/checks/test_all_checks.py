@@ -308,4 +308,6 @@ async def test_leftovers_of_an_add_on_are_problems_until_it_runs(cluster):
     await cluster.client.patch(*cluster.locate("IngressRoute"), {"status": "any shape"})
     await cluster.client.patch(*cluster.locate("ConfigMap"), {"metadata": {"finalizers": None}})
     await cluster.client.delete(*cluster.locate("ConfigMap", "kube-system", "cloud-config"))
+    assert await cluster.reasons() == ["AddOnMissing", "IngressClassNotServed"]
+    await cluster.create(pod(name="traefik"))
     assert await cluster.reasons() == []

@@ -48,3 +48,23 @@ def test_node_can_fill_in_only_simple_values_of_its_own_reasons(reason, message,
     status = replace(node("a").status, conditions=(*node("a").status.conditions, condition))
     board = plan_board(replace(node("a"), status=status), (), sample=None, before=None, is_zone_offline=False)
     assert [each.command for each in board.problems] == [command]
+
+
+@pytest.mark.parametrize(
+    ("boot", "requested", "is_listed"), [("a", "1", True), ("b", "1", False), ("a", "2", False)]
+)
+def test_failed_reboot_is_listed_until_the_next_boot_or_request(boot, requested, is_listed):
+    required = {each.name: "" for each in fields(core_v1.NodeSystemInfo) if each.required}
+    annotations = {
+        "edgekube.io/reboot": "a",
+        "edgekube.io/reboot-request-time": requested,
+        "edgekube.io/reboot-failure": "1 Cannot reboot",
+    }
+    described = core_v1.Node(
+        metadata=replace(node("a").metadata, annotations=annotations),
+        status=replace(node("a").status, node_info=core_v1.NodeSystemInfo(**required | {"boot_id": boot})),
+    )
+    board = plan_board(described, (), sample=None, before=None, is_zone_offline=False)
+    assert [(each.reason, each.message) for each in board.problems] == [
+        ("RebootFailed", "Cannot reboot")
+    ] * is_listed

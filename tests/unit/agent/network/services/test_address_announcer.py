@@ -1,7 +1,7 @@
 """Tests the problems of the load balancer addresses that a node announces."""
 
 import asyncio
-from ipaddress import IPv4Interface
+from ipaddress import ip_interface
 from types import SimpleNamespace
 
 import pytest
@@ -13,8 +13,13 @@ from edgekube.lib.problems import Problems
 
 
 @pytest.mark.looptime
-async def test_address_outside_the_subnet_or_in_lasting_conflict_is_a_problem(monkeypatch):
-    address = "192.168.1.240"
+@pytest.mark.parametrize(
+    ("address", "inside", "outside"),
+    [("192.168.1.240", "192.168.0.2/22", "192.168.0.2/24"), ("fd00:1::53", "fd00:1::2", "fd00:2::2")],
+)
+async def test_address_outside_the_subnet_or_in_lasting_conflict_is_a_problem(
+    monkeypatch, address, inside, outside
+):
     cache = ClusterCache()
     entries = core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(ip=address),))
     cache.services.set(
@@ -32,13 +37,13 @@ async def test_address_outside_the_subnet_or_in_lasting_conflict_is_a_problem(mo
     problems = Problems()
     announcer = address_announcer.ServiceAddressAnnouncer(cache, "pi", problems=problems)
 
-    async def reasons(own="192.168.0.2/22"):
-        interfaces[2] = (IPv4Interface(own),)
+    async def reasons(own=inside):
+        interfaces[2] = (ip_interface(own),)
         await asyncio.sleep(60)
         await announcer.reconcile("")
         return [each.reason for each in problems.current]
 
-    assert await reasons("192.168.0.2/24") == ["PoolOutsideSubnet"]
+    assert await reasons(outside) == ["PoolOutsideSubnet"]
     assert await reasons() == []
     held.clear()
     assert await reasons() == []
