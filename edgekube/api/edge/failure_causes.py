@@ -8,6 +8,8 @@ event, which it records again when it retries after a restart.
 
 CAUSE = "edgekube.io/Cause"
 """The type of the scheduler's pod condition, and the key of the event annotation."""
+PROBE_FAILED = "probe failed"
+"""The kubelet's words before the output of a probe. Messages for readers outside of RBAC end there."""
 CONTAINER_CAUSE_PREFIX = "cause.edgekube.io/"
 """The type of the agent's pod condition, which is followed by the name of a container.
 

@@ -8,6 +8,7 @@ from typing import get_args
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.failure_causes import PROBE_FAILED
 from edgekube.api.types import meta_v1
 from edgekube.lib.problems import Problem, Severity, Subject
 
@@ -109,7 +110,7 @@ class ListedProblem(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     @property
     def public_message(self) -> str:
         """The message for readers outside of RBAC. It omits a probe's output, which may contain secrets."""
-        return "".join(self.message.partition(" probe failed")[:2])
+        return "".join(self.message.partition(PROBE_FAILED)[:2])
 
     @property
     def label(self) -> str:

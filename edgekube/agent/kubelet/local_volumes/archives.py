@@ -17,6 +17,7 @@ from edgekube.agent.kubelet.common.socket_relay import BLOCK_BYTES
 from edgekube.agent.kubelet.local_volumes.backups import sandbox
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.agent.kubelet.volumes.ownership import apply_fs_group
 from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_READY
 from edgekube.lib.aio import cancel_and_wait, open_in_thread
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
@@ -72,6 +73,9 @@ async def import_archive(handle: NodeVolume, scratch: Path) -> Path:
         if upload.done() and not upload.cancelled():
             upload.result()[1].set()
     await asyncio.to_thread(sandbox.remove_devices, scratch)
+    # A pod applies its fsGroup only before its first start, and the stopped pods continue after the import.
+    for group in handle.fs_groups():
+        await asyncio.to_thread(apply_fs_group, scratch, group, policy="Always")
     return scratch
 
 

@@ -77,6 +77,10 @@ class NodeVolume:
         for event in self._listeners:
             event.set()
 
+    def fs_groups(self) -> set[int]:
+        """Return the fsGroup of each pod that uses the volume and has one."""
+        return self._users.fs_groups(self.volume)
+
     def running_pods(self) -> Mapping[str, str]:
         """Return the cgroups of the pods that may be writing to the volume, by pod UID."""
         return self._users.running(self.volume)

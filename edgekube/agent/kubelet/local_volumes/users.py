@@ -39,6 +39,11 @@ class VolumeUsers:
         }
         return found | dict.fromkeys(self._orphans(volume) if volume.spec.handover else (), "")
 
+    def fs_groups(self, volume: LocalVolume) -> set[int]:
+        """Return the fsGroup of each pod that uses a volume and has one."""
+        contexts = (worker.pod.spec.security_context for worker in self._of(volume))
+        return {each.fs_group for each in contexts if each and each.fs_group is not None}
+
     def retry(self, volume: LocalVolume) -> None:
         """Make the pods of a volume set up their volumes again, without waiting for their back-off."""
         for worker in self._of(volume):

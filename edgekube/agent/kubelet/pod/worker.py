@@ -45,9 +45,11 @@ from edgekube.agent.kubelet.probes.check import ProbeResult, ProbeTarget, needs_
 from edgekube.agent.kubelet.probes.prober import ProbeKey, Prober, ProbeSpec
 from edgekube.agent.kubelet.probes.state import UNKNOWN, Health, ProbeKind, apply_verdict
 from edgekube.agent.kubelet.status.network_state import pod_address
+from edgekube.api.edge.failure_causes import PROBE_FAILED
+from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.edge.resource_claims import unneeded_claims
-from edgekube.api.helpers.conditions import has_condition
+from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
@@ -134,6 +136,8 @@ class PodWorker:
             return
         self.state.status = status
         self.state.final = status.phase in TERMINAL_PHASES
+        if closed := find_condition(status.conditions, PORT_CLOSED):
+            self.state.listeners = closed.message
         if status.reason and not self.state.final:
             # A pod that has not terminated has a reason only if the node was in the middle of terminating it.
             disrupted = any(condition.type == "DisruptionTarget" for condition in status.conditions)
@@ -472,7 +476,7 @@ class PodWorker:
         outcome = "unknown" if result.unknown else "successful" if result.success else "failed"
         self.probe_results[name, key.kind, outcome] += 1
         if not result.success:
-            text = f"{key.kind.title} probe failed: {result.output}"
+            text = f"{key.kind.title} {PROBE_FAILED}: {result.output}"
             self._events.pod_event(self.pod, "Unhealthy", text, warning=True, container=name)
             if verdict is False and key.kind is not ProbeKind.READINESS:
                 self.state.exit_causes[key.container] = ("KilledByProbe", text)

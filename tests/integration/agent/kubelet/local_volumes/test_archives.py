@@ -15,9 +15,9 @@ from tests.support.tar_members import archive_of, escaping_archives, member, sym
 pytestmark = pytest.mark.root
 
 
-async def import_into(folder, data, *, end=(STDIN, b"")):
+async def import_into(folder, data, *, end=(STDIN, b""), groups=()):
     folder.mkdir()
-    handle = Mock(**{"volume.spec.source.request": "mine"})
+    handle = Mock(**{"volume.spec.source.request": "mine", "fs_groups.return_value": groups})
     stream = AsyncMock(receive=AsyncMock(side_effect=[(STDIN, data), end]))
     importing = asyncio.create_task(import_archive(handle, folder))
     await asyncio.sleep(0)
@@ -43,6 +43,12 @@ async def test_round_trip_keeps_owners_modes_and_links_but_no_devices(tmp_path):
     assert (about.st_uid, about.st_gid, about.st_mode, about.st_size) == (70, 71, 0o100660, 9)
     assert os.getxattr(second / "db", "user.note") == b"kept"
     assert {each.name: each.is_symlink() for each in second.iterdir()} == {"db": False, "link": True}
+
+
+async def test_imported_files_get_the_fs_group_of_the_stopped_pod(tmp_path):
+    folder = await import_into(tmp_path / "new", archive_of(member("db", mode=0o600)), groups={70})
+    about = (folder / "db").stat()
+    assert (about.st_gid, about.st_mode) == (70, 0o100660)
 
 
 async def test_import_fails_if_the_archive_escapes_or_the_client_does_not_end_it(tmp_path):

@@ -174,6 +174,8 @@ async def test_ready_pod_stays_ready_across_agent_restart(harness, pod_factory):
     harness.start()
     harness.put(pod_with_probes(pod_factory, readiness={"initialDelaySeconds": 3}, startup={}))
     await harness.until(lambda: ready(harness))
+    harness.kubelet.workers["uid-web"].set_listeners("81/TCP")  # This condition must survive too.
+    await asyncio.sleep(5)
     before = harness.reporter.last()
     await harness.stop()
     harness.reporter.statuses.clear()
