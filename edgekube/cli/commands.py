@@ -22,8 +22,10 @@ from edgekube.cli.parsing import (
 )
 from edgekube.lib.errors import suggestion
 
+SESSION = "session"
+"""A value of `Command.needs`. The command runs as `run(session, options)`, with a session to a server."""
 API = "api"
-"""A value of `Command.needs`. The command connects to an API server, and gets the connection options."""
+"""A value of `Command.needs`. The command gets the connection options, and opens its own sessions."""
 LINUX = "linux"
 """A value of `Command.needs`. The command acts on this machine, which must run Linux."""
 NOTHING = ""
@@ -55,7 +57,7 @@ class Command(NamedTuple):
     help: str
     module: str = ""
     """The module's name relative to `edgekube.cli`. The default is the module of the parent."""
-    needs: str = API
+    needs: str = SESSION
     aliases: tuple[str, ...] = ()
 
     @property
@@ -251,7 +253,7 @@ def build_parser(command: Command) -> Parser:
 def add_command_arguments(command: Command, parser: argparse.ArgumentParser) -> None:
     """Add a command's description, its own arguments and its connection options to `parser`."""
     function_of(command, "add")(parser)
-    if command.needs == API and not subcommands_of(command):
+    if command.needs in {SESSION, API} and not subcommands_of(command):
         add_api_options(parser)
 
 

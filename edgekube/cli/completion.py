@@ -41,12 +41,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("shell", choices=SHELLS, help="the shell to print the completion script for")
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the completion script for the selected shell."""
     import argcomplete  # noqa: PLC0415 - only completion needs it
 
     print(argcomplete.shellcode(["edgekube"], shell=options.shell))
-    return 0
 
 
 def print_completions() -> None:

@@ -12,17 +12,20 @@ def add_yes(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-y", "--yes", action="store_true", help="do not prompt for confirmation")
 
 
-def confirm(warning: str, *, hint: str = "Add --yes to confirm.") -> bool:
-    """Print a warning on standard error, and return whether the user agrees to continue.
+def confirm(options: argparse.Namespace, warning: str, *, hint: str = "Add --yes to confirm.") -> None:
+    """Print a warning on standard error and prompt for confirmation, unless `--yes` was given.
 
     Args:
         warning: Complete sentences that describe the consequences.
         hint: The sentence that explains how a script can continue.
 
     Raises:
-        UsageError: Standard input is not a terminal.
+        UsageError: The user does not agree, or standard input is not a terminal.
     """
+    if options.yes:
+        return
     if not sys.stdin.isatty():
         raise UsageError(f"{warning} {hint}")
     print(f"{escape_controls(warning)} Continue? [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in {"y", "yes"}
+    if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+        raise UsageError("the command was canceled, and nothing was changed")

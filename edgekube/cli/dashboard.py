@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from edgekube.cli.hints import ssh_tunnel_advice
 from edgekube.cli.parsing import UsageError, add_namespace, describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH
 from edgekube.lib.net.hosts import is_loopback
 
@@ -61,25 +61,22 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Serve the web dashboard locally until interrupted, or print its URL on the server."""
-    with open_server_session(options) as session:
-        # This also tests the connection, so that a kubeconfig error appears here and not in the browser.
-        is_whole_cluster = not options.namespace and _may_list(
-            session, group="edgekube.io", resource="boards"
+    # This also tests the connection, so that a kubeconfig error appears here and not in the browser.
+    is_whole_cluster = not options.namespace and _may_list(session, group="edgekube.io", resource="boards")
+    namespace = "" if is_whole_cluster else session.namespace
+    if options.phone:
+        _print_link(session, namespace)
+        return
+    if namespace and not _may_list(session, resource="pods", namespace=namespace):
+        raise UsageError(
+            f"you do not have permission to list the pods in the namespace {namespace}. Select a "
+            "namespace that you may view with --namespace, or ask an administrator for access"
         )
-        namespace = "" if is_whole_cluster else session.namespace
-        if options.phone:
-            _print_link(session, namespace)
-            return 0
-        if namespace and not _may_list(session, resource="pods", namespace=namespace):
-            raise UsageError(
-                f"you do not have permission to list the pods in the namespace {namespace}. Select a "
-                "namespace that you may view with --namespace, or ask an administrator for access"
-            )
-        title = options.title or session.get(CLUSTER_NAME_PATH)["name"]
+    title = options.title or session.get(CLUSTER_NAME_PATH)["name"]
+    session.client.close()
     _serve(session, options, namespace=namespace, title=title)
-    return 0
 
 
 def _may_list(session: Session, **attributes: str) -> bool:

@@ -29,11 +29,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", nargs="*", metavar="COMMAND", help="a command and an optional subcommand")
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the help page of the selected command, or the list of commands."""
     command, rest = resolve(ROOT, options.topic)
     parser = build_parser(command)
     if rest and parser.listed_commands:
         parser.parse(rest)  # This reports the unknown subcommand.
     print(as_text(page_of(parser), is_full=True), end="")
-    return 0

@@ -369,7 +369,7 @@ def _unregister(directory: Path) -> None:
             link.unlink()
 
 
-def run_up(options: argparse.Namespace) -> int:
+def run_up(options: argparse.Namespace) -> None:
     """Start a lab and wait until its nodes are Ready."""
     from edgekube.cli.machine.up import connect_kubectl, print_demo_url, report_interruption  # noqa: PLC0415
     from edgekube.install.local import host_network  # noqa: PLC0415 - imported on use
@@ -429,14 +429,12 @@ def run_up(options: argparse.Namespace) -> int:
             "The test cluster's addresses are reachable only from its own machines. To send a "
             f"request to the demo web server, run: {command}"
         )
-    return 0
 
 
-def run_down(options: argparse.Namespace) -> int:
+def run_down(options: argparse.Namespace) -> None:
     """Stop a lab."""
     directory = _selected_lab(options)
     stop_lab(directory, options.name or NAME, keep=options.keep)
-    return 0
 
 
 def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
@@ -477,7 +475,7 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
     print(f"the test cluster {lab.options.name} is down")
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(options: argparse.Namespace) -> None:
     """Print the machines of a lab."""
     directory = _selected_lab(options)
     lab = _find(directory)
@@ -500,17 +498,16 @@ def run_list(options: argparse.Namespace) -> int:
         )
     print_records(options, rows, empty="The lab has no machines.")
     if options.output:
-        return 0
+        return
     merge = sudo_command_line(
         "user", "kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent)
     )
     print(
         f"\nThese addresses are reachable only from the test cluster's machines. To use kubectl, run: {merge}"
     )
-    return 0
 
 
-def run_exec(options: argparse.Namespace) -> int:
+def run_exec(options: argparse.Namespace) -> None:
     """Replace this process with a command on a simulated machine."""
     if not options.command:
         raise UsageError(
@@ -521,28 +518,24 @@ def run_exec(options: argparse.Namespace) -> int:
     os.execvp(line[0], line)  # noqa: S606 - replaces this process so that the terminal works
 
 
-def run_power(options: argparse.Namespace) -> int:
+def run_power(options: argparse.Namespace) -> None:
     """Turn a simulated machine off or on."""
     _lab_of_machine(options).power(options.machine, options.state)
-    return 0
 
 
-def run_cable(options: argparse.Namespace) -> int:
+def run_cable(options: argparse.Namespace) -> None:
     """Disconnect or reconnect a simulated machine."""
     _lab_of_machine(options).link(options.machine, options.state)
-    return 0
 
 
-def run_loss(options: argparse.Namespace) -> int:
+def run_loss(options: argparse.Namespace) -> None:
     """Set the packet loss of a simulated machine."""
     _lab_of_machine(options).loss(options.machine, options.percent)
-    return 0
 
 
-def run_latency(options: argparse.Namespace) -> int:
+def run_latency(options: argparse.Namespace) -> None:
     """Set the latency of a simulated machine."""
     _lab_of_machine(options).latency(options.machine, round(options.delay * 1000, 6))
-    return 0
 
 
 def _lab_of_machine(options: argparse.Namespace) -> "Lab":

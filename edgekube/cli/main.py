@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 
 from edgekube.cli import habits
-from edgekube.cli.commands import COMMAND_WORDS, ROOT, SERVICES, build_parser, function_of, resolve
+from edgekube.cli.commands import COMMAND_WORDS, ROOT, SERVICES, SESSION, build_parser, function_of, resolve
 from edgekube.cli.kubectl import SUBCOMMANDS as BUILT_IN
 from edgekube.cli.kubectl import program as kubectl
 from edgekube.cli.parsing import NotSupported, UsageError, split_command_name
@@ -62,7 +62,12 @@ def _run_own_command(words: Sequence[str]) -> int:
     command, arguments = resolve(ROOT, words)
     try:
         options = build_parser(command).parse(arguments)
-        return int(function_of(command, "run")(options))
+        if command.needs != SESSION:
+            return function_of(command, "run")(options) or 0
+        from edgekube.cli.session import open_server_session  # noqa: PLC0415 - saves memory in services
+
+        with open_server_session(options) as session:
+            return function_of(command, "run")(session, options) or 0
     except NotSupported as error:
         message, _, rest = str(error).partition("\n")
         hint = habits.advice([*command.name.split(), *arguments]) if arguments else ""

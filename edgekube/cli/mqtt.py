@@ -20,7 +20,7 @@ from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.server.dashboards.mqtt import settings
 from edgekube.server.dashboards.mqtt.settings import (
     BROKER_PREFIX,
@@ -199,59 +199,8 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_add(options: argparse.Namespace) -> int:
+def run_add(session: Session, options: argparse.Namespace) -> None:
     """Make the server publish to an external broker."""
-    with open_server_session(options) as session:
-        _connect(session, options)
-    return 0
-
-
-def run_remove(options: argparse.Namespace) -> int:
-    """Remove an external broker, or a user of the server's own broker."""
-    with open_server_session(options) as session:
-        known = {f"{entry_type}/{name}": secret for entry_type, name, secret in _entries(session)}
-        found = [key for key in known if options.name in {key, key.partition("/")[2]}]
-        if not found:
-            raise not_found("broker or user", options.name, known)
-        if len(found) > 1:
-            raise UsageError(f"specify {' or '.join(found)}")
-        session.client.request("DELETE", f"{SECRETS}/{known[found[0]]['metadata']['name']}")
-    print(f"{found[0]} removed")
-    return 0
-
-
-def run_add_user(options: argparse.Namespace) -> int:
-    """Create a user of the server's own broker."""
-    with open_server_session(options) as session:
-        _add_user(session, options)
-    return 0
-
-
-def run_list(options: argparse.Namespace) -> int:
-    """List the brokers and users."""
-    items = []
-    with open_server_session(options) as session:
-        for entry_type, name, secret in _entries(session):
-            allowed = settings.decode_data(secret.get("data", {})).get("allow", "")
-            status, message = _state(session, secret)
-            items.append(
-                {"type": entry_type, "name": name, "commands": allowed, "status": status, "message": message}
-            )
-    print_records(options, items, empty="There are no MQTT brokers or users.")
-    return 0
-
-
-def _entries(session: Session) -> list[tuple[str, str, Any]]:
-    """Return the type, the name and the Secret of each broker and user."""
-    types = (("broker", BROKER_PREFIX, BROKER_TYPE), ("user", USER_PREFIX, USER_TYPE))
-    return [
-        (entry_type, secret["metadata"]["name"].removeprefix(prefix), secret)
-        for entry_type, prefix, kind in types
-        for secret in session.get(SECRETS, fieldSelector=f"type={kind}")["items"]
-    ]
-
-
-def _connect(session: Session, options: argparse.Namespace) -> None:
     values = {
         "url": options.url,
         "username": options.username,
@@ -269,21 +218,20 @@ def _connect(session: Session, options: argparse.Namespace) -> None:
     print(f'broker "{options.name}": {_wait(session, secret, seconds=options.wait)}')
 
 
-def _password(options: argparse.Namespace) -> str:
-    import getpass  # noqa: PLC0415 - only needed here
-
-    if options.password_file:
-        return (
-            sys.stdin.read() if options.password_file == "-" else Path(options.password_file).read_text()  # noqa: S105 - a file
-        ).rstrip("\r\n")
-    return (
-        getpass.getpass(f"Password for {options.username}: ")
-        if options.username and sys.stdin.isatty()
-        else ""
-    )
+def run_remove(session: Session, options: argparse.Namespace) -> None:
+    """Remove an external broker, or a user of the server's own broker."""
+    known = {f"{entry_type}/{name}": secret for entry_type, name, secret in _entries(session)}
+    found = [key for key in known if options.name in {key, key.partition("/")[2]}]
+    if not found:
+        raise not_found("broker or user", options.name, known)
+    if len(found) > 1:
+        raise UsageError(f"specify {' or '.join(found)}")
+    session.client.request("DELETE", f"{SECRETS}/{known[found[0]]['metadata']['name']}")
+    print(f"{found[0]} removed")
 
 
-def _add_user(session: Session, options: argparse.Namespace) -> None:
+def run_add_user(session: Session, options: argparse.Namespace) -> None:
+    """Create a user of the server's own broker."""
     name = USER_PREFIX + options.name
     password = secrets.token_hex(16)
     values = {
@@ -299,6 +247,42 @@ def _add_user(session: Session, options: argparse.Namespace) -> None:
         f"{_wait(session, secret, seconds=options.wait)}, with TLS. To get the CA certificate, "
         "run: edgekube mqtt ca > ca.crt",
         file=sys.stderr,
+    )
+
+
+def run_list(session: Session, options: argparse.Namespace) -> None:
+    """List the brokers and users."""
+    items = []
+    for entry_type, name, secret in _entries(session):
+        allowed = settings.decode_data(secret.get("data", {})).get("allow", "")
+        status, message = _state(session, secret)
+        items.append(
+            {"type": entry_type, "name": name, "commands": allowed, "status": status, "message": message}
+        )
+    print_records(options, items, empty="There are no MQTT brokers or users.")
+
+
+def _entries(session: Session) -> list[tuple[str, str, Any]]:
+    """Return the type, the name and the Secret of each broker and user."""
+    types = (("broker", BROKER_PREFIX, BROKER_TYPE), ("user", USER_PREFIX, USER_TYPE))
+    return [
+        (entry_type, secret["metadata"]["name"].removeprefix(prefix), secret)
+        for entry_type, prefix, kind in types
+        for secret in session.get(SECRETS, fieldSelector=f"type={kind}")["items"]
+    ]
+
+
+def _password(options: argparse.Namespace) -> str:
+    import getpass  # noqa: PLC0415 - only needed here
+
+    if options.password_file:
+        return (
+            sys.stdin.read() if options.password_file == "-" else Path(options.password_file).read_text()  # noqa: S105 - a file
+        ).rstrip("\r\n")
+    return (
+        getpass.getpass(f"Password for {options.username}: ")
+        if options.username and sys.stdin.isatty()
+        else ""
     )
 
 
@@ -349,9 +333,7 @@ def _wait(session: Session, secret: Any, *, seconds: float) -> str:
     return state[1]
 
 
-def run_ca(options: argparse.Namespace) -> int:
+def run_ca(session: Session, _options: argparse.Namespace) -> None:
     """Print the CA certificate of the server's own broker."""
-    with open_server_session(options) as session:
-        found = session.get(f"/api/v1/namespaces/{NAMESPACE}/configmaps/{settings.AUTHORITY_CONFIG_MAP}")
+    found = session.get(f"/api/v1/namespaces/{NAMESPACE}/configmaps/{settings.AUTHORITY_CONFIG_MAP}")
     print(found["data"]["ca.crt"], end="")
-    return 0

@@ -14,7 +14,7 @@ from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, describe, duration
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.lib.clock import format_time, utcnow
 
 SECRETS = "/api/v1/namespaces/kube-system/secrets"
@@ -159,38 +159,30 @@ def add_ca_hash(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_add(options: argparse.Namespace) -> int:
+def run_add(session: Session, options: argparse.Namespace) -> None:
     """Create a join token and print it."""
-    with open_server_session(options) as session:
-        print((_create_for_server if options.role == "server" else _create)(session, options))
-    return 0
+    print((_create_for_server if options.role == "server" else _create)(session, options))
 
 
-def run_ca_hash(options: argparse.Namespace) -> int:
+def run_ca_hash(session: Session, _options: argparse.Namespace) -> None:
     """Print a join token that holds only the hash of the cluster's CA."""
-    with open_server_session(options) as session:
-        print(f"edge1::{authority_hash(session)}")
-    return 0
+    print(f"edge1::{authority_hash(session)}")
 
 
-def run_remove(options: argparse.Namespace) -> int:
+def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Delete a join token."""
     # A whole token has the form edge1::HASH::ID.SECRET.
     token_id = options.id.rpartition("::")[2].partition(".")[0].removeprefix("bootstrap-token-")
-    with open_server_session(options) as session:
-        try:
-            session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token_id}")
-        except NotFound as error:
-            raise not_found("token", token_id, (each["id"] for each in _list(session))) from error
+    try:
+        session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token_id}")
+    except NotFound as error:
+        raise not_found("token", token_id, (each["id"] for each in _list(session))) from error
     print(f'token "{token_id}" deleted')
-    return 0
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(session: Session, options: argparse.Namespace) -> None:
     """List the join tokens."""
-    with open_server_session(options) as session:
-        print_records(options, _list(session), empty="There are no join tokens.")
-    return 0
+    print_records(options, _list(session), empty="There are no join tokens.")
 
 
 def _list(session: Session) -> list[dict[str, str]]:

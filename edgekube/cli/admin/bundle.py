@@ -94,14 +94,14 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Create a bundle of files for an offline installation, or verify an existing bundle."""
     if options.verify:
         with Progress("Verifying the bundle"):
             bundle.verify(options.verify, options.keyring)
         signature = "is valid" if options.keyring else "was not checked (see --keyring)"
         print(f"{options.verify} is complete, and its signature {signature}")
-        return 0
+        return
     packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
     if not packages:
         raise UsageError(
@@ -127,4 +127,3 @@ def run(options: argparse.Namespace) -> int:
     print(
         f"bundle {options.output} created. Copy it to a board and run: sudo sh {installer} server|agent|both"
     )
-    return 0

@@ -10,12 +10,12 @@ from typing import Any
 
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, EXPIRY_ANNOTATION, KEY_ANNOTATION
 from edgekube.api.errors import Conflict
-from edgekube.cli.commands import Command
+from edgekube.cli.commands import API, Command
 from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.output import add_output, print_data, print_table
 from edgekube.cli.parsing import UsageError, describe, duration
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
 from edgekube.lib.clock import parse_datetime, parse_time, utcnow
 from edgekube.lib.errors import EdgekubeError
@@ -31,9 +31,11 @@ FOLLOW_ADVICE = (
 REPEAT_ADVICE = "The keys of the earlier rotation are still valid. Start all servers and repeat this command"
 Server = Mapping[str, Any]
 SUBCOMMANDS = (
-    Command("check", "show when the certificates of the servers and nodes expire", aliases=("list",)),
+    Command(
+        "check", "show when the certificates of the servers and nodes expire", needs=API, aliases=("list",)
+    ),
     Command("rotate", "reissue the certificates of the servers"),
-    Command("rotate-ca", "replace all CAs, keys and tokens of the cluster"),
+    Command("rotate-ca", "replace all CAs, keys and tokens of the cluster", needs=API),
 )
 
 
@@ -144,13 +146,11 @@ def add_rotate_ca(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_rotate(options: argparse.Namespace) -> int:
+def run_rotate(session: Session, _options: argparse.Namespace) -> None:
     """Reissue the certificates of the servers."""
-    with open_server_session(options) as session:
-        names = session.client.send("POST", f"{CERTIFICATES_PATH}/rotate", {})["servers"]
+    names = session.client.send("POST", f"{CERTIFICATES_PATH}/rotate", {})["servers"]
     print(f"reissued the certificates of {', '.join(names)}")
     print("The old certificates stay valid until they expire. To revoke them, use rotate-ca.")
-    return 0
 
 
 def waiting_nodes(servers: Sequence[Server], nodes: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -182,11 +182,11 @@ def _status(options: argparse.Namespace) -> dict[str, Any]:
     return {"servers": servers, "nodes": _node_expiry(nodes), "waitingNodes": waiting_nodes(servers, nodes)}
 
 
-def run_check(options: argparse.Namespace) -> int:
+def run_check(options: argparse.Namespace) -> None:
     """Print the certificates of the servers and nodes, and the state of a CA rotation."""
     status = _status(options)
     if print_data(options, status):
-        return 0
+        return
     servers = status["servers"]
     print_table(
         ["SERVER", "CERTIFICATE", "SUBJECT", "EXPIRES", "RESIDUAL-TIME", "STATUS"],
@@ -205,7 +205,6 @@ def run_check(options: argparse.Namespace) -> int:
     if any(each["rotation"] or not each["authority"] for each in servers):
         print(f"\nCA rotation: {_phases(servers)}")
         _print_waiting(status["waitingNodes"])
-    return 0
 
 
 def _expiry_cells(expires: str) -> list[str]:
@@ -229,7 +228,7 @@ def _print_waiting(nodes: Sequence[str]) -> None:
         print("No node is waiting to switch to the new CAs.")
 
 
-def run_rotate_ca(options: argparse.Namespace) -> int:
+def run_rotate_ca(options: argparse.Namespace) -> None:
     """Start or finish a CA rotation, and wait for the servers."""
     from edgekube.config.joining.authority_history import authorities  # noqa: PLC0415
     from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - needed only on a server
@@ -261,7 +260,6 @@ def run_rotate_ca(options: argparse.Namespace) -> int:
     print("Replace each copy of the kubeconfig with the output of: sudo edgekube user kubeconfig")
     print("The backup key has changed. Keep the old one for earlier backups of the server.")
     print("Store the new key outside the cluster: sudo edgekube backup key")
-    return 0
 
 
 def _request(options: argparse.Namespace, action: str) -> str:

@@ -5,7 +5,7 @@ import time
 from typing import Any
 
 from edgekube.api.errors import NotFound
-from edgekube.cli.commands import Command
+from edgekube.cli.commands import API, Command
 from edgekube.cli.names import parse_name
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, describe, duration
@@ -17,7 +17,7 @@ from edgekube.lib.errors import EdgekubeError
 POLL_SECONDS = 0.5
 HEADER = ["NAME", "ADDRESS", "ROLE", "HEALTHY", "LEADER", "VERSION", "DB-SIZE", "PROBLEM"]
 SUBCOMMANDS = (
-    Command("list", "list the servers and the health of their etcd members"),
+    Command("list", "list the servers and the health of their etcd members", needs=API),
     Command("remove", "remove a server from the cluster"),
 )
 
@@ -84,23 +84,20 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", help="the name or address of the server to remove")
 
 
-def run_remove(options: argparse.Namespace) -> int:
+def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Remove one server from the cluster."""
-    with open_server_session(options) as session:
-        call(session, "leave", parse_name(options.name, ("server", "node")).name)
+    call(session, "leave", parse_name(options.name, ("server", "node")).name)
     print(f'server "{options.name}" removed. Erase its disk, which still holds the keys of the cluster')
     print("If the disk is lost or stolen, run: sudo edgekube admin certificate rotate-ca --overlap 0")
-    return 0
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(options: argparse.Namespace) -> None:
     """List the etcd members."""
     with Progress("Waiting for the members of etcd"):
         members = _wait(options) if options.wait else _members(options)
     print_listing(
         options, members, HEADER, [_row(member) for member in members], empty="etcd has no members."
     )
-    return 0
 
 
 def call(session: Session, action: str = "", body: object = None) -> Any:

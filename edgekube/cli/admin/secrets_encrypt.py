@@ -7,7 +7,7 @@ from edgekube.cli.commands import Command
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import describe
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session
 from edgekube.config.paths import ENCRYPTION_PATH
 
 SUBCOMMANDS = (
@@ -60,18 +60,15 @@ def add_rotate_keys(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_status(options: argparse.Namespace) -> int:
+def run_status(session: Session, options: argparse.Namespace) -> None:
     """List the encryption keys."""
-    with open_server_session(options) as session:
-        keys = session.get(ENCRYPTION_PATH)["keys"]
+    keys = session.get(ENCRYPTION_PATH)["keys"]
     items = [{"name": name, "type": "AES-GCM", "active": not number} for number, name in enumerate(keys)]
     print_records(options, items, empty="The server has no keys.")
-    return 0
 
 
-def run_rotate_keys(options: argparse.Namespace) -> int:
+def run_rotate_keys(session: Session, _options: argparse.Namespace) -> None:
     """Encrypt all Secrets with a new key."""
-    with open_server_session(options) as session, Progress("Encrypting the Secrets"):
+    with Progress("Encrypting the Secrets"):
         response = json.loads(session.client.request("POST", ENCRYPTION_PATH))
     print(f"{response['encrypted']} Secrets are encrypted with a new key. The old key has been erased.")
-    return 0

@@ -60,7 +60,7 @@ def add_migrate(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_migrate(options: argparse.Namespace) -> int:
+def run_migrate(options: argparse.Namespace) -> None:
     """Migrate the cluster's state to etcd or SQLite, and print what the user must do next."""
     from edgekube.server.ha import migration  # noqa: PLC0415 - needs Linux
 
@@ -71,7 +71,7 @@ def run_migrate(options: argparse.Namespace) -> int:
         print(
             "Now start the server. It will move its state into its own etcd, and more servers can then join."
         )
-        return 0
+        return
     with Progress("Migrating the store"):
         flags = migration.to_sqlite(paths)
     print(
@@ -83,4 +83,3 @@ def run_migrate(options: argparse.Namespace) -> int:
             "The server no longer reads the cluster's shared settings. To keep these settings, add the "
             f"following flags to the `edgekube server` command when you start it: {' '.join(flags)}"
         )
-    return 0

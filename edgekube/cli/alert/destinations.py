@@ -12,7 +12,7 @@ from edgekube.cli.names import parse_name, select
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.server.alerts.settings import NAME_PREFIX, Destination, parse_destination
 
 SECRETS = f"/api/v1/namespaces/{CLUSTER_NAMESPACE}/secrets"
@@ -93,74 +93,68 @@ def add_test(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", help="the name of a destination (default: all)")
 
 
-def run_add(options: argparse.Namespace) -> int:
+def run_add(session: Session, options: argparse.Namespace) -> int:
     """Add a destination, and remove it again unless its test succeeds."""
     url = (options.url or (getpass.getpass("URL: ") if sys.stdin.isatty() else sys.stdin.read())).strip()
     if not re.fullmatch(r"https?://\S+" if options.heartbeat else r"[a-z0-9]+://\S+", url):
         raise UsageError("the URL must start with a scheme such as https://, and must not contain spaces")
     name = options.name or _service(url, is_heartbeat=options.heartbeat)
-    with open_server_session(options) as session:
-        if existing := _destinations(session).get(name):
-            if (existing.url, existing.is_heartbeat) == (url, options.heartbeat):
-                return _test(session, name)
-            raise UsageError(
-                f'alert "{name}" already exists. Choose another --name, or run: edgekube alert remove {name}'
-            )
-        secret = {
-            "metadata": {"name": NAME_PREFIX + name},
-            "type": ALERT_SECRET_TYPE,
-            "stringData": {
-                "heartbeat-url" if options.heartbeat else "url": url,
-                "test": secrets.token_hex(8),
-            },
-        }
-        session.client.send("POST", SECRETS, secret)
-        error = "the test was interrupted"
-        try:
-            error = _wait_for_test(session, name)
-        finally:
-            if error:
-                session.client.request("DELETE", _path(name))
+    if existing := _destinations(session).get(name):
+        if (existing.url, existing.is_heartbeat) == (url, options.heartbeat):
+            return _test(session, name)
+        raise UsageError(
+            f'alert "{name}" already exists. Choose another --name, or run: edgekube alert remove {name}'
+        )
+    secret = {
+        "metadata": {"name": NAME_PREFIX + name},
+        "type": ALERT_SECRET_TYPE,
+        "stringData": {
+            "heartbeat-url" if options.heartbeat else "url": url,
+            "test": secrets.token_hex(8),
+        },
+    }
+    session.client.send("POST", SECRETS, secret)
+    error = "the test was interrupted"
+    try:
+        error = _wait_for_test(session, name)
+    finally:
+        if error:
+            session.client.request("DELETE", _path(name))
     if error:
         raise UsageError(f'alert "{name}" was not added: {error}')
     print(f'alert "{name}" added. The service has accepted a test.')
     return 0
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(session: Session, options: argparse.Namespace) -> None:
     """List the destinations."""
-    with open_server_session(options) as session:
-        items = [
-            {
-                "name": each.name,
-                "service": _service(each.url, is_heartbeat=each.is_heartbeat),
-                "status": {None: "Pending", "": "Working"}.get(each.status.error, "Failed"),
-                "message": each.status.error or "",
-            }
-            for each in _destinations(session).values()
-        ]
+    items = [
+        {
+            "name": each.name,
+            "service": _service(each.url, is_heartbeat=each.is_heartbeat),
+            "status": {None: "Pending", "": "Working"}.get(each.status.error, "Failed"),
+            "message": each.status.error or "",
+        }
+        for each in _destinations(session).values()
+    ]
     print_records(options, items, empty=NO_DESTINATIONS)
-    return 0
 
 
-def run_remove(options: argparse.Namespace) -> int:
+def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Remove a destination."""
-    with open_server_session(options) as session:
-        name = _select(session, options.name)
-        session.client.request("DELETE", _path(name))
+    name = _select(session, options.name)
+    session.client.request("DELETE", _path(name))
     print(f'alert "{name}" removed')
-    return 0
 
 
-def run_test(options: argparse.Namespace) -> int:
+def run_test(session: Session, options: argparse.Namespace) -> int:
     """Test one destination or all of them."""
-    with open_server_session(options) as session:
-        # Heartbeats come last, because they are paused until a message has been delivered again.
-        ordered = sorted(_destinations(session).values(), key=lambda each: each.is_heartbeat)
-        names = [_select(session, options.name)] if options.name else [each.name for each in ordered]
-        if not names:
-            raise UsageError(NO_DESTINATIONS)
-        return max(_test(session, name) for name in names)
+    # Heartbeats come last, because they are paused until a message has been delivered again.
+    ordered = sorted(_destinations(session).values(), key=lambda each: each.is_heartbeat)
+    names = [_select(session, options.name)] if options.name else [each.name for each in ordered]
+    if not names:
+        raise UsageError(NO_DESTINATIONS)
+    return max(_test(session, name) for name in names)
 
 
 def _destinations(session: Session) -> dict[str, Destination]:

@@ -12,7 +12,7 @@ from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.cli.names import not_found
 from edgekube.cli.parsing import add_namespace, argument_type, describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.status.cluster import read_problems
 from edgekube.lib.clock import format_time
 from edgekube.lib.formats.duration import parse_option_duration
@@ -68,31 +68,27 @@ def _add_selection(parser: argparse.ArgumentParser) -> None:
     add_namespace(parser, "select only problems in this namespace (default: all namespaces)")
 
 
-def run_silence(options: argparse.Namespace) -> int:
+def run_silence(session: Session, options: argparse.Namespace) -> None:
     """Silence the selected current problems."""
     end = "" if options.seconds is None else format_time(time.time() + options.seconds)
-    with open_server_session(options) as session:
-        listed, _ = read_problems(session, options.namespace)
-        problems = {each.id: each for each in listed.items if each.reason not in INCOMPLETE}
-        selected = _select("problem", problems, options=options)
-        # The members of a group are silenced one by one, so that a node that fails later is reported.
-        groups = {key for key in selected if problems[key].members}
-        members = {key for key, each in problems.items() if each.folded_into in groups}
-        _write(session, dict.fromkeys((selected | members) - groups, end))
-    return 0
+    listed, _ = read_problems(session, options.namespace)
+    problems = {each.id: each for each in listed.items if each.reason not in INCOMPLETE}
+    selected = _select("problem", problems, options=options)
+    # The members of a group are silenced one by one, so that a node that fails later is reported.
+    groups = {key for key in selected if problems[key].members}
+    members = {key for key, each in problems.items() if each.folded_into in groups}
+    _write(session, dict.fromkeys((selected | members) - groups, end))
 
 
-def run_unsilence(options: argparse.Namespace) -> int:
+def run_unsilence(session: Session, options: argparse.Namespace) -> None:
     """Remove the selected silences."""
     selector = f"metadata.name={SILENCES}"
-    with open_server_session(options) as session:
-        try:
-            found = session.get(CONFIG_MAPS.path(options.namespace), fieldSelector=selector)["items"]
-        except Forbidden:
-            found = session.get(CONFIG_MAPS.path(session.namespace), fieldSelector=selector)["items"]
-        ids = [f"{each['metadata']['namespace']}/{name}" for each in found for name in each.get("data", ())]
-        _write(session, dict.fromkeys(_select("silence", ids, options=options)))
-    return 0
+    try:
+        found = session.get(CONFIG_MAPS.path(options.namespace), fieldSelector=selector)["items"]
+    except Forbidden:
+        found = session.get(CONFIG_MAPS.path(session.namespace), fieldSelector=selector)["items"]
+    ids = [f"{each['metadata']['namespace']}/{name}" for each in found for name in each.get("data", ())]
+    _write(session, dict.fromkeys(_select("silence", ids, options=options)))
 
 
 def _select(what: str, ids: Collection[str], *, options: argparse.Namespace) -> set[str]:

@@ -6,23 +6,21 @@ deletes backups, and `restore` selects the backup for each claim. `server` resto
 
 import argparse
 
-from edgekube.cli.commands import Command
+from edgekube.cli.commands import API, Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
-    Command("list", "list the local snapshots and the backups", "backup.manage"),
-    Command("add", "take backups now", "backup.manage", aliases=("run", "now")),
-    Command("restore", "return volumes or the server to a backup", "backup.restore"),
-    Command("undo", "undo the last restore of the server", "backup.server"),
-    Command(
-        "export", "save the server's state in a file on this computer", "backup.server", aliases=("save",)
-    ),
-    Command("verify", "check that the backups are intact", "backup.manage"),
-    Command("remove", "delete local snapshots, or the backups of a deleted volume", "backup.manage"),
-    Command("configure", "set the destination, the schedule and the retention", "backup.configure"),
+    Command("list", "list the local snapshots and the backups", "backup.manage", API),
+    Command("add", "take backups now", "backup.manage", API, aliases=("run", "now")),
+    Command("restore", "return volumes or the server to a backup", "backup.restore", API),
+    Command("undo", "undo the last restore of the server", "backup.server", API),
+    Command("export", "save the server's state in a local file", "backup.server", API, aliases=("save",)),
+    Command("verify", "check that the backups are intact", "backup.manage", API),
+    Command("remove", "delete local snapshots, or the backups of a deleted volume", "backup.manage", API),
+    Command("configure", "set the destination, the schedule and the retention", "backup.configure", API),
     Command("disable", "stop sending backups to the destination", "backup.configure"),
     Command("key", "print the key that encrypts the backups", "backup.configure"),
-    Command("new-key", "replace a key that the server has lost", "backup.server"),
+    Command("new-key", "replace a key that the server has lost", "backup.server", API),
 )
 
 

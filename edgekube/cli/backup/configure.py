@@ -17,7 +17,7 @@ from edgekube.cli.backup.destination import add_destination_options, read_destin
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 
 KEY_REMINDER = "Keep the output of `edgekube backup key` outside the cluster. No backup opens without it."
 RETENTION_HELP = {
@@ -92,7 +92,7 @@ def add_disable(parser: argparse.ArgumentParser) -> None:
     add_yes(parser)
 
 
-def run_configure(options: argparse.Namespace) -> int:
+def run_configure(options: argparse.Namespace) -> None:
     """Change the backup settings, and print them."""
     with open_backup_session(options) as session:
         current = read_configuration(session)
@@ -108,26 +108,20 @@ def run_configure(options: argparse.Namespace) -> int:
     )
     if options.destination:
         print(KEY_REMINDER)
-    return 0
 
 
-def run_key(options: argparse.Namespace) -> int:
+def run_key(session: Session, _options: argparse.Namespace) -> None:
     """Print the key of the backups."""
-    with open_server_session(options) as session:
-        print(session.client.request("GET", KEY_PATH).decode().strip())
-    return 0
+    print(session.client.request("GET", KEY_PATH).decode().strip())
 
 
-def run_disable(options: argparse.Namespace) -> int:
+def run_disable(session: Session, options: argparse.Namespace) -> None:
     """Turn backups off."""
-    with open_server_session(options) as session:
-        current = read_configuration(session)
-        if not options.yes and not confirm("Volumes will no longer be backed up."):
-            return 1
-        settings = replace(current, destination=Destination(url=""))
-        session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+    current = read_configuration(session)
+    confirm(options, "Volumes will no longer be backed up.")
+    settings = replace(current, destination=Destination(url=""))
+    session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
     print("The servers now take only local snapshots. The existing backups stay at the destination.")
-    return 0
 
 
 def read_configuration(session: Session) -> BackupConfiguration:

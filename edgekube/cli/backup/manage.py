@@ -118,7 +118,7 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
     add_yes(parser)
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(options: argparse.Namespace) -> None:
     """Print the backups. If the list is incomplete, fail after printing the known ones."""
     unreachable = ""
     if not (options.destination or options.data_dir):
@@ -128,9 +128,11 @@ def run_list(options: argparse.Namespace) -> int:
                 selection = catalog.read_selection(
                     session, listed, name=options.name, namespace=options.namespace
                 )
-            return _print_backups(options, listed, backups=selection.backups)
         except (Unreachable, ServiceUnavailable) as error:
             unreachable = f"{error}\n{server.FROM_HINT}"
+        else:
+            _print_backups(options, listed, backups=selection.backups)
+            return
     listed = BackupList(error=unreachable)
     with suppress(UsageError, OSError) if unreachable else nullcontext():
         listed = BackupList(items=tuple(server.read_without_server(options)), error=unreachable)
@@ -139,10 +141,10 @@ def run_list(options: argparse.Namespace) -> int:
     else:
         select("namespace", options.namespace, {"", *(each.claim_namespace for each in listed.items)})
         backups = [each for each in listed.items if options.namespace in {"", each.claim_namespace}]
-    return _print_backups(options, listed, backups=backups)
+    _print_backups(options, listed, backups=backups)
 
 
-def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: Sequence[Backup]) -> int:
+def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: Sequence[Backup]) -> None:
     backups = sorted(backups, key=lambda each: (each.claim_namespace, each.claim_name, each.time))
     rows = [
         [source_of(each), short_id(each), each.time, "local" if each.path else "destination", each.volume]
@@ -153,10 +155,9 @@ def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: 
         empty = "There is no backup yet. To take one, run: edgekube backup add"
         print_listing(options, msgspec.to_builtins(backups), header, rows, empty=empty)
     catalog.require_complete(listed)
-    return 0
 
 
-def run_add(options: argparse.Namespace) -> int:
+def run_add(options: argparse.Namespace) -> None:
     """Take backups now."""
     with catalog.open_backup_session(options) as session:
         is_selective = options.name not in {"", SERVER}
@@ -181,7 +182,6 @@ def run_add(options: argparse.Namespace) -> int:
             failures += [f"server: {taken.error}"] if taken.error else []
     if failures:
         raise VolumeError("\n".join(("not everything was backed up", *failures)))
-    return 0
 
 
 def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_seconds: float) -> list[str]:
@@ -230,7 +230,7 @@ def _progress_of(volume: LocalVolume) -> str:
     return f"waiting for {primary.node if primary else 'a node'}"
 
 
-def run_verify(options: argparse.Namespace) -> int:
+def run_verify(options: argparse.Namespace) -> None:
     """Read all data of the selected backups."""
     failures = []
     with catalog.open_backup_session(options) as session:
@@ -249,7 +249,6 @@ def run_verify(options: argparse.Namespace) -> int:
                 print(escape_controls(f"{name}: all backups are intact"), flush=True)
     if failures:
         raise VolumeError("\n".join(("not all backups passed the verification", *failures)))
-    return 0
 
 
 def _verify(session: Session, volume: str, *, name: str) -> str:
@@ -261,7 +260,7 @@ def _verify(session: Session, volume: str, *, name: str) -> str:
     return msgspec.convert(result, Verification).error
 
 
-def run_remove(options: argparse.Namespace) -> int:
+def run_remove(options: argparse.Namespace) -> None:
     """Delete local snapshots, or the backups of deleted volumes."""
     with catalog.open_backup_session(options) as session:
         listed = catalog.list_backups(session)
@@ -272,8 +271,7 @@ def run_remove(options: argparse.Namespace) -> int:
             for each in removable(catalog.read_selection(session, listed, name=name), listed, in_use=in_use)
         ]
         sources = ", ".join(sorted(set(map(source_of, backups))))
-        if not options.yes and not confirm(f"The selected backups of {sources} will be deleted permanently."):
-            return 1
+        confirm(options, f"The selected backups of {sources} will be deleted permanently.")
         if snapshots := [each.id for each in backups if each.path]:
             deleted = session.client.send("POST", DELETE_SNAPSHOTS_PATH, snapshots)
             for name in snapshots:
@@ -281,7 +279,6 @@ def run_remove(options: argparse.Namespace) -> int:
         for volume in sorted({each.volume for each in backups if each.volume}):
             session.client.send("POST", DELETE_PATH, {"volume": volume})
             print(f"The backups of {volume} were deleted.")
-    return 0
 
 
 def removable(selection: catalog.Selection, listed: BackupList, *, in_use: Collection[str]) -> list[Backup]:

@@ -126,18 +126,20 @@ def select_source(name: str, listed: BackupList, *, volume: LocalVolume) -> Back
     return found[-1]
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Restore the server or the selected volumes."""
     is_for_server = _is_for_server(options)
     _check_selection(options, is_for_server=is_for_server)
     if is_for_server:
-        return server.restore_server(options)
+        server.restore_server(options)
+        return
     with catalog.open_backup_session(options) as session:
         listed = catalog.list_backups(session)
         namespace = "" if options.all_namespaces else session.namespace
         selection = catalog.read_selection(session, listed, name=options.name, namespace=namespace)
         if options.name and set(map(source_of, selection.backups)) == {SERVER}:
-            return server.restore_server(options)
+            server.restore_server(options)
+            return
         catalog.require_complete(listed)
         selected = []
         failures = []
@@ -161,12 +163,10 @@ def run(options: argparse.Namespace) -> int:
             ]
             print_table(["CLAIM", "BACKUP", "TIME", "SOURCE"], rows)
             sys.stdout.flush()
-            if not options.yes and not confirm("\n".join((WARNING, *failures))):
-                return 1
+            confirm(options, "\n".join((WARNING, *failures)))
             failures += _restore(session, selected, options=options)
     if failures:
         raise VolumeError("\n".join(failures))
-    return 0
 
 
 def _volumes_to_restore(session: Session, selection: catalog.Selection, *, node: str) -> list[LocalVolume]:

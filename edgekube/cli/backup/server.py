@@ -24,6 +24,7 @@ from edgekube.cli.backup.catalog import (
 )
 from edgekube.cli.backup.configure import KEY_REMINDER, read_configuration
 from edgekube.cli.backup.destination import add_destination_options, read_destination, read_secret
+from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.parsing import UsageError, describe
@@ -148,7 +149,7 @@ def _add_restart(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_export(options: argparse.Namespace) -> int:
+def run_export(options: argparse.Namespace) -> None:
     """Save a new snapshot in a file."""
     file: Path = options.file
     if not file.absolute().parent.is_dir():
@@ -164,10 +165,9 @@ def run_export(options: argparse.Namespace) -> int:
         write_atomic(options.file, data)
     print(f"saved {len(data)} bytes to {options.file}")
     print(KEY_REMINDER)
-    return 0
 
 
-def run_new_key(options: argparse.Namespace) -> int:
+def run_new_key(options: argparse.Namespace) -> None:
     """Create a backup key if the existing one is lost."""
     paths = _server_paths(options)
     from edgekube.server.security.server_files import BACKUP_KEY, SECRET_FILES, write_file
@@ -179,7 +179,6 @@ def run_new_key(options: argparse.Namespace) -> int:
     print(f"Created a new key. Earlier backups of the server still need the old one.\n{KEY_REMINDER}")
     if paths.member.exists():
         print("To give all servers the same key again, run: sudo edgekube admin certificate rotate-ca")
-    return 0
 
 
 def _server_paths(options: argparse.Namespace) -> ServerPaths:
@@ -234,7 +233,7 @@ def select_server_backup(name: str, listed: BackupList, *, before: float | None)
     return max(newest.values(), key=lambda each: each.time)
 
 
-def restore_server(options: argparse.Namespace) -> int:
+def restore_server(options: argparse.Namespace) -> None:
     """Replace the state of the server on this machine with a file, a backup or an empty state."""
     paths = _server_paths(options)
     if options.empty:
@@ -292,7 +291,7 @@ def _download(access: BackupConfiguration, backup: Backup) -> bytes:
 
 def _restore_file(
     options: argparse.Namespace, file: Path | None, *, key_file: Path | None, source: str
-) -> int:
+) -> None:
     """Restore a snapshot, or an empty state if `file` is None. Messages refer to it as `source`."""
     from edgekube.lib.filesystem.checked import remove_mirrored
     from edgekube.server.ha import migration
@@ -347,7 +346,7 @@ def _restore_file(
             "To return to the previous state, run: "
             f"{sudo_command_line('backup', 'undo', '--data-dir', str(paths.root), '--restart')}"
         )
-    return _start_server(paths) if options.restart else _ask_to_start_server()
+    _start_server(paths, options)
 
 
 def _print_admitted(boards: Sequence[str], tokens: Sequence[str]) -> None:
@@ -364,7 +363,7 @@ def _print_admitted(boards: Sequence[str], tokens: Sequence[str]) -> None:
         )
 
 
-def run_undo(options: argparse.Namespace) -> int:
+def run_undo(options: argparse.Namespace) -> None:
     """Return to the state from before the last restore."""
     paths = _server_paths(options)
     from edgekube.server.ha import migration
@@ -385,16 +384,14 @@ def run_undo(options: argparse.Namespace) -> int:
         with Progress("Restoring the previous state"):
             restore.restore_snapshot(paths, snapshot, revoked=restore.Admitted(), member=member)
     print(f"the state from before the last restore is back in {paths.root}.")
-    return _start_server(paths) if options.restart else _ask_to_start_server()
+    _start_server(paths, options)
 
 
-def _ask_to_start_server() -> int:
-    print("Now start the server.")
-    return 0
-
-
-def _start_server(paths: ServerPaths) -> int:
-    """Start the server in the way in which it was last started, and wait for it."""
+def _start_server(paths: ServerPaths, options: argparse.Namespace) -> None:
+    """With `--restart`, start the server in the way in which it was last started, and wait for it."""
+    if not options.restart:
+        print("Now start the server.")
+        return
     from edgekube.cli.machine import up
     from edgekube.config import saved_options
     from edgekube.install import settings, systemd, units
@@ -402,15 +399,12 @@ def _start_server(paths: ServerPaths) -> int:
 
     root = paths.root.resolve()
     installed = settings.in_effect() if installation.is_installed() else settings.Settings()
+    data_dir = paths.root.absolute().parent
     if settings.SERVER in installed.services and (installed.data_dir / settings.SERVER).resolve() == root:
         with Progress("Starting the server"):
             systemd.RestartUnit(units.unit_name(settings.SERVER)).apply()
         print("The server is running again.")
-        return 0
-    data_dir = paths.root.absolute().parent
-    if root.name != settings.SERVER or not (data_dir / saved_options.FILE).exists():
+    elif root.name != settings.SERVER or not (data_dir / saved_options.FILE).exists():
         print("Now start the server, unless a supervisor restarts it.")
-        return 0
-    parser = argparse.ArgumentParser()
-    up.add(parser)
-    return up.run(parser.parse_args([f"--data-dir={data_dir}"]))
+    else:
+        up.run(build_parser(BY_NAME["up"]).parse([f"--data-dir={data_dir}"]))

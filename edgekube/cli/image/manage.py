@@ -17,7 +17,7 @@ from edgekube.api.types import core_v1
 from edgekube.cli.names import get_object, listed_namespace, node_name, not_found, require_namespace
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 
 HEADER = ("NAMESPACE", "IMAGE", "DIGEST", "PLATFORMS", "SIZE", "COPIES", "PUSHED")
 SHORT_DIGEST_LENGTH = 12
@@ -63,43 +63,35 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="delete the image even if pods use it")
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(session: Session, options: argparse.Namespace) -> None:
     """List the pushed images, or the images of a node."""
-    with open_server_session(options) as session:
-        if options.node:
-            node = get_object(session, "/api/v1/nodes", what="node", name=options.node)
-            items = node.get("status", {}).get("images", [])
-            rows = [[name, _size(item)] for item in items for name in item.get("names") or ["<none>"]]
-            print_listing(options, items, ("IMAGE", "SIZE"), rows, empty="The node has reported no images.")
-        else:
-            namespace = listed_namespace(session, options)
-            items = [_record(each) for each in _pushed(session, namespace)]
-            where = (
-                f"the namespace {namespace}. To see all namespaces, add -A" if namespace else "the cluster"
-            )
-            print_listing(
-                options, items, HEADER, list(map(_row, items)), empty=f"No image was pushed to {where}."
-            )
-    return 0
+    if options.node:
+        node = get_object(session, "/api/v1/nodes", what="node", name=options.node)
+        items = node.get("status", {}).get("images", [])
+        rows = [[name, _size(item)] for item in items for name in item.get("names") or ["<none>"]]
+        print_listing(options, items, ("IMAGE", "SIZE"), rows, empty="The node has reported no images.")
+    else:
+        namespace = listed_namespace(session, options)
+        items = [_record(each) for each in _pushed(session, namespace)]
+        where = f"the namespace {namespace}. To see all namespaces, add -A" if namespace else "the cluster"
+        print_listing(
+            options, items, HEADER, list(map(_row, items)), empty=f"No image was pushed to {where}."
+        )
 
 
-def run_remove(options: argparse.Namespace) -> int:
+def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Delete pushed images. If one of them is unknown or in use, none is deleted."""
-    with open_server_session(options) as session:
-        require_namespace(session, session.namespace)
-        pushed = _pushed(session, session.namespace)
-        selected = (select_image(text, pushed) for text in options.images)
-        images = {each.metadata.name: each.spec.image for each in selected}
-        pods = [] if options.force else session.get(session.pods.path(session.namespace))["items"]
-        for pod in msgspec.convert(pods, list[core_v1.Pod]):
-            if used := images.keys() & pushed_image_names(pod):
-                raise UsageError(
-                    f"the pod {pod.metadata.name} uses {images[min(used)]}. Stop it, or add --force"
-                )
-        for name, image in images.items():
-            session.client.request("DELETE", PUSHED_IMAGES.path(session.namespace, name))
-            print(f'image "{image}" removed')
-    return 0
+    require_namespace(session, session.namespace)
+    pushed = _pushed(session, session.namespace)
+    selected = (select_image(text, pushed) for text in options.images)
+    images = {each.metadata.name: each.spec.image for each in selected}
+    pods = [] if options.force else session.get(session.pods.path(session.namespace))["items"]
+    for pod in msgspec.convert(pods, list[core_v1.Pod]):
+        if used := images.keys() & pushed_image_names(pod):
+            raise UsageError(f"the pod {pod.metadata.name} uses {images[min(used)]}. Stop it, or add --force")
+    for name, image in images.items():
+        session.client.request("DELETE", PUSHED_IMAGES.path(session.namespace, name))
+        print(f'image "{image}" removed')
 
 
 def select_image(text: str, pushed: Sequence[PushedImage]) -> PushedImage:

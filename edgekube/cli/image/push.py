@@ -14,7 +14,7 @@ from edgekube.api.errors import Forbidden
 from edgekube.cli.names import require_namespace
 from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import METADATA_LIST, Session, open_server_session
+from edgekube.cli.session import METADATA_LIST, Session
 from edgekube.cli.terminal import escape_controls
 
 ARCHIVE_NAME = re.compile(r"\.(tar(\.\w+)?|tgz|tbz|tzst)$")
@@ -70,7 +70,7 @@ def add_push(parser: argparse.ArgumentParser) -> None:
     add_namespace(parser, "the namespace whose pods may use the image (default: the one in the context)")
 
 
-def run_push(options: argparse.Namespace) -> int:
+def run_push(session: Session, options: argparse.Namespace) -> None:
     """Push an image, and wait until a majority of the servers stores it."""
     from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
     from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
@@ -81,7 +81,7 @@ def run_push(options: argparse.Namespace) -> int:
         image = _name_in(Path(image))
     if problem := "the name contains a digest" if "@" in image else invalid_reference_reason(image):
         raise UsageError(f"cannot push {image}: {problem}. Use a name with a tag, such as myapp:1")
-    with open_server_session(options) as session, tempfile.TemporaryDirectory(prefix="edgekube-") as name:
+    with tempfile.TemporaryDirectory(prefix="edgekube-") as name:
         require_namespace(session, session.namespace)
         folder = Path(name)
         archives = [_archive_path(file, folder) for file in options.archive]
@@ -116,7 +116,6 @@ def run_push(options: argparse.Namespace) -> int:
             f"Pushed {image} ({', '.join(layout.platforms)}) to the namespace {session.namespace}."
         )
     )
-    return 0
 
 
 def _name_in(archive: Path) -> str:

@@ -6,19 +6,19 @@ case on a board. Each supports a subset of kubectl's flags and prints the same o
 
 import argparse
 
-from edgekube.cli.commands import Command
+from edgekube.cli.commands import API, Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
-    Command("get", "display one or many resources", "kubectl.get"),
-    Command("apply", "create or update resources from manifests", "kubectl.apply"),
-    Command("delete", "delete resources by file, name or selector", "kubectl.delete"),
-    Command("logs", "print the log of a container", "kubectl.logs"),
-    Command("exec", "execute a command in a container", "kubectl.exec"),
+    Command("get", "display one or many resources", "kubectl.get", API),
+    Command("apply", "create or update resources from manifests", "kubectl.apply", API),
+    Command("delete", "delete resources by file, name or selector", "kubectl.delete", API),
+    Command("logs", "print the log of a container", "kubectl.logs", API),
+    Command("exec", "execute a command in a container", "kubectl.exec", API),
     Command("cordon", "mark a node as unschedulable", "kubectl.drain"),
     Command("uncordon", "mark a node as schedulable", "kubectl.drain"),
     Command("drain", "evict the pods of a node in preparation for maintenance", "kubectl.drain"),
-    Command("version", "print the versions of edgekube and the server", "kubectl.version"),
+    Command("version", "print the versions of edgekube and the server", "kubectl.version", API),
 )
 
 

@@ -42,7 +42,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_file_options(parser)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Apply every manifest.
 
     Like kubectl, continue after a rejected object and report the errors at the end.
@@ -65,7 +65,6 @@ def run(options: argparse.Namespace) -> int:
                 errors.append(error)
     if errors:
         raise ExceptionGroup("apply failed", errors)
-    return 0
 
 
 def _configuration(manifest: Manifest, namespace: str) -> Manifest:

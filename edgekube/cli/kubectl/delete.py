@@ -121,7 +121,7 @@ def _grace_period(text: str) -> int:
     return int(text) if text.startswith("-") else math.ceil(duration(text))
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Delete the selected objects and wait until they are gone.
 
     Like kubectl, continue after an error.
@@ -155,7 +155,6 @@ def run(options: argparse.Namespace) -> int:
             print("No resources found")
         if options.wait:
             _wait_until_gone(session, uids, seconds=options.timeout)
-    return 0
 
 
 def _check_selection(options: argparse.Namespace) -> None:

@@ -21,7 +21,7 @@ from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.cli.names import node_name
 from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
@@ -106,39 +106,33 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_cordon(options: argparse.Namespace) -> int:
+def run_cordon(session: Session, options: argparse.Namespace) -> None:
     """Mark nodes as unschedulable."""
-    with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, unschedulable=True)
-    return 0
+    _set_unschedulable(session, options.node, unschedulable=True)
 
 
-def run_uncordon(options: argparse.Namespace) -> int:
+def run_uncordon(session: Session, options: argparse.Namespace) -> None:
     """Mark nodes as schedulable."""
-    with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, unschedulable=False)
-    return 0
+    _set_unschedulable(session, options.node, unschedulable=False)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Cordon the nodes and evict their pods.
 
     Like kubectl, continue with the next node after an error.
     """
     errors = []
-    with open_server_session(options) as session:
-        _set_unschedulable(session, options.node, unschedulable=True)
-        for node in options.node:
-            try:
-                pods = _pods_to_evict(session, node, options=options)
-                _evict_all(session, node, pods=pods, deadline=deadline_after(options.timeout))
-            except (UsageError, StatusError) as error:
-                errors.append(UsageError(f'unable to drain node "{node}", which stays cordoned:\n{error}'))
-            else:
-                print(f"node/{node} drained", flush=True)
+    _set_unschedulable(session, options.node, unschedulable=True)
+    for node in options.node:
+        try:
+            pods = _pods_to_evict(session, node, options=options)
+            _evict_all(session, node, pods=pods, deadline=deadline_after(options.timeout))
+        except (UsageError, StatusError) as error:
+            errors.append(UsageError(f'unable to drain node "{node}", which stays cordoned:\n{error}'))
+        else:
+            print(f"node/{node} drained", flush=True)
     if errors:
         raise ExceptionGroup("drain failed", errors)
-    return 0
 
 
 def plan(pod: Pod, options: argparse.Namespace, *, orphaned: bool) -> Verdict:

@@ -63,7 +63,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the requested objects.
 
     Like kubectl, print the objects that exist before reporting errors for the others.
@@ -78,7 +78,7 @@ def run(options: argparse.Namespace) -> int:
     with open_session(options) as session:
         if options.raw:
             _print_raw(session, options.raw)
-            return 0
+            return
         refs = session.refs(options.what)
         for ref in refs:
             try:
@@ -96,7 +96,6 @@ def run(options: argparse.Namespace) -> int:
         print(f"No resources found{where}", file=sys.stderr)
     if errors:
         raise ExceptionGroup("get failed", errors)
-    return 0
 
 
 def _print_raw(session: Session, uri: str) -> None:

@@ -46,7 +46,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--timestamps", action="store_true", help="begin each log line with its timestamp")
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the log of one container."""
     with open_session(options) as session:
         query = {
@@ -61,4 +61,3 @@ def run(options: argparse.Namespace) -> int:
         for chunk in session.client.stream(path, {name: value for name, value in query.items() if value}):
             sys.stdout.buffer.write(chunk)
             sys.stdout.buffer.flush()
-    return 0

@@ -30,13 +30,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the versions of edgekube and of the server. This runs when kubectl is not installed."""
     print_own_version()
     if not options.client:
         with open_session(options) as session:
             print(f"Server Version: {session.get('/version')['gitVersion']}")
-    return 0
 
 
 def print_own_version() -> None:

@@ -99,7 +99,7 @@ def _add_change_options(parser: argparse.ArgumentParser) -> None:
     install.add_apply_options(parser, wait_seconds=300)
 
 
-def run_get(options: argparse.Namespace) -> int:
+def run_get(options: argparse.Namespace) -> None:
     """Print the value and the default of the selected settings."""
     selected = [service_settings.setting_of(key).key for key in options.keys]
     cluster, current = _load(options)
@@ -117,17 +117,16 @@ def run_get(options: argparse.Namespace) -> int:
         print(rows[0][1] if selected[0] in values else rows[0][2])
     else:
         print_listing(options, items, ("KEY", "VALUE", "DEFAULT"), rows, empty="")
-    return 0
 
 
-def run_set(options: argparse.Namespace) -> int:
+def run_set(options: argparse.Namespace) -> None:
     """Change settings and apply them."""
-    return _change(service_flags.settings_from_pairs(options.pairs), options)
+    _change(service_flags.settings_from_pairs(options.pairs), options)
 
 
-def run_unset(options: argparse.Namespace) -> int:
+def run_unset(options: argparse.Namespace) -> None:
     """Remove settings and apply the defaults."""
-    return _change(dict.fromkeys(options.keys), options)
+    _change(dict.fromkeys(options.keys), options)
 
 
 def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:
@@ -152,18 +151,18 @@ def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:
     )
 
 
-def _change(changes: Mapping[str, Any], options: argparse.Namespace) -> int:
+def _change(changes: Mapping[str, Any], options: argparse.Namespace) -> None:
     """Validate, save and apply changed settings. The value None removes a setting."""
     cluster, current = _load(options)
     if cluster is None:
-        return install.apply_settings(current, changes, options)
+        install.apply_settings(current, changes, options)
+        return
     changed = replace(cluster, settings=service_settings.with_changes(current, changes).values)
     up.check_settings(changed, changes)
     steps = _plan_restart(changed, options) if changed != cluster else []
     with install.explaining_undo(current, changes):
         apply_steps.apply_steps(steps, options)
     apply_steps.print_result(steps, options)
-    return 0
 
 
 def _plan_restart(cluster: UpOptions, options: argparse.Namespace) -> Sequence[Step]:

@@ -37,7 +37,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_cluster(parser)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Stop the cluster that `edgekube up` started on this machine."""
     from edgekube.install.local import up  # noqa: PLC0415
 
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace) -> int:
             print(step.summary, flush=True)
             step.apply()
         print(_uninstall_advice(installed.data_dir))
-        return 0
+        return
     up.down(cluster, print)
     if cluster.data_dir == UpOptions().data_dir and cluster.data_dir.exists():
         print(_uninstall_advice(cluster.data_dir))
@@ -57,7 +57,6 @@ def run(options: argparse.Namespace) -> int:
         print(
             f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(cluster.data_dir))}"
         )
-    return 0
 
 
 def _uninstall_advice(data_dir: Path) -> str:

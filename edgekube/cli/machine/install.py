@@ -92,7 +92,7 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
     apply_steps.add(parser)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Apply the settings from the settings file or `--config`, overridden by the flags."""
     root = options.root or installation.ROOT
     if options.root is None:
@@ -111,10 +111,10 @@ def run(options: argparse.Namespace) -> int:
     # When an agent is promoted to a server, it keeps its `server` setting only if the flag is passed again.
     if options.config is None and base.role == AGENT and role != AGENT:
         changes.setdefault("server", None)
-    return apply_settings(Settings(role, base.values), changes, options)
+    apply_settings(Settings(role, base.values), changes, options)
 
 
-def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse.Namespace) -> int:
+def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse.Namespace) -> None:
     """Validate `base` with `changes` and the machine, then save them and restart the outdated services.
 
     The value None removes a setting.
@@ -156,7 +156,6 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
     apply_steps.print_result(steps, options, problems=problems)
     if started and steps and not options.output:
         print(f"To check the edgekube services, run: {sudo_command_line('status')}")
-    return 0
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.cli import lab
-from edgekube.cli.confirmation import confirm
+from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.machine import apply_steps
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import describe
@@ -41,11 +41,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--keep-data", action="store_true", help="keep settings, state and volumes for the next install"
     )
-    parser.add_argument("-y", "--yes", action="store_true", help="delete the data without asking")
+    add_yes(parser)
     apply_steps.add(parser)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Remove edgekube from this machine, asking for confirmation before deleting data."""
     need_root("uninstall")
     current = settings.in_effect()
@@ -58,8 +58,8 @@ def run(options: argparse.Namespace) -> int:
         steps += plan_program_removal([current.data_dir, *labs])
     deletes = bool(steps) and not options.keep_data and not options.dry_run
     is_only_node = member is not None and current.role == settings.AGENT
-    if deletes and not options.yes and not _confirm(current.data_dir, labs, is_only_node=is_only_node):
-        return 1
+    if deletes:
+        _confirm(options, current.data_dir, labs=labs, is_only_node=is_only_node)
     apply_steps.apply_steps(steps, options)
     if options.output:
         apply_steps.print_result(steps, options)
@@ -71,20 +71,15 @@ def run(options: argparse.Namespace) -> int:
             )
         if package_version():
             print("To remove the program as well, run: sudo apt-get purge --autoremove edgekube")
-    return 0
 
 
-def _confirm(data_dir: Path, labs: list[Path], *, is_only_node: bool) -> bool:
-    """Prompt the user and return True if they agree to delete the data.
-
-    Raises:
-        UsageError: Standard input is not a terminal.
-    """
+def _confirm(options: argparse.Namespace, data_dir: Path, *, labs: list[Path], is_only_node: bool) -> None:
+    """Raise UsageError unless the user agrees to delete the data."""
     owner = "this node's" if is_only_node else "the cluster's"
     warning = f"This deletes {owner} keys, state and volumes in {data_dir}"
     if labs:
         warning += f", and these test clusters: {', '.join(path.name for path in labs)}"
-    return confirm(f"{warning}.", hint="Add --yes to confirm, or add --keep-data.")
+    confirm(options, f"{warning}.", hint="Add --yes to confirm, or add --keep-data.")
 
 
 def _remove_lab(path: Path) -> None:

@@ -67,7 +67,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
     from edgekube.install.local import up  # noqa: PLC0415 - imported on use
     from edgekube.install.local.preflight import check  # noqa: PLC0415
@@ -106,7 +106,6 @@ def run(options: argparse.Namespace) -> int:
         )
     if endpoint is not None and (cluster.publish_address or not cluster.sandbox):
         print_demo_url(endpoint)
-    return 0
 
 
 @contextlib.contextmanager

@@ -6,7 +6,7 @@ Each subcommand has its own module. `ssh` builds the OpenSSH options that run `p
 
 import argparse
 
-from edgekube.cli.commands import LINUX, NOTHING, Command
+from edgekube.cli.commands import API, LINUX, NOTHING, Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
@@ -27,8 +27,8 @@ SUBCOMMANDS = (
         needs=LINUX,
     ),
     Command("reboot", "reboot a node", "node.reboot", aliases=("restart",)),
-    Command("ssh", "log in to a node through its connection to the server", "node.ssh"),
-    Command("ssh-config", "print the settings for ssh, scp and rsync", "node.ssh"),
+    Command("ssh", "log in to a node through its connection to the server", "node.ssh", API),
+    Command("ssh-config", "print the settings for ssh, scp and rsync", "node.ssh", API),
     Command("proxy", "connect standard input and output to a node's SSH server", "node.proxy"),
 )
 

@@ -17,7 +17,7 @@ from edgekube.cli.node.join_requests import (
 from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.parsing import UsageError, argument_type, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.token import authority_hash
 from edgekube.config.values import node_name
 
@@ -93,29 +93,27 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Approve the join requests and wait until their certificates are issued."""
     if len(options.boards) > 1 and (options.code or options.name or options.pin):
         raise UsageError("--code, --name and --pin can be used with only one board at a time")
-    with open_server_session(options) as session:
-        for word in options.boards:
-            with Progress(f"Waiting for the join request of {word}"):
-                application = _find(session, word, options)
-            name = _node_name(application, word, options)
-            path = f"{REQUESTS}/{application.request}"
-            if annotations := _approval_annotations(session, application, name=name, options=options):
-                version = application.tree["metadata"]["resourceVersion"]
-                patch = {"metadata": {"resourceVersion": version, "annotations": annotations}}
-                application = Application(session.patch(path, patch))
-            if not application.conditions:
-                set_decision(
-                    session, application, condition="Approved", message="Approved by edgekube node approve."
-                )
-            _wait_until_signed(session, path, name=application.name)
-            print(f'board "{application.name}" approved (code {application.code})')
-            if annotations.get(board_annotations.REPLACES_ANNOTATION):
-                _print_volumes(session, name)
-    return 0
+    for word in options.boards:
+        with Progress(f"Waiting for the join request of {word}"):
+            application = _find(session, word, options)
+        name = _node_name(application, word, options)
+        path = f"{REQUESTS}/{application.request}"
+        if annotations := _approval_annotations(session, application, name=name, options=options):
+            version = application.tree["metadata"]["resourceVersion"]
+            patch = {"metadata": {"resourceVersion": version, "annotations": annotations}}
+            application = Application(session.patch(path, patch))
+        if not application.conditions:
+            set_decision(
+                session, application, condition="Approved", message="Approved by edgekube node approve."
+            )
+        _wait_until_signed(session, path, name=application.name)
+        print(f'board "{application.name}" approved (code {application.code})')
+        if annotations.get(board_annotations.REPLACES_ANNOTATION):
+            _print_volumes(session, name)
 
 
 def _print_volumes(session: Session, name: str) -> None:

@@ -4,7 +4,7 @@ import argparse
 
 from edgekube.cli.node.join_requests import list_applications, select_application, set_decision
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -35,15 +35,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Deny the selected join requests."""
     if bool(options.boards) == options.all:
         raise UsageError("specify either the boards to deny or --all")
-    with open_server_session(options) as session:
-        waiting = [each for each in list_applications(session) if not each.conditions]
-        for application in (
-            waiting if options.all else [select_application(waiting, word) for word in options.boards]
-        ):
-            set_decision(session, application, condition="Denied", message="Denied by edgekube node deny.")
-            print(f'board "{application.name}" denied (code {application.code})')
-    return 0
+    waiting = [each for each in list_applications(session) if not each.conditions]
+    for application in (
+        waiting if options.all else [select_application(waiting, word) for word in options.boards]
+    ):
+        set_decision(session, application, condition="Denied", message="Denied by edgekube node deny.")
+        print(f'board "{application.name}" denied (code {application.code})')

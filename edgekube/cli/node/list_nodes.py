@@ -12,7 +12,7 @@ from edgekube.cli.node.join_requests import Application, list_applications
 from edgekube.cli.node.stranded_volumes import find_stranded
 from edgekube.cli.output import add_output, format_cell, print_data, print_table
 from edgekube.cli.parsing import describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 
 BOARDS = "/apis/edgekube.io/v1/boards"
 UNKNOWN = "<unknown>"
@@ -66,29 +66,27 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Print the nodes, and the boards that are waiting for approval."""
-    with open_server_session(options) as session:
-        items = [] if options.waiting else session.get(BOARDS, labelSelector=options.selector)["items"]
-        if options.selector and not items:
-            labels = (each["metadata"].get("labels", {}) for each in session.get(BOARDS)["items"])
-            known = [f"{key}={value}" for each in labels for key, value in each.items()]
-            raise not_found("node with the label", options.selector, known)
-        waiting = _waiting_boards(session, options)
-        joined = [_joined_board_entry(item) for item in items]
-        if options.names:
-            for name in options.names:
-                select("node", name, (each["name"] for each in (*joined, *(waiting or ()))))
-            joined = [each for each in joined if each["name"] in options.names]
-            waiting = waiting and [each for each in waiting if each["name"] in options.names]
-        if options.output in {"json", "yaml"} and joined:
-            by_name = {each["name"]: each for each in joined}
-            for volume in find_stranded(session, by_name):
-                by_name[volume.node]["volumes"].append(volume.name)
+    items = [] if options.waiting else session.get(BOARDS, labelSelector=options.selector)["items"]
+    if options.selector and not items:
+        labels = (each["metadata"].get("labels", {}) for each in session.get(BOARDS)["items"])
+        known = [f"{key}={value}" for each in labels for key, value in each.items()]
+        raise not_found("node with the label", options.selector, known)
+    waiting = _waiting_boards(session, options)
+    joined = [_joined_board_entry(item) for item in items]
+    if options.names:
+        for name in options.names:
+            select("node", name, (each["name"] for each in (*joined, *(waiting or ()))))
+        joined = [each for each in joined if each["name"] in options.names]
+        waiting = waiting and [each for each in waiting if each["name"] in options.names]
+    if options.output in {"json", "yaml"} and joined:
+        by_name = {each["name"]: each for each in joined}
+        for volume in find_stranded(session, by_name):
+            by_name[volume.node]["volumes"].append(volume.name)
     joined.sort(key=lambda node: -node["usage"].get(f"{options.sort_by}Percent", 0))
     if not print_data(options, {"items": joined, "waiting": waiting}):
         _print_tables(joined, waiting or [], is_wide=options.output == "wide")
-    return 0
 
 
 def _waiting_boards(session: Session, options: argparse.Namespace) -> list[dict[str, Any]] | None:

@@ -99,7 +99,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     card_flags.add(parser)
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Prepare one or more SD cards, or the running board."""
     if options.boot is None:
         _prepare_board(options)
@@ -111,7 +111,6 @@ def run(options: argparse.Namespace) -> int:
         apply_plan(card.plan_card_undo(options.boot), options)
     else:
         _prepare_cards(options)
-    return 0
 
 
 def apply_plan(plan: Preparation, options: argparse.Namespace) -> None:

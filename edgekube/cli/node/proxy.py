@@ -16,7 +16,7 @@ from edgekube.api.edge import node_ssh
 from edgekube.api.errors import Forbidden, NotFound, ServiceUnavailable, Timeout
 from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, argument_type, describe, duration
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.config.values import port_number
@@ -74,21 +74,19 @@ def add_wait(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Relay standard input and output until the SSH server or the API server closes the connection."""
     name = node_name(options.name.removesuffix(options.suffix))
-    with open_server_session(options) as session:
-        stream = _open_stream(session, name, port=options.port, wait=options.wait)
-        with contextlib.closing(stream):
-            messages = iter(stream)
-            channel, data = next(messages, (ERROR, b""))
-            if channel != STDERR:
-                raise Unreachable("the server closed the connection before it sent the host keys")
-            if options.known_hosts:
-                _write_known_hosts(options.known_hosts, node_ssh.host_keys(data), node=name)
-            threading.Thread(target=stream.write_from, args=(sys.stdin.fileno(),), daemon=True).start()
-            _print_output(messages, name)
-    return 0
+    stream = _open_stream(session, name, port=options.port, wait=options.wait)
+    with contextlib.closing(stream):
+        messages = iter(stream)
+        channel, data = next(messages, (ERROR, b""))
+        if channel != STDERR:
+            raise Unreachable("the server closed the connection before it sent the host keys")
+        if options.known_hosts:
+            _write_known_hosts(options.known_hosts, node_ssh.host_keys(data), node=name)
+        threading.Thread(target=stream.write_from, args=(sys.stdin.fileno(),), daemon=True).start()
+        _print_output(messages, name)
 
 
 def _open_stream(session: Session, name: str, *, port: int, wait: float) -> CommandStream:

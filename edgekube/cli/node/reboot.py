@@ -9,7 +9,7 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.cli.names import get_object, node_name
 from edgekube.cli.parsing import UsageError, describe, duration
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
 
 NODES = "/api/v1/nodes"
@@ -39,28 +39,26 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Request a reboot, and wait until the node reports a new boot ID."""
     path = f"{NODES}/{options.node}"
-    with open_server_session(options) as session:
-        status = get_object(session, NODES, what="node", name=options.node).get("status", {})
-        conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
-        boot_id = status.get("nodeInfo", {}).get("bootID")
-        if not boot_id or conditions.get("Ready", "Unknown") == "Unknown":
-            raise UsageError(f"node {options.node} is offline, so it cannot receive the request")
-        request = board_annotations.reboot_request(boot_id, now=time.time())
-        session.patch(path, {"metadata": {"annotations": request}})
-        print(f"The reboot of {options.node} was requested.", flush=True)
-        if not options.wait:
-            return 0
-        with Progress(f"Waiting for {options.node}"):
-            failure = _wait(session, path, request=request, seconds=options.wait)
-        if failure:
-            # The node must not reboot by surprise later.
-            session.patch(path, {"metadata": {"annotations": {board_annotations.REBOOT_ANNOTATION: None}}})
-            raise UsageError(f"the reboot of {options.node} failed: {failure}")
+    status = get_object(session, NODES, what="node", name=options.node).get("status", {})
+    conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
+    boot_id = status.get("nodeInfo", {}).get("bootID")
+    if not boot_id or conditions.get("Ready", "Unknown") == "Unknown":
+        raise UsageError(f"node {options.node} is offline, so it cannot receive the request")
+    request = board_annotations.reboot_request(boot_id, now=time.time())
+    session.patch(path, {"metadata": {"annotations": request}})
+    print(f"The reboot of {options.node} was requested.", flush=True)
+    if not options.wait:
+        return
+    with Progress(f"Waiting for {options.node}"):
+        failure = _wait(session, path, request=request, seconds=options.wait)
+    if failure:
+        # The node must not reboot by surprise later.
+        session.patch(path, {"metadata": {"annotations": {board_annotations.REBOOT_ANNOTATION: None}}})
+        raise UsageError(f"the reboot of {options.node} failed: {failure}")
     print(f"Node {options.node} has rebooted.")
-    return 0
 
 
 def _wait(session: Session, path: str, *, request: dict[str, str], seconds: float) -> str:

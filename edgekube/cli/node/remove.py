@@ -9,11 +9,11 @@ import contextlib
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.edge.join_tokens import NODE_NAMES, SECRET_TYPE, TokenTerms
 from edgekube.api.errors import Forbidden, NotFound
-from edgekube.cli.confirmation import confirm
+from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import get_object, node_name
 from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.parsing import describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.token import SECRETS
 
 
@@ -46,9 +46,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--ignore-not-found", action="store_true", help="succeed even if the board does not exist"
     )
-    parser.add_argument(
-        "-y", "--yes", action="store_true", help="do not prompt, even if the board holds the data of volumes"
-    )
+    add_yes(parser)
     parser.add_argument(
         "--revoke-token",
         action="store_true",
@@ -59,35 +57,27 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(session: Session, options: argparse.Namespace) -> None:
     """Remove the named boards from the cluster."""
-    with open_server_session(options) as session:
-        for name in () if options.ignore_not_found else options.names:
-            get_object(session, "/api/v1/nodes", what="node", name=name)
-        if not _confirm_volumes(session, options):
-            return 1
-        for name in options.names:
-            try:
-                if options.revoke_token:
-                    _revoke_token(session, name)
-                    _revoke_tokens_for_name(session, name)
-                _remove(session, name)
-            except NotFound:
-                if not options.ignore_not_found:
-                    raise
-    return 0
-
-
-def _confirm_volumes(session: Session, options: argparse.Namespace) -> bool:
-    stranded = find_stranded(session, options.names)
-    if not stranded:
-        return True
-    print(stranded_table(stranded), flush=True)
-    return options.yes or confirm(
-        "The cluster loses access to the data of these volumes on the removed boards.\n"
-        "If a board still works, first run `edgekube volume move CLAIM -n NAMESPACE` for each volume.\n"
-        "Otherwise, disconnect its power, because a volume with a copy starts on its standby node."
-    )
+    for name in () if options.ignore_not_found else options.names:
+        get_object(session, "/api/v1/nodes", what="node", name=name)
+    if stranded := find_stranded(session, options.names):
+        print(stranded_table(stranded), flush=True)
+        confirm(
+            options,
+            "The cluster loses access to the data of these volumes on the removed boards.\n"
+            "If a board still works, first run `edgekube volume move CLAIM -n NAMESPACE` for each volume.\n"
+            "Otherwise, disconnect its power, because a volume with a copy starts on its standby node.",
+        )
+    for name in options.names:
+        try:
+            if options.revoke_token:
+                _revoke_token(session, name)
+                _revoke_tokens_for_name(session, name)
+            _remove(session, name)
+        except NotFound:
+            if not options.ignore_not_found:
+                raise
 
 
 def _revoke_token(session: Session, name: str) -> None:

@@ -102,7 +102,7 @@ def run_ssh(options: argparse.Namespace) -> int:
     return os.execv(program, command)  # noqa: S606 - the user's own arguments
 
 
-def run_ssh_config(options: argparse.Namespace) -> int:
+def run_ssh_config(options: argparse.Namespace) -> None:
     """Print a `Host` block for OpenSSH's configuration file."""
     if not re.fullmatch(r"\.[-a-z0-9.]+", options.suffix):
         raise UsageError("--suffix must be a dot followed by lowercase letters, digits, '-' or '.'")
@@ -110,7 +110,6 @@ def run_ssh_config(options: argparse.Namespace) -> int:
     print(f"Host *{options.suffix}")
     for key, value in settings.items():
         print(f"    {key} {value}")
-    return 0
 
 
 def _ssh_options(options: argparse.Namespace, suffix: str) -> dict[str, str]:

@@ -10,7 +10,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollo
 from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.rollout.workloads import CHANGE_CAUSE, Target, add_workload, find, path_of, revisions_of
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.lib.json_types import JsonObject
 
 
@@ -138,118 +138,102 @@ def add_unpin(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("node", type=node_name, metavar="NODE", help="the name of the node")
 
 
-def run_restart(options: argparse.Namespace) -> int:
+def run_restart(session: Session, options: argparse.Namespace) -> None:
     """Replace the pods of a workload."""
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        if target.rollout and target.rollout.status.phase == "RolledBack":
-            raise UsageError(
-                "a restart would release the version that was rolled back. Restore the stable version first: "
-                f"edgekube rollout undo {target.name}"
-            )
-        if obstacle := _obstacle(target):
-            raise UsageError(f"cannot restart {target.name}. {obstacle}")
-        session.patch(path_of(target.name), {"spec": restart_spec(time.time())})
-    print(f"The restart has begun. To follow it, run: edgekube rollout status {target.name}")
-    return 0
-
-
-def run_undo(options: argparse.Namespace) -> int:
-    """Restore an earlier pod template of a workload."""
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        revisions = {each.hash: each for each in revisions_of(session, target)}
-        if options.to_revision != "0":
-            requested = options.to_revision
-        elif target.rollout and target.rollout.status.phase != "Complete":
-            status = target.rollout.status
-            requested = str(status.revisions.get(status.stable_revision, status.stable_revision))
-        elif getattr(target.workload.spec, "paused", False):
-            # A paused Deployment creates no revision for a change, so the previous one would be too old.
-            raise UsageError(f"{target.name} is paused. Resume it, or pass --to-revision")
-        elif len(revisions) > 1:
-            requested = list(revisions)[-2]
-        else:
-            raise UsageError(f"{target.name} has no earlier revision")
-        chosen = revisions[_select_revision(requested, {key: each.number for key, each in revisions.items()})]
-        patch = {
-            "metadata": {"annotations": {CHANGE_CAUSE: chosen.cause or None}},
-            "spec": {"template": {**chosen.template, "$patch": "replace"}},
-        }
-        session.client.send(
-            "PATCH", path_of(target.name), patch, content_type="application/strategic-merge-patch+json"
+    target = find(session, options.workload)
+    if target.rollout and target.rollout.status.phase == "RolledBack":
+        raise UsageError(
+            "a restart would release the version that was rolled back. Restore the stable version first: "
+            f"edgekube rollout undo {target.name}"
         )
+    if obstacle := _obstacle(target):
+        raise UsageError(f"cannot restart {target.name}. {obstacle}")
+    session.patch(path_of(target.name), {"spec": restart_spec(time.time())})
+    print(f"The restart has begun. To follow it, run: edgekube rollout status {target.name}")
+
+
+def run_undo(session: Session, options: argparse.Namespace) -> None:
+    """Restore an earlier pod template of a workload."""
+    target = find(session, options.workload)
+    revisions = {each.hash: each for each in revisions_of(session, target)}
+    if options.to_revision != "0":
+        requested = options.to_revision
+    elif target.rollout and target.rollout.status.phase != "Complete":
+        status = target.rollout.status
+        requested = str(status.revisions.get(status.stable_revision, status.stable_revision))
+    elif getattr(target.workload.spec, "paused", False):
+        # A paused Deployment creates no revision for a change, so the previous one would be too old.
+        raise UsageError(f"{target.name} is paused. Resume it, or pass --to-revision")
+    elif len(revisions) > 1:
+        requested = list(revisions)[-2]
+    else:
+        raise UsageError(f"{target.name} has no earlier revision")
+    chosen = revisions[_select_revision(requested, {key: each.number for key, each in revisions.items()})]
+    patch = {
+        "metadata": {"annotations": {CHANGE_CAUSE: chosen.cause or None}},
+        "spec": {"template": {**chosen.template, "$patch": "replace"}},
+    }
+    session.client.send(
+        "PATCH", path_of(target.name), patch, content_type="application/strategic-merge-patch+json"
+    )
     print(f"{target.name} now has the template of revision {chosen.number}. {_obstacle(target)}".rstrip())
-    return 0
 
 
-def run_pause(options: argparse.Namespace) -> int:
+def run_pause(session: Session, options: argparse.Namespace) -> None:
     """Pause a rollout."""
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        if target.rollout is None and target.name.kind == "deployment":
-            session.patch(path_of(target.name), {"spec": {"paused": True}})
-        else:
-            _patch(session, _staged(target), staged_rollouts.pause_patch())
+    target = find(session, options.workload)
+    if target.rollout is None and target.name.kind == "deployment":
+        session.patch(path_of(target.name), {"spec": {"paused": True}})
+    else:
+        _patch(session, _staged(target), staged_rollouts.pause_patch())
     print(f"The rollout of {target.name} is paused.")
-    return 0
 
 
-def run_resume(options: argparse.Namespace) -> int:
+def run_resume(session: Session, options: argparse.Namespace) -> None:
     """Continue or retry a rollout."""
     outcome = "is not paused"
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        if getattr(target.workload.spec, "paused", False):
-            session.patch(path_of(target.name), {"spec": {"paused": None}})
-            outcome = "is resumed"
-        if target.rollout:
-            patch = staged_rollouts.resume_patch(target.rollout)
-            _patch(session, target.rollout, patch)
-            outcome = "is retried" if "attempt" in patch["spec"] else "is resumed"
+    target = find(session, options.workload)
+    if getattr(target.workload.spec, "paused", False):
+        session.patch(path_of(target.name), {"spec": {"paused": None}})
+        outcome = "is resumed"
+    if target.rollout:
+        patch = staged_rollouts.resume_patch(target.rollout)
+        _patch(session, target.rollout, patch)
+        outcome = "is retried" if "attempt" in patch["spec"] else "is resumed"
     print(f"The rollout of {target.name} {outcome}.")
-    return 0
 
 
-def run_abort(options: argparse.Namespace) -> int:
+def run_abort(session: Session, options: argparse.Namespace) -> None:
     """Roll an unfinished rollout back."""
-    with open_server_session(options) as session:
-        name, _, rollout = find(session, options.workload)
-        if rollout is None or rollout.status.phase == "Complete":
-            raise UsageError(
-                "no staged rollout is in progress. To return to the previous revision, run: "
-                f"edgekube rollout undo {name}"
-            )
-        _patch(session, rollout, staged_rollouts.abort_patch(rollout))
-    print(f"The nodes of {name} return to revision {rollout.status.stable_revision}.")
-    return 0
-
-
-def run_pin(options: argparse.Namespace) -> int:
-    """Pin a node to a revision."""
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        rollout = _staged(target)
-        running = {each.name: each.revision for each in rollout.status.nodes}
-        revision = (
-            running[select("the workload's node", options.node, running)] or rollout.status.stable_revision
+    name, _, rollout = find(session, options.workload)
+    if rollout is None or rollout.status.phase == "Complete":
+        raise UsageError(
+            "no staged rollout is in progress. To return to the previous revision, run: "
+            f"edgekube rollout undo {name}"
         )
-        if options.revision:
-            revision = _select_revision(options.revision, rollout.status.revisions)
-        _patch(session, rollout, staged_rollouts.pin_patch(options.node, revision))
+    _patch(session, rollout, staged_rollouts.abort_patch(rollout))
+    print(f"The nodes of {name} return to revision {rollout.status.stable_revision}.")
+
+
+def run_pin(session: Session, options: argparse.Namespace) -> None:
+    """Pin a node to a revision."""
+    target = find(session, options.workload)
+    rollout = _staged(target)
+    running = {each.name: each.revision for each in rollout.status.nodes}
+    revision = running[select("the workload's node", options.node, running)] or rollout.status.stable_revision
+    if options.revision:
+        revision = _select_revision(options.revision, rollout.status.revisions)
+    _patch(session, rollout, staged_rollouts.pin_patch(options.node, revision))
     print(f"Node {options.node} is pinned to revision {revision} of {target.name}.")
-    return 0
 
 
-def run_unpin(options: argparse.Namespace) -> int:
+def run_unpin(session: Session, options: argparse.Namespace) -> None:
     """Remove the pin of a node."""
-    with open_server_session(options) as session:
-        target = find(session, options.workload)
-        rollout = _staged(target)
-        select("pinned node", options.node, rollout.spec.pins)
-        _patch(session, rollout, staged_rollouts.pin_patch(options.node, None))
+    target = find(session, options.workload)
+    rollout = _staged(target)
+    select("pinned node", options.node, rollout.spec.pins)
+    _patch(session, rollout, staged_rollouts.pin_patch(options.node, None))
     print(f"Node {options.node} follows the rollouts of {target.name} again.")
-    return 0
 
 
 def _select_revision(requested: str, numbers: Mapping[str, int]) -> str:

@@ -15,7 +15,7 @@ from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
 from edgekube.cli.rollout import workloads
-from edgekube.cli.session import open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 
 MAX_NAMES_PER_ROW = 3
@@ -92,41 +92,38 @@ def add_history(parser: argparse.ArgumentParser) -> None:
     add_output(parser)
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(session: Session, options: argparse.Namespace) -> None:
     """List the workloads with the state of their rollouts."""
     items = []
-    with open_server_session(options) as session:
-        namespace = listed_namespace(session, options)
-        rollouts = {
-            (each.metadata.namespace, each.metadata.name): each
-            for each in workloads.list_rollouts(session, namespace)
-        }
-        for kind, workload_type in workloads.TYPES.items():
-            for tree in session.get(workloads.path_of(Name(kind, namespace, "")))["items"]:
-                workload: Workload = msgspec.convert(tree, workload_type)
-                name = Name(kind, workload.metadata.namespace, workload.metadata.name)
-                policy = workload.metadata.annotations.get(POLICY_ANNOTATION, "")
-                rollout = rollouts.get((name.namespace, rollout_name(kind, name.name))) if policy else None
-                phase, message = state_of(workloads.Target(name, workload, rollout))
-                items.append({"workload": str(name), "policy": policy, "phase": phase, "message": message})
+    namespace = listed_namespace(session, options)
+    rollouts = {
+        (each.metadata.namespace, each.metadata.name): each
+        for each in workloads.list_rollouts(session, namespace)
+    }
+    for kind, workload_type in workloads.TYPES.items():
+        for tree in session.get(workloads.path_of(Name(kind, namespace, "")))["items"]:
+            workload: Workload = msgspec.convert(tree, workload_type)
+            name = Name(kind, workload.metadata.namespace, workload.metadata.name)
+            policy = workload.metadata.annotations.get(POLICY_ANNOTATION, "")
+            rollout = rollouts.get((name.namespace, rollout_name(kind, name.name))) if policy else None
+            phase, message = state_of(workloads.Target(name, workload, rollout))
+            items.append({"workload": str(name), "policy": policy, "phase": phase, "message": message})
     print_records(options, items, empty=f"There are no workloads in {namespace or 'any namespace'}.")
-    return 0
 
 
-def run_status(options: argparse.Namespace) -> int:
+def run_status(session: Session, options: argparse.Namespace) -> int:
     """Print the progress of one rollout."""
-    with open_server_session(options) as session:
-        target = workloads.find(session, options.workload)
+    target = workloads.find(session, options.workload)
+    phase, message = state_of(target)
+    deadline = deadline_after(options.timeout)
+    printed = ""
+    while options.watch and phase not in FINAL_PHASES and time.monotonic() < deadline:
+        if message != printed:
+            print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
+            printed = message
+        time.sleep(workloads.POLL_SECONDS)
+        target = workloads.read(session, target.name)
         phase, message = state_of(target)
-        deadline = deadline_after(options.timeout)
-        printed = ""
-        while options.watch and phase not in FINAL_PHASES and time.monotonic() < deadline:
-            if message != printed:
-                print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
-                printed = message
-            time.sleep(workloads.POLL_SECONDS)
-            target = workloads.read(session, target.name)
-            phase, message = state_of(target)
     details = msgspec.to_builtins(target.rollout.status) if target.rollout else {}
     if not print_data(options, {**details, "phase": phase, "message": message}):
         print(escape_controls(f"{phase}: {message}"))
@@ -137,10 +134,9 @@ def run_status(options: argparse.Namespace) -> int:
     return int(phase in FAILED_PHASES)
 
 
-def run_history(options: argparse.Namespace) -> int:
+def run_history(session: Session, options: argparse.Namespace) -> None:
     """List the revisions of a workload."""
-    with open_server_session(options) as session:
-        revisions = workloads.revisions_of(session, workloads.find(session, options.workload))
+    revisions = workloads.revisions_of(session, workloads.find(session, options.workload))
     items = [
         {
             "revision": each.number,
@@ -151,7 +147,6 @@ def run_history(options: argparse.Namespace) -> int:
         for each in revisions
     ]
     print_records(options, items, empty="The workload has no revisions yet.")
-    return 0
 
 
 def state_of(target: workloads.Target) -> tuple[str, str]:

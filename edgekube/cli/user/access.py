@@ -21,7 +21,7 @@ from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_namespace, describe, duration
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.token import current_authority
 from edgekube.client import kubeconfig
 from edgekube.lib.clock import parse_time
@@ -111,41 +111,11 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", help="the name of the user")
 
 
-def run_add(options: argparse.Namespace) -> int:
+def run_add(session: Session, options: argparse.Namespace) -> None:
     """Create a user and write the user's kubeconfig."""
-    _check_name(options.name)
-    with open_server_session(options) as session:
-        _add(session, options)
-    return 0
-
-
-def run_remove(options: argparse.Namespace) -> int:
-    """End a user's access."""
-    options.name = options.name.removeprefix(_user_name(""))
-    _check_name(options.name)
-    with open_server_session(options) as session:
-        _remove(session, options)
-    return 0
-
-
-def run_list(options: argparse.Namespace) -> int:
-    """List the users."""
-    with open_server_session(options) as session:
-        print_records(options, _list(session), empty="There are no users.")
-    return 0
-
-
-def _check_name(name: str) -> None:
-    if not NAME.fullmatch(name) or name == "default":
-        raise UsageError(
-            "NAME must consist of 1 to 40 lowercase letters, digits, '-' or '.', and must not be 'default'. "
-            "For example: alice"
-        )
-
-
-def _add(session: Session, options: argparse.Namespace) -> None:
     from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - only needed here
 
+    _check_name(options.name)
     _check_new_user(session, options)
     name = options.name
     server = _server_url(session)
@@ -184,6 +154,34 @@ def _add(session: Session, options: argparse.Namespace) -> None:
     if is_loopback(urlsplit(server).hostname or ""):
         _warn(
             f"{server} works only on this computer. For another computer, pass --server https://ADDRESS:PORT"
+        )
+
+
+def run_remove(session: Session, options: argparse.Namespace) -> None:
+    """End a user's access."""
+    options.name = options.name.removeprefix(_user_name(""))
+    _check_name(options.name)
+    if not _revoke(session, options.name):
+        raise not_found("user", options.name, (each["name"] for each in _list(session)))
+    print(f'user "{options.name}" removed')
+    _warn(
+        "the pods, role bindings and ServiceAccount tokens that the user created still work. If the user "
+        "only ever had the role view, there are none. Otherwise, if you do not trust the user, delete the "
+        "workloads and role bindings that you do not recognize, recreate the ServiceAccounts that the user "
+        "could use, and replace the Secrets that the user could read"
+    )
+
+
+def run_list(session: Session, options: argparse.Namespace) -> None:
+    """List the users."""
+    print_records(options, _list(session), empty="There are no users.")
+
+
+def _check_name(name: str) -> None:
+    if not NAME.fullmatch(name) or name == "default":
+        raise UsageError(
+            "NAME must consist of 1 to 40 lowercase letters, digits, '-' or '.', and must not be 'default'. "
+            "For example: alice"
         )
 
 
@@ -236,18 +234,6 @@ def _server_url(session: Session) -> str:
                         ).close()
                         return f"https://{url_host(address)}:{parts.port}"
     return url
-
-
-def _remove(session: Session, options: argparse.Namespace) -> None:
-    if not _revoke(session, options.name):
-        raise not_found("user", options.name, (each["name"] for each in _list(session)))
-    print(f'user "{options.name}" removed')
-    _warn(
-        "the pods, role bindings and ServiceAccount tokens that the user created still work. If the user "
-        "only ever had the role view, there are none. Otherwise, if you do not trust the user, delete the "
-        "workloads and role bindings that you do not recognize, recreate the ServiceAccounts that the user "
-        "could use, and replace the Secrets that the user could read"
-    )
 
 
 def _revoke(session: Session, name: str) -> bool:

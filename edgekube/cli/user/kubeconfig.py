@@ -86,7 +86,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: argparse.Namespace) -> int:
+def run(options: argparse.Namespace) -> None:
     """Print the admin kubeconfig, or merge it into the user's kubeconfig."""
     paths = ServerPaths(options.data_dir / "server")
     has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises PermissionError
@@ -97,7 +97,7 @@ def run(options: argparse.Namespace) -> int:
     merging = options.merge or options.into
     if not (merging or options.server or options.name):
         sys.stdout.write(text)
-        return 0
+        return
     new = kubeconfig.parse(text, source)
     if any(len(new.get(section) or ()) != 1 for section in ("clusters", "users")):
         raise UsageError(
@@ -113,7 +113,6 @@ def run(options: argparse.Namespace) -> int:
         _merge(new, options, source=source, server=None if options.source else paths)
     else:
         sys.stdout.write(as_yaml(kubeconfig.merge_into({}, new)[0]))
-    return 0
 
 
 def _check_foreign(new: Mapping[str, Any], source: Path) -> None:

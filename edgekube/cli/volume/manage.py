@@ -12,7 +12,7 @@ from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import require_namespace
 from edgekube.cli.output import TABLE, add_output, print_listing, table_rows
 from edgekube.cli.parsing import add_namespace, describe
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.requests import (
     Action,
@@ -98,21 +98,20 @@ def add_start_empty(parser: argparse.ArgumentParser) -> None:
     add_replacement_options(parser)
 
 
-def run_list(options: argparse.Namespace) -> int:
+def run_list(session: Session, options: argparse.Namespace) -> None:
     """Print the table of volumes, followed by their problems."""
-    with open_server_session(options) as session:
-        query = {"accept": TABLE, "includeObject": "Object"}
-        try:
-            table = session.get(VOLUME_SUMMARIES.path("" if options.claim else options.namespace), **query)
-        except Forbidden:
-            # A user with a single namespace gets the volumes of that namespace.
-            table = session.get(VOLUME_SUMMARIES.path(session.namespace), **query)
-        table["rows"] = table["rows"] or []
-        if options.claim:
-            name = find_claim(session, options.claim).volume
-            table["rows"] = [row for row in table["rows"] if row["object"]["volume"] == name]
-        elif options.namespace and not table["rows"]:
-            require_namespace(session, options.namespace)
+    query = {"accept": TABLE, "includeObject": "Object"}
+    try:
+        table = session.get(VOLUME_SUMMARIES.path("" if options.claim else options.namespace), **query)
+    except Forbidden:
+        # A user with a single namespace gets the volumes of that namespace.
+        table = session.get(VOLUME_SUMMARIES.path(session.namespace), **query)
+    table["rows"] = table["rows"] or []
+    if options.claim:
+        name = find_claim(session, options.claim).volume
+        table["rows"] = [row for row in table["rows"] if row["object"]["volume"] == name]
+    elif options.namespace and not table["rows"]:
+        require_namespace(session, options.namespace)
     items = [row["object"] for row in table["rows"]]
     header, rows = table_rows(table, wide=options.output == "wide", namespace=True)
     print_listing(options, items, header, rows, empty="No selected claim has a local-path volume.")
@@ -120,7 +119,6 @@ def run_list(options: argparse.Namespace) -> int:
         for summary in msgspec.convert(items, list[VolumeSummary]):
             for note in _notes(summary):
                 print(f"\n{escape_controls(note)}")
-    return 0
 
 
 def _notes(summary: VolumeSummary) -> Iterator[str]:
@@ -152,38 +150,35 @@ def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()
     return " and ".join(parts) or "no copy and no backup"
 
 
-def run_move(options: argparse.Namespace) -> int:
+def run_move(session: Session, options: argparse.Namespace) -> None:
     """Move a volume to another node."""
-    with open_server_session(options) as session:
-        _perform(
-            session, volume_of(session, find_claim(session, options.claim)), action="Move", options=options
-        )
-    return 0
+    _perform(session, volume_of(session, find_claim(session, options.claim)), action="Move", options=options)
 
 
-def run_use_standby(options: argparse.Namespace) -> int:
+def run_use_standby(session: Session, options: argparse.Namespace) -> None:
     """Continue with the standby copy of a volume."""
-    return _replace_data(options, "UseStandby", warning="The changes since the last copy will be lost.")
+    _replace_data(
+        session, options, action="UseStandby", warning="The changes since the last copy will be lost."
+    )
 
 
-def run_start_empty(options: argparse.Namespace) -> int:
+def run_start_empty(session: Session, options: argparse.Namespace) -> None:
     """Continue with an empty volume."""
-    return _replace_data(options, "StartEmpty", warning="The volume and its standby copies will be empty.")
+    _replace_data(
+        session, options, action="StartEmpty", warning="The volume and its standby copies will be empty."
+    )
 
 
-def _replace_data(options: argparse.Namespace, action: Action, *, warning: str) -> int:
-    with open_server_session(options) as session:
-        volume = volume_of(session, find_claim(session, options.claim))
-        facts = "".join(
-            f"The volume of {options.claim} is {each.status} on {each.node}."
-            f" It has {describe_protection(each)}.\n"
-            for each in list_summaries(session, volume.spec.claim_namespace)
-            if each.volume == volume.metadata.name
-        )
-        if not options.yes and not confirm(facts + warning):
-            return 1
-        _perform(session, volume, action=action, options=options)
-    return 0
+def _replace_data(session: Session, options: argparse.Namespace, *, action: Action, warning: str) -> None:
+    volume = volume_of(session, find_claim(session, options.claim))
+    facts = "".join(
+        f"The volume of {options.claim} is {each.status} on {each.node}."
+        f" It has {describe_protection(each)}.\n"
+        for each in list_summaries(session, volume.spec.claim_namespace)
+        if each.volume == volume.metadata.name
+    )
+    confirm(options, facts + warning)
+    _perform(session, volume, action=action, options=options)
 
 
 def _perform(session: Session, volume: LocalVolume, *, action: Action, options: argparse.Namespace) -> None:

@@ -19,7 +19,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
-from edgekube.cli.session import Session, open_server_session
+from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume import archives, requests
 from edgekube.cli.volume.requests import VolumeError
@@ -82,16 +82,16 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run_import(options: argparse.Namespace) -> int:
+def run_import(session: Session, options: argparse.Namespace) -> None:
     """Replace the files of a volume."""
-    with ExitStack() as stack, open_server_session(options) as session:
+    with ExitStack() as stack:
         upload = _open_source(options, stack)
         claim = requests.find_claim(session, options.claim)
         warning = (
             f"The pods of {claim} will stop, and {options.path} will replace its data and standby copies."
         )
-        if claim.volume and not options.yes and not confirm(warning):
-            return 1
+        if claim.volume:
+            confirm(options, warning)
         volume = requests.provision(session, claim, node=options.to)
         request = requests.send_request(
             session, volume, action="Import", node=options.to, discard_standby=options.discard_standby
@@ -103,7 +103,6 @@ def run_import(options: argparse.Namespace) -> int:
             session, volume, request_id=request, timeout_seconds=options.timeout
         )
     print(escape_controls(message))
-    return 0
 
 
 def _open_source(options: argparse.Namespace, stack: ExitStack) -> Upload:
@@ -165,19 +164,18 @@ def _send(stream: CommandStream, upload: Upload, *, progress: Progress) -> None:
         raise VolumeError(f"{failures[0]}. The volume keeps its present data") from failures[0]
 
 
-def run_export(options: argparse.Namespace) -> int:
+def run_export(session: Session, options: argparse.Namespace) -> int:
     """Copy the files of a volume to this computer."""
-    with open_server_session(options) as session:
-        claim = requests.find_claim(session, options.claim)
-        volume = requests.volume_of(session, claim)
-        changed = threading.Event()
-        with closing(_open(session, volume, {})) as stream, Progress(f"Exporting {claim}") as progress:
-            blocks = _receive(stream, changed, progress=progress)
-            if options.path == "-":
-                archives.copy_archive(blocks, sys.stdout.buffer.write)
-            else:
-                _save(blocks, Path(options.path))
-                progress.print(f"The files of {claim} were exported to {options.path}.")
+    claim = requests.find_claim(session, options.claim)
+    volume = requests.volume_of(session, claim)
+    changed = threading.Event()
+    with closing(_open(session, volume, {})) as stream, Progress(f"Exporting {claim}") as progress:
+        blocks = _receive(stream, changed, progress=progress)
+        if options.path == "-":
+            archives.copy_archive(blocks, sys.stdout.buffer.write)
+        else:
+            _save(blocks, Path(options.path))
+            progress.print(f"The files of {claim} were exported to {options.path}.")
     if changed.is_set():
         print(
             "Warning: files changed during the export, so a database in the copy may be unusable. "

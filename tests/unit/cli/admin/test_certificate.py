@@ -45,7 +45,7 @@ def test_check_shows_when_the_certificates_of_each_node_expire(monkeypatch, caps
     }
     monkeypatch.setattr(certificate, "open_server_session", lambda _: nullcontext(responses))
 
-    assert certificate.run_check(Namespace(output=None)) == 0
+    certificate.run_check(Namespace(output=None))
 
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[-3:]]
     assert [(row[0], row[1], row[-1]) for row in rows] == [

@@ -1,6 +1,7 @@
 """Test the confirmation prompt of `edgekube uninstall`."""
 
 import io
+from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -13,4 +14,4 @@ from edgekube.cli.parsing import UsageError
 def test_confirmation_names_the_owner_of_the_data(monkeypatch, is_only_node, owner):
     monkeypatch.setattr("sys.stdin", io.StringIO())
     with pytest.raises(UsageError, match=f"This deletes {owner} keys"):
-        uninstall._confirm(Path("/data"), [], is_only_node=is_only_node)
+        uninstall._confirm(Namespace(yes=False), Path("/data"), labs=[], is_only_node=is_only_node)

@@ -62,7 +62,8 @@ async def test_board_with_data_is_removed_only_after_confirmation(client, fleet,
     assert "default/db barn no copy and no backup manual barn no known copy" in printed(capsys)
 
     answers.isatty = lambda: True
-    assert await served.edgekube("node", "remove", "barn") == 1
+    with pytest.raises(UsageError, match="canceled"):
+        await served.edgekube("node", "remove", "barn")
     assert "default/db barn a copy on shed from 2026-01-31T12:00:00Z" in printed(capsys)
     assert len((await client.list(NODES)).items) == 2
     assert await served.edgekube("node", "remove", "barn") == 0
