@@ -143,6 +143,7 @@ def add_up(parser: argparse.ArgumentParser) -> None:
         ),
     )
     add_network(group)
+    parser.set_defaults(families="IPv4", network="auto")
 
 
 def add_down(parser: argparse.ArgumentParser) -> None:

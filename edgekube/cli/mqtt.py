@@ -18,7 +18,7 @@ from edgekube.api.errors import AlreadyExists, NotFound
 from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.server.dashboards.mqtt import settings
@@ -190,12 +190,11 @@ def _add_shared_options(parser: argparse.ArgumentParser) -> None:
             "such as `node/NAME/reboot` or `deployment/NAMESPACE.NAME/restart` (default: none)"
         ),
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--wait",
-        type=duration,
         default="15s",
-        metavar="DURATION",
-        help="how long to wait for the server's MQTT connection, or 0 to return immediately",
+        text="how long to wait for the server's MQTT connection, or 0 to return immediately",
     )
 
 

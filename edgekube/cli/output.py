@@ -31,6 +31,16 @@ def add_output(parser: argparse.ArgumentParser, *more_formats: str) -> None:
     )
 
 
+def add_json_output(parser: argparse.ArgumentParser) -> None:
+    """Add `--output` to a command that prints a report instead of a listing."""
+    parser.add_argument(
+        "-o",
+        "--output",
+        choices=("json",),
+        help="a machine-readable format to print instead of text (default: none)",
+    )
+
+
 def print_data(options: argparse.Namespace, tree: Any) -> bool:
     """Print a value and return True if `--output` selects JSON or YAML. Otherwise, return False."""
     if formatter := {"json": as_json, "yaml": as_yaml}.get(options.output):

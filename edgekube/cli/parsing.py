@@ -281,13 +281,7 @@ def add_api_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--insecure-skip-tls-verify", action="store_true", help="do not verify the server's certificate"
     )
-    group.add_argument(
-        "--request-timeout",
-        type=duration,
-        default=60.0,
-        metavar="DURATION",
-        help="the timeout for a single request",
-    )
+    add_duration(group, "--request-timeout", default=60.0, text="the timeout for a single request")
 
 
 def argument_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
@@ -309,6 +303,16 @@ duration = argument_type(parse_option_duration)
 """The argparse type of every duration. It converts a value such as 90s, 1h30m or 7d to seconds."""
 
 
+def add_duration(parser: ArgumentGroup, flag: str, *, text: str, default: str | float | None = None) -> None:
+    """Add an option whose value is converted to seconds. `text` is its help text."""
+    parser.add_argument(flag, type=duration, default=default, metavar="DURATION", help=text)
+
+
+def add_dry_run(parser: argparse.ArgumentParser) -> None:
+    """Add `--dry-run` to a command that changes a machine or an SD card."""
+    parser.add_argument("--dry-run", action="store_true", help="print what would change, and change nothing")
+
+
 def deadline_after(seconds: float) -> float:
     """Return the deadline on the monotonic clock. As in kubectl, 0 seconds means no limit."""
     return time.monotonic() + seconds if seconds else math.inf
@@ -319,8 +323,5 @@ def add_cluster_dir(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--data-dir",
         metavar="DIR",
-        help=(
-            "use the cluster that `edgekube up --data-dir DIR` started on this machine (default: the "
-            "installed cluster)"
-        ),
+        help="the data directory of a cluster on this machine (default: that of the installed cluster)",
     )

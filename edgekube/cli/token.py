@@ -13,7 +13,7 @@ from edgekube.cli.admin import etcd
 from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.session import Session
 from edgekube.lib.clock import format_time, utcnow
 
@@ -64,14 +64,11 @@ def add_add(parser: argparse.ArgumentParser) -> None:
         edgekube token add --role server
         """,
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--ttl",
-        type=duration,
-        metavar="DURATION",
-        help=(
-            "how long the join token is valid. With 0, an agent token never expires (default: `24h`, or "
-            "`15m` with `--role server`)"
-        ),
+        text="how long the join token is valid. With 0, an agent token never expires (default: `24h`, or "
+        "`15m` with `--role server`)",
     )
     parser.add_argument(
         "--uses",

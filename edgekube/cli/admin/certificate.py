@@ -5,16 +5,15 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 from edgekube.api.edge.board_annotations import AUTHORITY_ANNOTATION, EXPIRY_ANNOTATION, KEY_ANNOTATION
 from edgekube.api.errors import Conflict
 from edgekube.cli.commands import API, Command
 from edgekube.cli.hints import repeat_with_sudo
-from edgekube.cli.machine.server_directory import server_directory
+from edgekube.cli.machine.server_directory import add_server_directory, server_directory
 from edgekube.cli.output import add_output, print_data, print_table
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.session import Session, open_server_session
 from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
 from edgekube.lib.clock import parse_datetime, parse_time, utcnow
@@ -120,30 +119,14 @@ def add_rotate_ca(parser: argparse.ArgumentParser) -> None:
         """,
     )
     group = parser.add_mutually_exclusive_group()
-    group.add_argument(
-        "--overlap",
-        type=duration,
-        default="24h",
-        metavar="DURATION",
-        help="how long the old credentials stay valid. Use 0 after a theft",
+    add_duration(
+        group, "--overlap", default="24h", text="how long the old credentials stay valid. Use 0 after a theft"
     )
     group.add_argument("--finish", action="store_true", help="end the overlap of the current rotation now")
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default="10m",
-        metavar="DURATION",
-        help="the maximum time to wait. The servers continue in any case",
+    add_duration(
+        parser, "--timeout", default="10m", text="the maximum time to wait. The servers continue in any case"
     )
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        metavar="DIR",
-        help=(
-            "the data directory of this server (default: that of the current kubeconfig, or of the only "
-            "cluster on this machine)"
-        ),
-    )
+    add_server_directory(parser)
 
 
 def run_rotate(session: Session, _options: argparse.Namespace) -> None:

@@ -8,7 +8,7 @@ from edgekube.api.errors import NotFound
 from edgekube.cli.commands import API, Command
 from edgekube.cli.names import parse_name
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session, open_server_session
 from edgekube.config.paths import SERVERS_PATH
@@ -62,9 +62,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
             "do not wait)"
         ),
     )
-    parser.add_argument(
-        "--timeout", type=duration, default="120s", metavar="DURATION", help="the maximum time for `--wait`"
-    )
+    add_duration(parser, "--timeout", default="120s", text="the maximum time for `--wait`")
     add_output(parser)
 
 

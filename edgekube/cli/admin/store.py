@@ -5,7 +5,7 @@ from pathlib import Path
 
 from edgekube.cli.commands import NOTHING, Command
 from edgekube.cli.machine.server_directory import server_directory
-from edgekube.cli.parsing import describe
+from edgekube.cli.parsing import add_cluster_dir, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import local_data_dir
 from edgekube.config.paths import ServerPaths
@@ -49,22 +49,14 @@ def add_migrate(parser: argparse.ArgumentParser) -> None:
         metavar="STORE",
         help="the storage backend to migrate to. With etcd, more servers can join the cluster",
     )
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        default=local_data_dir(),
-        metavar="DIR",
-        help=(
-            "the data directory of the stopped server (default: the installed one, or `/var/lib/edgekube`)"
-        ),
-    )
+    add_cluster_dir(parser)
 
 
 def run_migrate(options: argparse.Namespace) -> None:
     """Migrate the cluster's state to etcd or SQLite, and print what the user must do next."""
     from edgekube.server.ha import migration  # noqa: PLC0415 - needs Linux
 
-    paths = ServerPaths(server_directory(options.data_dir, ""))
+    paths = ServerPaths(server_directory(Path(options.data_dir or local_data_dir()), ""))
     if options.to == "etcd":
         with Progress("Migrating the store"):
             migration.to_etcd(paths)

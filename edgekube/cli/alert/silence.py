@@ -11,11 +11,10 @@ from edgekube.api.edge.problems import INCOMPLETE, SILENCES
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.cli.names import not_found
-from edgekube.cli.parsing import add_namespace, argument_type, describe
+from edgekube.cli.parsing import add_namespace, describe, duration
 from edgekube.cli.session import Session
 from edgekube.cli.status.cluster import read_problems
 from edgekube.lib.clock import format_time
-from edgekube.lib.formats.duration import parse_option_duration
 
 
 def add_silence(parser: argparse.ArgumentParser) -> None:
@@ -37,7 +36,7 @@ def add_silence(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--for",
         dest="seconds",
-        type=argument_type(parse_option_duration),
+        type=duration,
         metavar="DURATION",
         help="end the silence after this time, such as 12h (default: never)",
     )

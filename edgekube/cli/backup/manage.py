@@ -27,7 +27,7 @@ from edgekube.cli.backup.configure import read_configuration
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import select
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
@@ -74,12 +74,8 @@ def add_add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     catalog.add_selection(parser)
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default="1h",
-        metavar="DURATION",
-        help="how long to wait for the volumes, or 0 for no limit",
+    add_duration(
+        parser, "--timeout", default="1h", text="how long to wait for the volumes, or 0 for no limit"
     )
 
 

@@ -26,7 +26,7 @@ from edgekube.cli.backup.configure import KEY_REMINDER, read_configuration
 from edgekube.cli.backup.destination import add_destination_options, read_destination, read_secret
 from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine.server_directory import server_directory
+from edgekube.cli.machine.server_directory import add_server_directory, server_directory
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
 from edgekube.config.paths import ServerPaths
@@ -57,7 +57,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
 def add_sources(parser: argparse.ArgumentParser) -> None:
     """Add the options that `read_without_server` reads."""
     add_destination_options(parser, "--from")
-    _add_server_selection(parser)
+    add_server_directory(parser)
 
 
 def add_restore_options(parser: argparse.ArgumentParser) -> None:
@@ -110,7 +110,7 @@ def add_undo(parser: argparse.ArgumentParser) -> None:
         """,
     )
     _add_restart(parser)
-    _add_server_selection(parser)
+    add_server_directory(parser)
 
 
 def add_new_key(parser: argparse.ArgumentParser) -> None:
@@ -126,19 +126,7 @@ def add_new_key(parser: argparse.ArgumentParser) -> None:
         sudo edgekube backup new-key
         """,
     )
-    _add_server_selection(parser)
-
-
-def _add_server_selection(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        metavar="DIR",
-        help=(
-            "the cluster's data directory (default: that of the current kubeconfig, or of the only "
-            "cluster on this machine)"
-        ),
-    )
+    add_server_directory(parser)
 
 
 def _add_restart(parser: argparse.ArgumentParser) -> None:

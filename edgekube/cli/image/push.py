@@ -12,7 +12,7 @@ from pathlib import Path
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
 from edgekube.api.errors import Forbidden
 from edgekube.cli.names import require_namespace
-from edgekube.cli.parsing import UsageError, add_namespace, deadline_after, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, add_namespace, deadline_after, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import METADATA_LIST, Session
 from edgekube.cli.terminal import escape_controls
@@ -60,12 +60,11 @@ def add_push(parser: argparse.ArgumentParser) -> None:
         choices=ENGINES,
         help="the program that has the image (default: Docker if it has the image, and otherwise podman)",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        type=duration,
         default="10m",
-        metavar="DURATION",
-        help="how long to wait after the upload until most servers have a copy. 0 means no limit",
+        text="how long to wait after the upload until most servers have a copy. 0 means no limit",
     )
     add_namespace(parser, "the namespace whose pods may use the image (default: the one in the context)")
 

@@ -12,7 +12,15 @@ from typing import Any, NamedTuple
 
 from edgekube.api.errors import Forbidden, MethodNotAllowed, NotFound, StatusError
 from edgekube.cli.kubectl.manifests import add_file_options, locate, read_manifests
-from edgekube.cli.parsing import NotSupported, OptionalValue, UsageError, deadline_after, describe, duration
+from edgekube.cli.parsing import (
+    NotSupported,
+    OptionalValue,
+    UsageError,
+    add_duration,
+    deadline_after,
+    describe,
+    duration,
+)
 from edgekube.cli.session import ResourceRef, Session, open_session
 from edgekube.client.discovery import UnknownResource
 
@@ -107,12 +115,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait", action=argparse.BooleanOptionalAction, default=True, help="wait until the objects are gone"
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        type=duration,
         default="0",
-        metavar="DURATION",
-        help="how long to wait until the objects are gone (default: no limit)",
+        text="how long to wait until the objects are gone (default: no limit)",
     )
 
 

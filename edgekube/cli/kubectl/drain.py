@@ -20,7 +20,7 @@ from edgekube.api.errors import (
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.cli.names import node_name
-from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.session import Session
 
 Pod = dict[str, Any]
@@ -97,12 +97,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--delete-emptydir-data", action="store_true", help="also evict pods whose emptyDir data will be lost"
     )
     parser.add_argument("--force", action="store_true", help="also evict pods that have no controller")
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        type=duration,
         default="0",
-        metavar="DURATION",
-        help="how long to wait for each node to be drained (default: no limit)",
+        text="how long to wait for each node to be drained (default: no limit)",
     )
 
 

@@ -5,7 +5,7 @@ import math
 import sys
 
 from edgekube.cli.kubectl.containers import add_container_arguments, choose_container
-from edgekube.cli.parsing import describe, duration
+from edgekube.cli.parsing import add_duration, describe
 from edgekube.cli.session import open_session
 
 
@@ -36,12 +36,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="LINES",
         help="print only this many lines from the end of the log (default: all lines)",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--since",
-        type=duration,
         default=0.0,
-        metavar="DURATION",
-        help="print only lines newer than this duration, such as 5m (default: all lines)",
+        text="print only lines newer than this duration, such as 5m (default: all lines)",
     )
     parser.add_argument("--timestamps", action="store_true", help="begin each log line with its timestamp")
 

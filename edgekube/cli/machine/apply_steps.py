@@ -8,35 +8,18 @@ import msgspec
 
 from edgekube.api.edge.problems import ListedProblem
 from edgekube.install.local.preflight import describe
-from edgekube.install.steps import Step, UndoLog
+from edgekube.install.steps import Step
 from edgekube.install.systemd import RestartUnit
 from edgekube.lib.problems import Problem
 from edgekube.lib.problems.entry import REBOOT
 
 
-def add_output(parser: argparse.ArgumentParser) -> None:
-    """Add the `-o` option to `parser`."""
-    parser.add_argument(
-        "-o",
-        "--output",
-        choices=("json",),
-        help="a machine-readable format to print instead of text (default: none)",
-    )
-
-
-def add(parser: argparse.ArgumentParser) -> None:
-    """Add the `--dry-run` and `-o` options to `parser`."""
-    parser.add_argument("--dry-run", action="store_true", help="print what would change, and change nothing")
-    add_output(parser)
-
-
-def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: UndoLog | None = None) -> None:
+def apply_steps(steps: Sequence[Step], options: argparse.Namespace) -> None:
     """Print and apply each step. In a dry run, print the step's diff instead of applying it.
 
     Args:
         steps: The planned changes.
         options: The parsed `--dry-run` and `-o` options.
-        log: If given, the steps are recorded in it so that they can be undone.
     """
     for step in steps:
         if not options.output:
@@ -44,12 +27,8 @@ def apply_steps(steps: Sequence[Step], options: argparse.Namespace, *, log: Undo
                 f"{step.summary} (dry run)\n{step.diff()}".rstrip("\n") if options.dry_run else step.summary,
                 flush=True,
             )
-        if options.dry_run:
-            continue
-        if log is None:
+        if not options.dry_run:
             step.apply()
-        else:
-            log.apply([step])
     if not steps and not options.output:
         print("nothing to change")
 

@@ -84,7 +84,7 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
             "balancers and Ingresses are published (default: 127.0.0.1)"
         ),
     )
-    add_network(parser, use_saved=True)
+    add_network(parser)
 
 
 def up_options(options: argparse.Namespace) -> UpOptions:

@@ -50,33 +50,19 @@ def given_settings(options: argparse.Namespace, table: Table) -> dict[str, Any]:
     return {key: value for key, value in found.items() if value is not None}
 
 
-def add_network(parser: ArgumentGroup, *, use_saved: bool = False) -> None:
-    """Add the flags that configure the cluster's pod network.
-
-    Args:
-        parser: The command's parser.
-        use_saved: If true, the flags default to None, so that the caller can use the cluster's saved values
-            instead.
-    """
+def add_network(parser: ArgumentGroup) -> None:
+    """Add the flags that configure the cluster's pod network. Each is None if it is omitted."""
     parser.add_argument(
         "--ip-families",
         dest="families",
         choices=FAMILIES,
-        default=None if use_saved else FAMILIES[0],
         metavar="FAMILIES",
         help=(
             "the IP families of pod and Service addresses, with the primary one first (default: "
             f"{FAMILIES[0]})"
         ),
     )
-    parser.add_argument(
-        "--dual-stack",
-        dest="families",
-        action="store_const",
-        const="IPv4,IPv6",
-        help="short for --ip-families IPv4,IPv6",
-    )
-    add_setting(parser, NETWORK, default_text="`auto`", default=None if use_saved else "auto")
+    add_setting(parser, NETWORK, default_text="`auto`")
 
 
 def need_root(*words: str) -> None:

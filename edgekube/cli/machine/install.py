@@ -11,7 +11,8 @@ from typing import Any
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import apply_steps, service_flags
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.output import add_json_output
+from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
@@ -65,7 +66,6 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     add_apply_options(parser, wait_seconds=0)
     service_flags.add(parser)
-    service_flags.add_k3s_flags(parser)
 
 
 def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -> None:
@@ -73,12 +73,11 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
     parser.add_argument(
         "--no-start", action="store_true", help="enable the services, but do not start or restart them"
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--wait",
-        type=duration,
         default=wait_seconds,
-        metavar="DURATION",
-        help="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
+        text="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
     )
     parser.add_argument(
         "--root",
@@ -89,7 +88,8 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
             "the running system)"
         ),
     )
-    apply_steps.add(parser)
+    add_dry_run(parser)
+    add_json_output(parser)
 
 
 def run(options: argparse.Namespace) -> None:

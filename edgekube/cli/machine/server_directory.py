@@ -1,5 +1,6 @@
 """Find the data directory of the server on this machine."""
 
+import argparse
 import os
 from pathlib import Path
 
@@ -7,6 +8,19 @@ from edgekube.cli.lab import LABS
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import kubeconfig_files, local_kubeconfig
 from edgekube.config.paths import RUN, ServerPaths
+
+
+def add_server_directory(parser: argparse.ArgumentParser) -> None:
+    """Add the option `--data-dir`, whose value `server_directory` takes."""
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        metavar="DIR",
+        help=(
+            "the cluster's data directory (default: that of the current kubeconfig, or of the only "
+            "cluster on this machine)"
+        ),
+    )
 
 
 def server_directory(data_dir: Path | None, explicit: str) -> Path:

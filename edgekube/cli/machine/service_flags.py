@@ -63,6 +63,9 @@ def add(parser: argparse.ArgumentParser) -> None:
                 if not setting.is_flag_only and setting.key not in declared:
                     declared.add(setting.key)
                     _add_flag(common if setting.key in COMMON_SETTINGS else group, setting, table=table)
+    # With these hidden options, the validation can reject each unsupported k3s flag with a specific hint.
+    for key in K3S_SETTING_HINTS:
+        parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)
 
 
 def _add_flag(group: ArgumentGroup, setting: Setting, *, table: Table) -> None:
@@ -78,15 +81,6 @@ def _add_flag(group: ArgumentGroup, setting: Setting, *, table: Table) -> None:
     add_setting(
         group, unchecked, default_text=setting.default_in_file or table.default_of(setting), **overrides
     )
-
-
-def add_k3s_flags(parser: argparse.ArgumentParser) -> None:
-    """Add hidden options for the k3s flags that edgekube does not support.
-
-    The validation of the settings can then reject each of these flags with a specific hint.
-    """
-    for key in K3S_SETTING_HINTS:
-        parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)
 
 
 def _value(setting: Setting, text: str) -> str | int:

@@ -10,7 +10,8 @@ from edgekube.cli import lab
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.machine import apply_steps
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.parsing import describe
+from edgekube.cli.output import add_json_output
+from edgekube.cli.parsing import add_dry_run, describe
 from edgekube.install import settings
 from edgekube.install.local import installation
 from edgekube.install.local.uninstall import plan_program_removal, plan_uninstall
@@ -42,7 +43,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--keep-data", action="store_true", help="keep settings, state and volumes for the next install"
     )
     add_yes(parser)
-    apply_steps.add(parser)
+    add_dry_run(parser)
+    add_json_output(parser)
 
 
 def run(options: argparse.Namespace) -> None:

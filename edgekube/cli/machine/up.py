@@ -8,13 +8,13 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
-from edgekube.cli.machine import service_flags, up_services
+from edgekube.cli.machine import up_services
 from edgekube.cli.machine.cluster_flags import add_cluster, up_options, with_address
 from edgekube.cli.machine.host import add_setting, need_root
-from edgekube.cli.parsing import Parser, UsageError, describe, duration
+from edgekube.cli.parsing import add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.client.errors import KubeconfigError
 from edgekube.config.options import UpOptions
@@ -48,22 +48,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     add_cluster(parser)
-    parser.add_argument(
-        "--agent-flag",
-        action="append",
-        default=[],
-        metavar="FLAG",
-        help="an option for the node's agent, such as `--agent-flag=--max-pods=20` (default: none)",
-    )
     add_setting(parser, server.TABLE.by_key()["disable"], default_text="none", default=[])
     parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        dest="timeout_seconds",
-        type=duration,
         default=UpOptions().timeout_seconds,
-        metavar="DURATION",
-        help="how long to wait until the node is Ready",
+        text="how long to wait until the node is Ready",
     )
 
 
@@ -74,11 +65,9 @@ def run(options: argparse.Namespace) -> None:
     from edgekube.lab import demo  # noqa: PLC0415 - imported on use
 
     need_root("up")
-    given = _given_settings(options)
+    given = {"disable": options.disable} if options.disable else {}
     cluster = with_address(up_options(options))
-    cluster = replace(
-        cluster, timeout_seconds=options.timeout_seconds, settings={**cluster.settings, **given}
-    )
+    cluster = replace(cluster, timeout_seconds=options.timeout, settings={**cluster.settings, **given})
     up.check_settings(cluster, ())
     check(print)
     is_default = cluster.data_dir == UpOptions().data_dir
@@ -164,16 +153,3 @@ def print_demo_url(endpoint: "DemoEndpoint") -> None:
     if advice := ssh_tunnel_advice(endpoint.address, endpoint.port):
         print(f"\n{advice}")
     print(f"\nThe demo is running at {endpoint.url}")
-
-
-def _given_settings(options: argparse.Namespace) -> dict[str, Any]:
-    """Return the settings in `--agent-flag` and `--disable`."""
-    parser = Parser(prog="edgekube agent", add_help=False)
-    service_flags.add(parser)
-    try:
-        flags = parser.parse(["--verbose" if flag == "-v" else flag for flag in options.agent_flag])
-    except UsageError as error:
-        raise UsageError(f"--agent-flag: {error}") from error
-    return service_flags.settings_from_flags(flags) | (
-        {"disable": options.disable} if options.disable else {}
-    )

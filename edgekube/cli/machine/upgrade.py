@@ -15,7 +15,7 @@ from pathlib import Path
 
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.config.paths import ServerPaths
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.service import upgrade_status
@@ -68,12 +68,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="PACKAGE",
         help="a Debian package, or the directory of a bundle",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        type=duration,
         default=DEFAULT_TIMEOUT_SECONDS,
-        metavar="DURATION",
-        help="how long the new version may take to start, and then to become healthy (default: 5m)",
+        text="how long the new version may take to start, and then to become healthy (default: 5m)",
     )
     parser.add_argument(
         "--offline", action="store_true", help="keep the new version even if it does not reach the server"

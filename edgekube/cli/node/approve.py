@@ -7,6 +7,7 @@ from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
 from edgekube.api.errors import NotFound
 from edgekube.cli.node.join_requests import (
+    BOARD_HELP,
     REQUESTS,
     Application,
     NotWaiting,
@@ -15,7 +16,7 @@ from edgekube.cli.node.join_requests import (
     set_decision,
 )
 from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
-from edgekube.cli.parsing import UsageError, argument_type, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.cli.token import authority_hash
@@ -47,15 +48,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         edgekube node approve 7AYU-7XXK --name pi2 --replace
         """,
     )
-    parser.add_argument(
-        "boards",
-        nargs="+",
-        metavar="CODE|NAME",
-        help=(
-            "the name or the verification code of a board that is waiting for approval. "
-            "`edgekube node list` shows both"
-        ),
-    )
+    parser.add_argument("boards", nargs="+", metavar="CODE|NAME", help=BOARD_HELP)
     parser.add_argument(
         "--code",
         default="",
@@ -84,12 +77,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         default="",
         help="the PIN that a board shows when it finds several clusters on its LAN (default: none)",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--wait",
-        type=duration,
         default=0.0,
-        metavar="DURATION",
-        help="how long to wait for the board's join request (default: do not wait)",
+        text="how long to wait for the board's join request (default: do not wait)",
     )
 
 

@@ -9,7 +9,7 @@ import re
 import sys
 from pathlib import Path
 
-from edgekube.cli.parsing import UsageError, argument_type
+from edgekube.cli.parsing import UsageError, argument_type, arguments_of
 from edgekube.cli.progress import Progress
 from edgekube.config.values import node_name
 from edgekube.install import bundle
@@ -17,19 +17,6 @@ from edgekube.install.firmware.card import CardSettings
 from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.filesystem.files import read_user_text
 
-FLAGS = (
-    "name",
-    "role",
-    "server",
-    "token_file",
-    "insecure_join",
-    "bundle",
-    "arch",
-    "ssh_key",
-    "wifi",
-    "wifi_country",
-    "wifi_password_file",
-)
 PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
 SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
 
@@ -126,7 +113,10 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def flags_used(options: argparse.Namespace) -> list[str]:
     """Return the flags for an SD card's first boot that appear on the command line."""
-    return [f"--{name.replace('_', '-')}" for name in FLAGS if getattr(options, name) is not None]
+    parser = argparse.ArgumentParser(add_help=False)
+    add(parser)
+    given = (each for each in arguments_of(parser) if getattr(options, each.dest) is not None)
+    return [each.option_strings[0] for each in given]
 
 
 def node_names(options: argparse.Namespace) -> list[str]:

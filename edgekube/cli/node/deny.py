@@ -2,7 +2,7 @@
 
 import argparse
 
-from edgekube.cli.node.join_requests import list_applications, select_application, set_decision
+from edgekube.cli.node.join_requests import BOARD_HELP, list_applications, select_application, set_decision
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import Session
 
@@ -23,15 +23,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         edgekube node deny --all
         """,
     )
-    parser.add_argument(
-        "boards",
-        nargs="*",
-        metavar="CODE|NAME",
-        help=(
-            "the name or the verification code of a board that is waiting for approval. "
-            "`edgekube node list` shows both"
-        ),
-    )
+    parser.add_argument("boards", nargs="*", metavar="CODE|NAME", help=BOARD_HELP)
     parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")
 
 

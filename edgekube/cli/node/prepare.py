@@ -13,7 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from edgekube.cli.node import card_flags
-from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.output import add_json_output
+from edgekube.cli.parsing import UsageError, add_dry_run, describe
 from edgekube.cli.progress import Progress
 from edgekube.host.board.boot_folder import is_boot_folder
 from edgekube.host.board.system_files import SystemFiles
@@ -71,22 +72,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="LIST",
         help=f"a comma-separated list of the parts to skip: {', '.join(parts)} (default: none)",
     )
-    parser.add_argument(
-        "--dry-run",
-        action="store_true",
-        help="print a diff of the files that would change, and change nothing",
-    )
+    add_dry_run(parser)
     parser.add_argument(
         "--undo",
         action="store_true",
         help="undo the preparation by restoring the files that this command changed",
     )
-    parser.add_argument(
-        "-o",
-        "--output",
-        choices=["json"],
-        help="a machine-readable format to print instead of text (default: none)",
-    )
+    add_json_output(parser)
     parser.add_argument(
         "--root",
         type=Path,

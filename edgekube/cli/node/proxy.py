@@ -15,7 +15,7 @@ from pathlib import Path
 from edgekube.api.edge import node_ssh
 from edgekube.api.errors import Forbidden, NotFound, ServiceUnavailable, Timeout
 from edgekube.cli.names import node_name, select
-from edgekube.cli.parsing import UsageError, argument_type, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
 from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
@@ -65,12 +65,11 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def add_wait(parser: argparse.ArgumentParser) -> None:
     """Add the option `--wait`."""
-    parser.add_argument(
+    add_duration(
+        parser,
         "--wait",
-        type=duration,
         default="0s",
-        metavar="DURATION",
-        help="how long to retry while the node, its SSH server or the API server is unreachable",
+        text="how long to retry while the node, its SSH server or the API server is unreachable",
     )
 
 

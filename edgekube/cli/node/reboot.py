@@ -7,7 +7,7 @@ from contextlib import suppress
 from edgekube.api.edge import board_annotations
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.cli.names import get_object, node_name
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
@@ -30,12 +30,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     parser.add_argument("node", type=node_name, help="the name of the node")
-    parser.add_argument(
+    add_duration(
+        parser,
         "--wait",
-        type=duration,
         default="10m",
-        metavar="DURATION",
-        help="how long to wait until the node is back, or 0 to return immediately",
+        text="how long to wait until the node is back, or 0 to return immediately",
     )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.node.prepare import apply_plan
-from edgekube.cli.parsing import UsageError, describe, duration
+from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, describe
 from edgekube.host.board.boot_folder import find_boot_folder
 from edgekube.host.board.checks import cgroups
 from edgekube.host.board.system_files import SystemFiles
@@ -61,19 +61,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="reboot and start the trial boot now (default: start it at the next boot)",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--timeout",
-        type=duration,
         default=default.timeout_seconds,
-        metavar="DURATION",
-        help="how long the node may take to become healthy after the trial boot (default: 10m)",
+        text="how long the node may take to become healthy after the trial boot (default: 10m)",
     )
-    parser.add_argument(
+    add_duration(
+        parser,
         "--settle",
-        type=duration,
         default=default.settle_seconds,
-        metavar="DURATION",
-        help="how long the node must stay healthy for the trial boot to succeed (default: 30s)",
+        text="how long the node must stay healthy for the trial boot to succeed (default: 30s)",
     )
     parser.add_argument(
         "--new-root",
@@ -102,11 +100,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     actions.add_argument("--resume", action="store_true", help=argparse.SUPPRESS)
-    parser.add_argument(
-        "--dry-run",
-        action="store_true",
-        help="print a diff of the files that would change, and change nothing",
-    )
+    add_dry_run(parser)
     parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
     parser.set_defaults(output="")
 

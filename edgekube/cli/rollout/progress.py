@@ -13,7 +13,7 @@ from edgekube.api.helpers.rollouts import Workload, remaining_work, rollout_obst
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
-from edgekube.cli.parsing import UsageError, deadline_after, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.rollout import workloads
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
@@ -63,13 +63,7 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         default=True,
         help="wait until the rollout ends",
     )
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default=0.0,
-        metavar="DURATION",
-        help="how long --watch waits, or 0 for no limit",
-    )
+    add_duration(parser, "--timeout", default=0.0, text="how long --watch waits, or 0 for no limit")
     parser.add_argument(
         "--all-nodes", action="store_true", help="print one row for each node instead of grouping them"
     )

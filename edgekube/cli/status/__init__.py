@@ -18,6 +18,7 @@ from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.errors import StatusError
 from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
+from edgekube.cli.output import add_json_output
 from edgekube.cli.parsing import UsageError, add_api_options, add_cluster_dir, add_namespace, describe
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
 from edgekube.cli.status.cluster import check_cluster
@@ -75,12 +76,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="with --local, also fail if this machine's agent cannot reach the server",
     )
     add_cluster_dir(parser)
-    parser.add_argument(
-        "-o",
-        "--output",
-        choices=("json",),
-        help="a machine-readable format to print instead of text (default: none)",
-    )
+    add_json_output(parser)
     parser.add_argument(
         "--gate", action="store_true", help="like --local, but only for failures that roll back an upgrade"
     )

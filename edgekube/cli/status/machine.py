@@ -28,6 +28,7 @@ from edgekube.install import (
     systemd,
     units,
 )
+from edgekube.install.firmware.preparation import logged
 from edgekube.install.install import ObservedServices, outdated_units
 from edgekube.install.local import health, installation, preflight, sandbox, supervisor
 from edgekube.install.settings import AGENT, SANDBOX, SERVER, Settings
@@ -87,7 +88,7 @@ def fix_machine(report: StatusReport, options: argparse.Namespace) -> bool:
     else:
         steps = fixes.plan_fixes(preflight.failures_of(settings.in_effect(), BEFORE_UP, remember=False), root)
     if steps:
-        apply_steps(steps, options, log=None if options.undo else fixes.undo_log(root))
+        apply_steps(steps if options.undo else logged(steps, fixes.undo_log(root)), options)
     report.rows["To change" if options.dry_run else "Changed"] = (
         f"{', '.join(step.summary for step in steps)} (takes effect after a reboot)"
         if steps

@@ -20,7 +20,7 @@ from edgekube.api.edge.users import NAMESPACE
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
-from edgekube.cli.parsing import UsageError, add_namespace, describe, duration
+from edgekube.cli.parsing import UsageError, add_duration, add_namespace, describe
 from edgekube.cli.session import Session
 from edgekube.cli.token import current_authority
 from edgekube.client import kubeconfig
@@ -68,9 +68,7 @@ def add_add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     add_namespace(parser, "the namespace in which the user gets the role (default: all namespaces)")
-    parser.add_argument(
-        "--ttl", type=duration, default="90d", metavar="DURATION", help="how long the kubeconfig is valid"
-    )
+    add_duration(parser, "--ttl", default="90d", text="how long the kubeconfig is valid")
     parser.add_argument(
         "-o",
         "--output",

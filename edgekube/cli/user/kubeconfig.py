@@ -9,7 +9,7 @@ from typing import Any
 
 from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.output import as_yaml
-from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.parsing import UsageError, add_cluster_dir, describe
 from edgekube.cli.session import local_data_dir
 from edgekube.client import kubeconfig
 from edgekube.config.paths import LAB_STATE, ServerPaths
@@ -40,16 +40,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         edgekube user kubeconfig --from cluster.yaml --merge
         """,
     )
-    parser.add_argument(
-        "--data-dir",
-        type=Path,
-        default=local_data_dir(),
-        metavar="DIR",
-        help=(
-            "the cluster's data directory, as passed to `edgekube up` (default: the installed one, or "
-            "`/var/lib/edgekube`)"
-        ),
-    )
+    add_cluster_dir(parser)
     parser.add_argument(
         "--merge",
         action="store_true",
@@ -88,10 +79,11 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> None:
     """Print the admin kubeconfig, or merge it into the user's kubeconfig."""
-    paths = ServerPaths(options.data_dir / "server")
+    data_dir = Path(options.data_dir or local_data_dir())
+    paths = ServerPaths(data_dir / "server")
     has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises PermissionError
     # A lab's virtual IP exists only inside the lab. On the host's network, it may belong to another device.
-    uses_virtual_ip = has_virtual_ip and not (options.data_dir.resolve().parent / LAB_STATE).exists()
+    uses_virtual_ip = has_virtual_ip and not (data_dir.resolve().parent / LAB_STATE).exists()
     source = options.source or (paths.remote_kubeconfig if uses_virtual_ip else paths.kubeconfig)
     text = _read(source)
     merging = options.merge or options.into

@@ -14,7 +14,7 @@ from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import add_yes
 from edgekube.cli.names import not_found, optional_node_name, parse_name, select
-from edgekube.cli.parsing import UsageError, deadline_after, duration
+from edgekube.cli.parsing import UsageError, add_duration, deadline_after
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
@@ -58,13 +58,7 @@ def add_request_options(parser: argparse.ArgumentParser) -> None:
         metavar="NODE",
         help="the node on which pods use the volume afterward (default: the server selects one)",
     )
-    parser.add_argument(
-        "--timeout",
-        type=duration,
-        default=0.0,
-        metavar="DURATION",
-        help="how long to wait for the result, or 0 for no limit",
-    )
+    add_duration(parser, "--timeout", default=0.0, text="how long to wait for the result, or 0 for no limit")
 
 
 def add_replacement_options(parser: argparse.ArgumentParser) -> None:

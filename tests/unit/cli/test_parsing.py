@@ -65,7 +65,6 @@ def test_options_may_appear_between_positional_arguments():
         ("up --port 700000", "argument --port: '700000' is not a port number"),
         ("up --name a/b", "argument --name: 'a/b' is not a valid name. Use at most 63 lowercase"),
         ("up --node-name a_b", "argument --node-name: 'a_b' is not a valid node name"),
-        ("up --agent-flag=--nope", "--agent-flag: unknown option: --nope"),
         ("agent --server 10.0.0.1", "must be https://HOST:6443"),
         ("apply -f /nowhere/x.yaml", "/nowhere/x.yaml: No such file or directory"),
     ],
