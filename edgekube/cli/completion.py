@@ -114,34 +114,26 @@ def _add_arguments(command: Command, parser: argparse.ArgumentParser) -> None:
 def _complete_names(parser: argparse.ArgumentParser) -> None:
     """Attach completers to the arguments that take resource, pod or namespace names."""
     for action in arguments_of(parser):
-        if action.dest in {"what", "pod"}:
+        if action.dest in {"what", "pod", "namespace"}:
             action.completer = _names  # type: ignore[attr-defined]
-        elif action.dest == "namespace":
-            action.completer = _namespaces  # type: ignore[attr-defined]
 
 
 def _names(
     prefix: str, parsed_args: argparse.Namespace, action: argparse.Action, **_more: Any
 ) -> Iterable[str]:
-    """Return shell completions for an argument that names a pod or a resource.
+    """Return shell completions for an argument that names a namespace, a pod or a resource.
 
-    A pod argument completes to pod names. Other arguments complete to resource types, or to object names if a
-    type was already entered.
+    A resource argument completes to resource types, or to object names if a type was already entered.
     """
     from edgekube.cli.session import open_session  # noqa: PLC0415 - needed only to query the server
 
     typed = [word for word in getattr(parsed_args, action.dest, None) or () if word != prefix]
     with open_session(parsed_args) as session:
+        if action.dest == "namespace":
+            return session.names("/api/v1/namespaces")
         if action.dest == "pod":
             return session.names(session.pods.path(session.namespace))
         if typed:
             (ref, *_) = session.refs(typed[:1])
             return session.names(session.path(ref))
         return [resource.plural for resource in session.discovery if "list" in resource.verbs]
-
-
-def _namespaces(parsed_args: argparse.Namespace, **_more: Any) -> Iterable[str]:
-    from edgekube.cli.session import open_session  # noqa: PLC0415
-
-    with open_session(parsed_args) as session:
-        return session.names("/api/v1/namespaces")

@@ -14,7 +14,7 @@ from edgekube.cli.hints import ssh_tunnel_advice
 from edgekube.cli.parsing import UsageError, add_namespace, describe
 from edgekube.cli.session import Session
 from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH
-from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.net.hosts import is_loopback, url_host
 
 PORT = 8446
 ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -93,9 +93,7 @@ def _print_link(session: Session, namespace: str) -> None:
     link = session.client.send("POST", DASHBOARD_LINK_PATH, {"namespace": namespace})
     host = urlsplit(session.client.config.server).hostname or ""
     host = link["address"] if is_loopback(host) else host
-    url = (
-        f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/{_fragment(link['code'], namespace)}"
-    )
+    url = f"https://{url_host(host)}:{link['port']}/{_fragment(link['code'], namespace)}"
     if is_loopback(host):
         print(
             "This link works only on this computer, because the server has only a loopback address. If "

@@ -306,18 +306,14 @@ def _add_machine(parser: argparse.ArgumentParser, action: str) -> None:
 
 
 def _selected_lab(options: argparse.Namespace) -> Path:
-    need_root("lab", options.action)
-    return _directory(options)
-
-
-def _directory(options: argparse.Namespace) -> Path:
     """Return the directory of the selected `edgekube lab` test cluster.
 
     If none is selected and only one exists, return its directory.
 
     Raises:
-        UsageError: It is unclear which test cluster is meant.
+        UsageError: The user is not root, or it is unclear which test cluster is meant.
     """
+    need_root("lab", options.action)
     if options.directory:
         return Path(options.directory).absolute()
     name = options.name or NAME

@@ -14,6 +14,7 @@ from edgekube.lib.errors import EdgekubeError, leaf_exceptions
 
 LOCAL_SERVER = "The connection to the server 127.0.0.1:"
 LOCAL_DATA = "/var/lib/edgekube/server"
+OWN_VERSION = ("kubectl", "version", "--client")
 SERVICE_COMMANDS = frozenset(each.name for each in SERVICES)
 
 
@@ -42,7 +43,7 @@ def _run_kubectl_command(words: Sequence[str]) -> int:
         if name == "version" and not any(
             word.startswith(("-o", "--output", "-h", "--help")) for word in rest
         ):
-            _print_own_version()
+            _run_own_command(OWN_VERSION)
         return kubectl.run(program, words, command=name)
     if name and name not in {"rollout", *(each.name for each in BUILT_IN)}:
         raise UsageError(
@@ -74,17 +75,10 @@ def _run_own_command(words: Sequence[str]) -> int:
         raise NotSupported(f"{message}{hint}\n{rest}".rstrip()) from error
 
 
-def _print_own_version() -> None:
-    from edgekube.cli.kubectl.version import print_own_version  # noqa: PLC0415 - commands are imported on use
-
-    print_own_version()
-
-
 def _run_without_command(words: Sequence[str]) -> int:
     """Handle `--version` and `--help`. Other flags without a command are an error."""
     if "--version" in words:
-        _print_own_version()
-        return 0
+        return _run_own_command(OWN_VERSION)
     unknown = [word for word in words if word not in {"-h", "--help"}]
     _run_own_command(["help"])
     return 1 if unknown else 0

@@ -7,7 +7,6 @@ the server's own broker. The settings of each external broker and each dashboard
 import argparse
 import secrets
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,8 +18,9 @@ from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_duration, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
 from edgekube.server.dashboards.mqtt import settings
 from edgekube.server.dashboards.mqtt.settings import (
     BROKER_PREFIX,
@@ -297,10 +297,7 @@ def _save(session: Session, name: str, *, kind: str, values: Mapping[str, str]) 
         return session.client.send("POST", SECRETS, body)
     except AlreadyExists:
         secret = session.client.send("PUT", f"{SECRETS}/{name}", body)
-        print(
-            f'Warning: secret "{name}" replaced. Its previous password and allowed commands no longer apply',
-            file=sys.stderr,
-        )
+        warn(f'secret "{name}" replaced. Its previous password and allowed commands no longer apply')
         return secret
 
 
@@ -319,17 +316,15 @@ def _state(session: Session, secret: Any) -> tuple[str, str]:
 def _wait(session: Session, secret: Any, *, seconds: float) -> str:
     if not seconds:
         return "saved"
-    deadline = time.monotonic() + seconds
     with Progress("Waiting for the server's MQTT connection"):
-        while (state := _state(session, secret))[0] != "Connected":
-            if time.monotonic() > deadline:
-                raise UsageError(
-                    f"the server is not connected to the MQTT broker: {state[1]}\n"
-                    "The settings are saved, and the "
-                    "server keeps trying. To check, run: edgekube mqtt list"
-                )
-            time.sleep(0.25)
-    return state[1]
+        for _ in poll(seconds, interval=0.25):
+            reason, message = _state(session, secret)
+            if reason == "Connected":
+                return message
+    raise UsageError(
+        f"the server is not connected to the MQTT broker: {message}\n"
+        "The settings are saved, and the server keeps trying. To check, run: edgekube mqtt list"
+    )
 
 
 def run_ca(session: Session, _options: argparse.Namespace) -> None:

@@ -5,6 +5,7 @@ import json
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from edgekube.cli.terminal import escape_controls
@@ -17,11 +18,6 @@ TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 def as_json(tree: Any) -> str:
     """Format a value as indented JSON with sorted keys."""
     return json.dumps(tree, indent=4, ensure_ascii=False, sort_keys=True) + "\n"
-
-
-def as_yaml(tree: Any) -> str:
-    """Format a value as YAML, with kubectl's quoting and multi-line strings as blocks."""
-    return yaml.dump(tree)
 
 
 def add_output(parser: argparse.ArgumentParser, *more_formats: str) -> None:
@@ -43,7 +39,7 @@ def add_json_output(parser: argparse.ArgumentParser) -> None:
 
 def print_data(options: argparse.Namespace, tree: Any) -> bool:
     """Print a value and return True if `--output` selects JSON or YAML. Otherwise, return False."""
-    if formatter := {"json": as_json, "yaml": as_yaml}.get(options.output):
+    if formatter := {"json": as_json, "yaml": yaml.dump}.get(options.output):
         sys.stdout.write(formatter(tree))
     return formatter is not None
 
@@ -107,7 +103,7 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     On a terminal the table is colored, unless NO_COLOR is set.
     """
     colored = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-    sys.stdout.write((colored_table if colored else plain_table)(header, rows))
+    sys.stdout.write(format_table(header, rows, colored=colored))
 
 
 GREEN = "32"
@@ -137,38 +133,19 @@ COLORS = {
 }
 
 
-def column_widths(lines: Sequence[Sequence[str]]) -> list[int]:
-    """Return the width of each column, including its padding.
+def format_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, colored: bool = False) -> str:
+    """Format a table with aligned columns. `colored` adds a bold header and colored status values.
 
-    As in kubectl, the padding is three spaces and the minimum width is six.
+    As in kubectl, the padding is three spaces and the minimum width of a column is six.
     """
-    return [max(*map(len, column), 3) + 3 for column in zip(*lines, strict=True)]
+    lines = [list(map(escape_controls, line)) for line in (header, *rows)]
+    widths = [max(*map(len, column), 3) + 3 for column in zip(*lines, strict=True)]
 
+    def padded(cell: str, width: int, *, is_header: bool) -> str:
+        style = BOLD if is_header else COLORS.get(cell)
+        return (f"\x1b[{style}m{cell}\x1b[0m" if colored and style else cell) + " " * (width - len(cell))
 
-def colored_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format a table like `plain_table`, with a bold header and colored status values."""
-    lines = _escaped((header, *rows))
-    widths = column_widths(lines)
-    codes = [[BOLD] * len(header), *([COLORS.get(cell, "") for cell in row] for row in rows)]
     return "".join(
-        "".join(
-            (f"\x1b[{code}m{cell}\x1b[0m" if code else cell) + " " * (width - len(cell))
-            for cell, code, width in zip(line, line_codes, widths, strict=True)
-        ).rstrip()
-        + "\n"
-        for line, line_codes in zip(lines, codes, strict=True)
+        "".join(map(partial(padded, is_header=number == 0), line, widths)).rstrip() + "\n"
+        for number, line in enumerate(lines)
     )
-
-
-def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format a table with space-aligned columns, as kubectl does."""
-    lines = _escaped((header, *rows))
-    widths = column_widths(lines)
-    return "".join(
-        "".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() + "\n"
-        for line in lines
-    )
-
-
-def _escaped(lines: Sequence[Sequence[str]]) -> list[list[str]]:
-    return [list(map(escape_controls, line)) for line in lines]

@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Self
 
@@ -17,6 +18,15 @@ from edgekube.lib.formats.duration import format_age
 TERMINAL_INTERVAL_SECONDS = 0.5
 LOG_INTERVAL_SECONDS = 10.0
 ERASE_LINE = "\r\x1b[K"
+
+
+def poll(seconds: float, *, interval: float) -> Iterator[None]:
+    """Yield at once, and then after each `interval` until `seconds` have passed."""
+    deadline = time.monotonic() + seconds
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(interval)
+        yield
 
 
 class Progress:

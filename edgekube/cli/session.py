@@ -2,14 +2,13 @@
 
 import argparse
 import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.terminal import escape_controls
+from edgekube.cli.terminal import warn
 from edgekube.client import kubeconfig
 from edgekube.client.discovery import ApiResource, Discovery, UnknownResource
 from edgekube.client.errors import KubeconfigError
@@ -124,10 +123,8 @@ class Session:
         """Resolve arguments such as `pod/a pod/b`, `pod a b`, `pods,services` or `all`.
 
         Raises:
-            UsageError: There are no arguments, or only some of them have the form TYPE/NAME.
+            UsageError: Only some of the arguments have the form TYPE/NAME.
         """
-        if not words:
-            raise UsageError("specify a resource, such as `pods`, `deployment/web` or `all`")
         if any("/" in word for word in words):
             pairs = [word.partition("/") for word in words]
             if not all(kind and name for kind, _, name in pairs):
@@ -147,26 +144,9 @@ class Session:
                 return members
             raise
 
-    def objects(self, words: Sequence[str]) -> list[ResourceRef]:
-        """Resolve arguments that must each identify one object.
-
-        Raises:
-            UsageError: An argument has a resource type but no object name.
-        """
-        refs = self.refs(words)
-        if any(not ref.name for ref in refs):
-            raise UsageError("specify the name of an object, such as deployment/web")
-        return refs
-
-    def path(self, ref: ResourceRef, subresource: str = "", *, all_namespaces: bool = False) -> str:
-        """Return the URL path for a resource type or an object.
-
-        Args:
-            ref: The resource type and the optional object name.
-            subresource: A subresource such as "log", or "" for none.
-            all_namespaces: Address all namespaces instead of the session's namespace.
-        """
-        return ref.resource.path("" if all_namespaces else self.namespace, ref.name, subresource)
+    def path(self, ref: ResourceRef, *, all_namespaces: bool = False) -> str:
+        """Return the URL path of a resource type or an object, by default in the session's namespace."""
+        return ref.resource.path("" if all_namespaces else self.namespace, ref.name)
 
     @property
     def pods(self) -> ApiResource:
@@ -179,12 +159,8 @@ def open_session(options: argparse.Namespace) -> Iterator[Session]:
     """Open a session with the API server that the command-line options select."""
     config = load_client_config(options)
     seconds = getattr(options, "request_timeout", 0.0) or 60.0
-    with RestClient(config, seconds=min(seconds, MAX_TIMEOUT_SECONDS), on_warning=_print_warning) as client:
+    with RestClient(config, seconds=min(seconds, MAX_TIMEOUT_SECONDS), on_warning=warn) as client:
         yield Session(client, options.namespace or config.namespace)
-
-
-def _print_warning(text: str) -> None:
-    print(f"Warning: {escape_controls(text)}", file=sys.stderr)
 
 
 def open_server_session(options: argparse.Namespace) -> AbstractContextManager[Session]:

@@ -1,7 +1,6 @@
 """Implement `edgekube admin etcd`, which lists the etcd members or removes a server."""
 
 import argparse
-import time
 from typing import Any
 
 from edgekube.api.errors import NotFound
@@ -9,7 +8,7 @@ from edgekube.cli.commands import API, Command
 from edgekube.cli.names import parse_name
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, add_duration, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session, open_server_session
 from edgekube.config.paths import SERVERS_PATH
 from edgekube.lib.errors import EdgekubeError
@@ -130,8 +129,7 @@ def _members(options: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
-    deadline = time.monotonic() + options.timeout
-    while True:
+    for _ in poll(options.timeout, interval=POLL_SECONDS):
         try:
             members = _members(options)
         except EdgekubeError as error:
@@ -145,12 +143,10 @@ def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
             ]
             if not problems and len(members) >= options.wait:
                 return members
-        if time.monotonic() > deadline:
-            raise UsageError(
-                f"timed out waiting for {options.wait} healthy members: "
-                f"{'; '.join(problems) or 'too few members have joined'}"
-            )
-        time.sleep(POLL_SECONDS)
+    raise UsageError(
+        f"timed out waiting for {options.wait} healthy members: "
+        f"{'; '.join(problems) or 'too few members have joined'}"
+    )
 
 
 def _row(member: dict[str, Any]) -> list[str]:

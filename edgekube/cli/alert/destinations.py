@@ -5,13 +5,12 @@ import getpass
 import re
 import secrets
 import sys
-import time
 
 from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE
 from edgekube.cli.names import parse_name, select
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.server.alerts.settings import NAME_PREFIX, Destination, parse_destination
 
@@ -182,7 +181,7 @@ def _service(url: str, *, is_heartbeat: bool) -> str:
 def _test(session: Session, name: str) -> int:
     """Request a test, print its result, and return the exit code."""
     patch = {"stringData": {"test": secrets.token_hex(8)}}
-    session.client.send("PATCH", _path(name), patch, content_type="application/merge-patch+json")
+    session.patch(_path(name), patch)
     error = _wait_for_test(session, name)
     print(f'alert "{name}" failed: {error}' if error else f'alert "{name}" works')
     return 1 if error else 0
@@ -190,11 +189,9 @@ def _test(session: Session, name: str) -> int:
 
 def _wait_for_test(session: Session, name: str) -> str:
     """Return the error of the requested test, or "" if it has succeeded."""
-    deadline = time.monotonic() + TEST_SECONDS
     with Progress(f"Waiting for the server to test {name}"):
-        while time.monotonic() < deadline:
+        for _ in poll(TEST_SECONDS, interval=POLL_SECONDS):
             destination = parse_destination(name, session.get(_path(name))["data"])
             if destination.status.test == destination.test:
                 return destination.status.error or ""
-            time.sleep(POLL_SECONDS)
     return "the server has not reported a result. To find the cause, run: edgekube status"

@@ -187,9 +187,7 @@ def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_se
     pending = {each.metadata.name for each in volumes}
     patch = {"spec": {"backupRequest": request}}
     for name in pending:
-        session.client.send(
-            "PATCH", LOCAL_VOLUMES.path("", name), patch, content_type="application/merge-patch+json"
-        )
+        session.patch(LOCAL_VOLUMES.path("", name), patch)
     failures = []
     waiting: list[str] = []
     with Progress("Backing up") as progress:

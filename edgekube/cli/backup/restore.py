@@ -16,7 +16,7 @@ from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, deadline_after, describe
 from edgekube.cli.session import Session
-from edgekube.cli.terminal import escape_controls
+from edgekube.cli.terminal import warn
 from edgekube.cli.volume import requests
 from edgekube.cli.volume.requests import POLL_SECONDS, VolumeError, claim_of
 from edgekube.lib.clock import parse_datetime, parse_time
@@ -183,7 +183,7 @@ def _volumes_to_restore(session: Session, selection: catalog.Selection, *, node:
     if not volumes:
         raise UsageError("\n".join(notes) or "no selected claim has a local-path volume to restore")
     for note in notes:
-        print(f"Warning: {escape_controls(note)}", file=sys.stderr)
+        warn(note)
     return volumes
 
 
@@ -225,16 +225,9 @@ def _restore(
     failures = []
     sent = []
     for volume, backup in selected:
-        source = "" if backup.volume == volume.metadata.name else backup.volume
         try:
             request_id = requests.send_request(
-                session,
-                volume,
-                action="Restore",
-                node=options.to,
-                backup=backup.id,
-                source_volume=source,
-                discard_standby=options.discard_standby,
+                session, volume, action="Restore", options=options, backup=backup
             )
             sent.append((volume, request_id))
         except VolumeError as error:

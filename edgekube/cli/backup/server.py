@@ -29,6 +29,7 @@ from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.server_directory import add_server_directory, server_directory
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
+from edgekube.cli.terminal import warn
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
@@ -244,7 +245,7 @@ def restore_server(options: argparse.Namespace) -> None:
             listed, access = _with_configured_destination(paths, listed)
         backup = select_server_backup(name, listed, before=options.before)
         if listed.error:
-            print(f"Warning: only local snapshots were considered: {listed.error}", file=sys.stderr)
+            warn(f"only local snapshots were considered: {listed.error}")
         file = Path(backup.path or Path(folder, short_id(backup)))
         if not backup.path:
             file.write_bytes(_download(access, backup))

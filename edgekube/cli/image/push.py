@@ -15,7 +15,7 @@ from edgekube.cli.names import require_namespace
 from edgekube.cli.parsing import UsageError, add_duration, add_namespace, deadline_after, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import METADATA_LIST, Session
-from edgekube.cli.terminal import escape_controls
+from edgekube.cli.terminal import escape_controls, warn
 
 ARCHIVE_NAME = re.compile(r"\.(tar(\.\w+)?|tgz|tbz|tzst)$")
 ENGINES = ("docker", "podman")
@@ -180,12 +180,11 @@ def _run(command: Sequence[str], *, stdout: int = subprocess.DEVNULL) -> str:
 
 
 def _warn_of_moved_tag(image: str) -> None:
-    warning = (
-        f"warning: this push replaced another image named {image}. Containers get the new image when they "
+    warn(
+        f"this push replaced another image named {image}. Containers get the new image when they "
         "restart, regardless of rollout waves, and a rollback cannot restore the earlier one. To go back, "
         "push the earlier image again. To keep rollbacks working, give each version its own tag."
     )
-    print(escape_controls(warning), file=sys.stderr)
 
 
 def _warn_of_missing_architectures(session: Session, platforms: Sequence[str]) -> None:
@@ -196,8 +195,7 @@ def _warn_of_missing_architectures(session: Session, platforms: Sequence[str]) -
         return
     needed = {node["metadata"].get("labels", {}).get("kubernetes.io/arch", "") for node in nodes}
     for architecture in sorted(needed - {"", *(platform.split("/")[1] for platform in platforms)}):
-        warning = (
-            f"warning: the image is built for {', '.join(platforms)}, so the cluster's {architecture} nodes "
+        warn(
+            f"the image is built for {', '.join(platforms)}, so the cluster's {architecture} nodes "
             f"cannot run it. To run it there, build it with --platform linux/{architecture}."
         )
-        print(escape_controls(warning), file=sys.stderr)

@@ -10,7 +10,6 @@ uses client-side apply, and a user may alternate between the two on one object. 
 """
 
 import argparse
-import sys
 from typing import Any
 
 from edgekube.api.errors import Conflict, NotFound, StatusError
@@ -18,6 +17,7 @@ from edgekube.api.helpers.last_applied import FIELD_MANAGER, claim_removed_field
 from edgekube.cli.kubectl.manifests import Manifest, add_file_options, locate, read_manifests
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import Session, open_session
+from edgekube.cli.terminal import warn
 from edgekube.client.discovery import UnknownResource
 
 CLAIM_ATTEMPTS = 5
@@ -99,9 +99,7 @@ def _apply(session: Session, path: str, *, configuration: Manifest) -> str:
         return "created"
     if after["metadata"].get("deletionTimestamp"):
         name = after["metadata"]["name"]
-        print(
-            f"Warning: Detected changes to resource {name} which is currently being deleted.", file=sys.stderr
-        )
+        warn(f"Detected changes to resource {name} which is currently being deleted.")
     return "unchanged" if _content(before) == _content(after) else "configured"
 
 
@@ -124,7 +122,7 @@ def _claim_removed_fields(session: Session, path: str, *, configuration: Manifes
             "metadata": {"managedFields": entries, "resourceVersion": live["metadata"]["resourceVersion"]}
         }
         try:
-            session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+            session.patch(path, patch)
         except Conflict:
             attempts_left -= 1
             if not attempts_left:

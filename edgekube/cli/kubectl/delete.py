@@ -5,7 +5,6 @@ The flags and messages follow `pkg/cmd/delete/delete.go` of kubectl.
 
 import argparse
 import math
-import sys
 import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -22,6 +21,7 @@ from edgekube.cli.parsing import (
     duration,
 )
 from edgekube.cli.session import ResourceRef, Session, open_session
+from edgekube.cli.terminal import warn
 from edgekube.client.discovery import UnknownResource
 
 POLL_SECONDS = 0.2
@@ -33,7 +33,7 @@ PROPAGATION_POLICIES = {
     "false": "Orphan",
 }
 FORCE_WARNING = (
-    "Warning: Immediate deletion does not wait for confirmation that the running resource has been "
+    "Immediate deletion does not wait for confirmation that the running resource has been "
     "terminated. The resource may continue to run on the cluster indefinitely."
 )
 
@@ -137,7 +137,7 @@ def run(options: argparse.Namespace) -> None:
     body = _delete_options(options)
     forced = body.get("gracePeriodSeconds") == 0
     if forced:
-        print(FORCE_WARNING, file=sys.stderr)
+        warn(FORCE_WARNING)
     ignore_not_found = options.ignore_not_found
     if ignore_not_found is None:
         ignore_not_found = options.all or options.selector
@@ -146,10 +146,7 @@ def run(options: argparse.Namespace) -> None:
     with open_session(options) as session:
         targets = list(_targets(session, options, errors=errors))
         if options.namespace and any(not target.namespace for target in targets):
-            print(
-                "Warning: deleting cluster-scoped resources, not scoped to the provided namespace",
-                file=sys.stderr,
-            )
+            warn("deleting cluster-scoped resources, not scoped to the provided namespace")
         for target in targets:
             try:
                 uids[target] = _delete(session, target, body=body)

@@ -22,6 +22,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.cli.names import node_name
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
@@ -194,7 +195,7 @@ def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) 
     if refusals := [f"cannot delete {each.refusal}: {names[each]}" for each in groups if each.refusal]:
         raise UsageError("\n".join(refusals))
     if warnings := [f"{each.warning}: {names[each]}" for each in groups if each.warning]:
-        print(f"Warning: {'; '.join(warnings)}", file=sys.stderr)
+        warn("; ".join(warnings))
     return [pod for verdict, pods in groups.items() if verdict.evict for pod in pods]
 
 
@@ -247,7 +248,7 @@ def _evict(session: Session, pod: Pod) -> str:
 
 
 def _set_unschedulable(session: Session, nodes: Sequence[str], *, unschedulable: bool) -> None:
-    for ref in session.objects(["nodes", *nodes]):
+    for ref in session.refs(["nodes", *nodes]):
         already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == unschedulable
         if not already:
             patch = {"spec": {"unschedulable": unschedulable or None}}

@@ -129,7 +129,7 @@ def _print_tables(responses: Responses, options: argparse.Namespace, *, with_typ
             tables.setdefault(resource, (header, []))[1].append(cells)
     for index, (header, rows) in enumerate(tables.values()):
         if options.no_headers:
-            print(output.plain_table(rows[0], rows[1:]), end="")
+            print(output.format_table(rows[0], rows[1:]), end="")
             continue
         if index:
             print()
@@ -148,5 +148,4 @@ def _print_objects(responses: Responses, options: argparse.Namespace, *, single:
     if options.output == "name" or (not items and (single or options.ignore_not_found)):
         return
     as_list = {"apiVersion": "v1", "items": items, "kind": "List", "metadata": {"resourceVersion": ""}}
-    render = output.as_json if options.output == "json" else output.as_yaml
-    print(render(items[0] if single else as_list), end="")
+    output.print_data(options, items[0] if single else as_list)

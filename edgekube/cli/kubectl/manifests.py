@@ -56,7 +56,8 @@ def read_manifests(names: Iterable[str], *, recursive: bool) -> Iterator[Manifes
     """Yield every object in the named files and folders. A List yields its items.
 
     Raises:
-        UsageError: A file cannot be read, or an object has no valid apiVersion, kind or name.
+        OSError: A file cannot be read.
+        UsageError: A file is not YAML, or an object has no valid apiVersion, kind or name.
     """
     for name in names:
         for source, text in _texts(name, recursive=recursive):
@@ -106,20 +107,12 @@ def _texts(name: str, *, recursive: bool) -> Iterator[tuple[str, str]]:
     if name.startswith(("http://", "https://")):
         raise NotSupported(f"{name}: reading a URL is not supported. Download the file first.")
     path = Path(name)
+    files = [path]
     if path.is_dir():
         found = sorted(path.rglob("*") if recursive else path.iterdir())
-        for file in found:
-            if file.suffix in SUFFIXES and file.is_file():
-                yield str(file), _read(file)
-        return
-    yield name, _read(path)
-
-
-def _read(path: Path) -> str:
-    try:
-        return _decoded(path.read_bytes(), str(path))
-    except OSError as error:
-        raise UsageError(f"{path}: {error.strerror}") from error
+        files = [file for file in found if file.suffix in SUFFIXES and file.is_file()]
+    for file in files:
+        yield str(file), _decoded(file.read_bytes(), str(file))
 
 
 def _decoded(data: bytes, source: str) -> str:

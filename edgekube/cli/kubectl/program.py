@@ -12,6 +12,7 @@ from pathlib import Path
 from edgekube.cli.commands import BY_NAME
 from edgekube.cli.habits import KUBECTL_COMMANDS
 from edgekube.cli.parsing import split_command, split_command_name
+from edgekube.cli.terminal import warn
 
 COMMANDS_WITHOUT_CLUSTER = frozenset(
     {"", "completion", "config", "kuberc", "kustomize", "options", "plugin", "version"}
@@ -72,7 +73,7 @@ def run(program: Path, words: Sequence[str], *, command: str) -> int:
     files = env["KUBECONFIG"].split(os.pathsep)
     if _needs_kubeconfig(command, words) and not any(map(os.path.lexists, files)):
         # kubectl would only report that it cannot connect to localhost:8080.
-        print(f"Warning: {missing_kubeconfig_message(files)}", file=sys.stderr)
+        warn(missing_kubeconfig_message(files))
     sys.stdout.flush()
     if sys.platform == "win32":
         import subprocess  # noqa: PLC0415 - slow to import, and not needed on Unix

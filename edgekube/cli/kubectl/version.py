@@ -32,12 +32,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> None:
     """Print the versions of edgekube and of the server. This runs when kubectl is not installed."""
-    print_own_version()
+    print(f"edgekube Version: {__version__}", flush=True)
     if not options.client:
         with open_session(options) as session:
             print(f"Server Version: {session.get('/version')['gitVersion']}")
-
-
-def print_own_version() -> None:
-    """Print the version of this program."""
-    print(f"edgekube Version: {__version__}", flush=True)

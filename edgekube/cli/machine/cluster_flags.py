@@ -3,17 +3,15 @@
 import argparse
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from edgekube.cli.machine.host import add_network
 from edgekube.cli.parsing import UsageError, argument_type
+from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.values import dns_label, ip_address_text, node_name, port_number
 from edgekube.host.network.own_address import own_address
-
-if TYPE_CHECKING:
-    from edgekube.install.settings import Settings
+from edgekube.install import settings, systemd
 
 BOARD_MODEL_FILE = Path("/proc/device-tree/model")
 """A file that exists on boards, but not on PCs and virtual machines."""
@@ -95,8 +93,6 @@ def up_options(options: argparse.Namespace) -> UpOptions:
             network namespaces (`--sandbox`).
         EdgekubeError: The cluster's name or saved options are invalid.
     """
-    from edgekube.config import cluster_name, saved_options  # noqa: PLC0415 - imported on use
-
     data_dir = options.data_dir.absolute()
     saved = saved_options.load_options(data_dir)
     paths = ServerPaths(data_dir / "server")
@@ -134,8 +130,6 @@ def existing_cluster(options: argparse.Namespace) -> UpOptions:
     Raises:
         UsageError: `--port` differs from the port of the cluster in `--data-dir`.
     """
-    from edgekube.config import saved_options  # noqa: PLC0415
-
     cluster = up_options(options)
     port = saved_options.load_options(cluster.data_dir).port
     if options.port not in {None, port} and cluster.data_dir.exists():
@@ -146,13 +140,11 @@ def existing_cluster(options: argparse.Namespace) -> UpOptions:
     return cluster
 
 
-def local_installation(data_dir: str | None) -> tuple[UpOptions, "Settings"]:
+def local_installation(data_dir: str | None) -> tuple[UpOptions, settings.Settings]:
     """Return the options of `edgekube up` in a data directory, and the settings of its systemd services.
 
     None selects the default data directory. The settings are empty if systemd does not run the cluster.
     """
-    from edgekube.install import settings, systemd  # noqa: PLC0415 - imported on use
-
     parser = argparse.ArgumentParser()
     add_cluster(parser)
     cluster = existing_cluster(parser.parse_args([f"--data-dir={data_dir}"] if data_dir else []))

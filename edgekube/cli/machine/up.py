@@ -20,6 +20,8 @@ from edgekube.client.errors import KubeconfigError
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.settings import server
+from edgekube.install.local import up, user_kubeconfig
+from edgekube.install.local.preflight import check
 
 if TYPE_CHECKING:
     from edgekube.lab.demo import DemoEndpoint
@@ -60,8 +62,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> None:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
-    from edgekube.install.local import up  # noqa: PLC0415 - imported on use
-    from edgekube.install.local.preflight import check  # noqa: PLC0415
     from edgekube.lab import demo  # noqa: PLC0415 - imported on use
 
     need_root("up")
@@ -120,8 +120,6 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
     Returns:
         True if the cluster is now the current context.
     """
-    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415 - imported on use
-
     merge = ("user", "kubeconfig", "--merge", "--data-dir", str(data_dir))
     if not automatically:
         print(f"To add this cluster to your kubeconfig, run: {sudo_command_line(*merge)}")

@@ -9,13 +9,13 @@ import argparse
 import math
 import subprocess
 import sys
-import time
 from importlib import resources
 from pathlib import Path
 
 from edgekube.cli.hints import program
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, add_duration, describe
+from edgekube.cli.progress import poll
 from edgekube.config.paths import ServerPaths
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.service import upgrade_status
@@ -133,9 +133,8 @@ def _follow(seconds: float) -> int:
 
     This function must import nothing, because dpkg replaces the modules while it runs.
     """
-    deadline = time.monotonic() + seconds
     shown = None
-    while time.monotonic() < deadline:
+    for _ in poll(seconds, interval=POLL_SECONDS):
         is_in_progress = upgrade_status.is_in_progress()
         status = upgrade_status.load()
         if status is None:
@@ -145,7 +144,6 @@ def _follow(seconds: float) -> int:
             shown = status.state
         if not is_in_progress:
             return _exit_code(status)
-        time.sleep(POLL_SECONDS)
     return IN_PROGRESS
 
 

@@ -1,6 +1,5 @@
 """Find the volumes whose data is left behind when boards are removed or replaced."""
 
-import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -10,8 +9,9 @@ from edgekube.api.errors import Forbidden
 from edgekube.api.helpers.persistent_volumes import is_stored_on_node
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
 from edgekube.api.types import core_v1
-from edgekube.cli.output import plain_table
+from edgekube.cli.output import format_table
 from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
 from edgekube.cli.volume.manage import describe_protection, list_summaries
 
 
@@ -32,7 +32,7 @@ def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolu
         nodes = session.get("/api/v1/nodes")["items"] if volumes else ()
         summaries = list_summaries(session)
     except Forbidden as error:
-        print(f"Warning: the volumes of the boards were not checked: {error}", file=sys.stderr)
+        warn(f"the volumes of the boards were not checked: {error}")
         return []
     metas = (node["metadata"] for node in nodes)
     return plan_stranded(
@@ -74,4 +74,4 @@ def plan_stranded(
 
 def stranded_table(volumes: Sequence[StrandedVolume]) -> str:
     """Format volumes as a table that ends with a line break."""
-    return plain_table(("VOLUME", "NODE", "WHAT REMAINS"), volumes)
+    return format_table(("VOLUME", "NODE", "WHAT REMAINS"), volumes)

@@ -1,7 +1,6 @@
 """Find the workload that a `rollout` command names, with its StagedRollout and its revisions."""
 
 import argparse
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -14,7 +13,8 @@ from edgekube.api.helpers.rollouts import Workload
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.api.types import apps_v1
 from edgekube.cli.names import Name, not_found, parse_name
-from edgekube.cli.parsing import NotSupported, UsageError, deadline_after
+from edgekube.cli.parsing import NotSupported, UsageError
+from edgekube.cli.progress import poll
 from edgekube.cli.session import METADATA_LIST, Session
 
 TYPES: dict[str, type[Workload]] = {
@@ -88,8 +88,7 @@ def find(session: Session, words: Sequence[str]) -> Target:
 
 def read(session: Session, name: Name) -> Target:
     """Return a workload and its rollout, after their status describes the latest changes to both."""
-    deadline = deadline_after(MAX_CONTROLLER_DELAY_SECONDS)
-    while time.monotonic() < deadline:
+    for _ in poll(MAX_CONTROLLER_DELAY_SECONDS, interval=POLL_SECONDS):
         workload: Workload = msgspec.convert(session.get(path_of(name)), TYPES[name.kind])
         generation = workload.metadata.generation or 0
         if workload.metadata.annotations.get(POLICY_ANNOTATION):
@@ -100,7 +99,6 @@ def read(session: Session, name: Name) -> Target:
                     return Target(name, workload, rollout)
         elif workload.status is not None and workload.status.observed_generation == generation:
             return Target(name, workload, None)
-        time.sleep(POLL_SECONDS)
     raise NotSupported(f"the server has not processed the latest change of {name}. Check its events")
 
 

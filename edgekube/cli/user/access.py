@@ -22,6 +22,7 @@ from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_duration, add_namespace, describe
 from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
 from edgekube.cli.token import current_authority
 from edgekube.client import kubeconfig
 from edgekube.lib.clock import parse_time
@@ -121,7 +122,7 @@ def run_add(session: Session, options: argparse.Namespace) -> None:
     with suppress(AlreadyExists):
         session.client.send("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE}})
     if _revoke(session, name):
-        _warn(f'user "{name}" was replaced. The previous kubeconfig and roles no longer apply')
+        warn(f'user "{name}" was replaced. The previous kubeconfig and roles no longer apply')
     session.client.send("POST", ACCOUNTS, {"metadata": {"name": name}})
     token_request = {"spec": {"expirationSeconds": int(options.ttl)}}
     token = session.client.send("POST", f"{ACCOUNTS}/{name}/token", token_request)["status"]
@@ -148,9 +149,9 @@ def run_add(session: Session, options: argparse.Namespace) -> None:
         print(summary)
         print(f"Send {file} to the user privately. To test it, run: kubectl --kubeconfig {file} get pods")
     if options.role == "edit" and options.namespace in {"", "kube-system"}:
-        _warn(f"with edit in {_scope(options.namespace)}, the user can take control of the whole cluster")
+        warn(f"with edit in {_scope(options.namespace)}, the user can take control of the whole cluster")
     if is_loopback(urlsplit(server).hostname or ""):
-        _warn(
+        warn(
             f"{server} works only on this computer. For another computer, pass --server https://ADDRESS:PORT"
         )
 
@@ -162,7 +163,7 @@ def run_remove(session: Session, options: argparse.Namespace) -> None:
     if not _revoke(session, options.name):
         raise not_found("user", options.name, (each["name"] for each in _list(session)))
     print(f'user "{options.name}" removed')
-    _warn(
+    warn(
         "the pods, role bindings and ServiceAccount tokens that the user created still work. If the user "
         "only ever had the role view, there are none. Otherwise, if you do not trust the user, delete the "
         "workloads and role bindings that you do not recognize, recreate the ServiceAccounts that the user "
@@ -313,7 +314,3 @@ def _user_name(name: str) -> str:
 
 def _scope(namespace: str) -> str:
     return f"the namespace {namespace}" if namespace else "all namespaces"
-
-
-def _warn(text: str) -> None:
-    print(f"Warning: {text}", file=sys.stderr)

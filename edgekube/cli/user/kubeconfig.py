@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.cli.hints import repeat_with_sudo
-from edgekube.cli.output import as_yaml
 from edgekube.cli.parsing import UsageError, add_cluster_dir, describe
 from edgekube.cli.session import local_data_dir
 from edgekube.client import kubeconfig
 from edgekube.config.paths import LAB_STATE, ServerPaths
+from edgekube.lib.formats import yaml
 
 ALLOWED_FIELDS = {
     "cluster": {"server", "certificate-authority-data"},
@@ -104,7 +104,7 @@ def run(options: argparse.Namespace) -> None:
     if merging:
         _merge(new, options, source=source, server=None if options.source else paths)
     else:
-        sys.stdout.write(as_yaml(kubeconfig.merge_into({}, new)[0]))
+        sys.stdout.write(yaml.dump(kubeconfig.merge_into({}, new)[0]))
 
 
 def _check_foreign(new: Mapping[str, Any], source: Path) -> None:

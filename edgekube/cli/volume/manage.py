@@ -182,9 +182,6 @@ def _replace_data(session: Session, options: argparse.Namespace, *, action: Acti
 
 
 def _perform(session: Session, volume: LocalVolume, *, action: Action, options: argparse.Namespace) -> None:
-    discard_standby = action == "StartEmpty" and options.discard_standby
-    request_id = send_request(
-        session, volume, action=action, node=options.to, discard_standby=discard_standby
-    )
+    request_id = send_request(session, volume, action=action, options=options)
     message = wait_for_result(session, volume, request_id=request_id, timeout_seconds=options.timeout)
     print(escape_controls(message))

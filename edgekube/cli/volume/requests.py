@@ -1,21 +1,22 @@
 """Find the LocalVolume of a claim, request an action on it, and wait for the result."""
 
 import argparse
-import time
+import math
 import uuid
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
 import msgspec
 
+from edgekube.api.edge.backups import Backup
 from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest
 from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import add_yes
 from edgekube.cli.names import not_found, optional_node_name, parse_name, select
-from edgekube.cli.parsing import UsageError, add_duration, deadline_after
-from edgekube.cli.progress import Progress
+from edgekube.cli.parsing import UsageError, add_duration
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.client.errors import Unreachable
 from edgekube.lib.errors import EdgekubeError
@@ -136,10 +137,8 @@ def provision(session: Session, claim: Claim, *, node: str) -> LocalVolume:
         raise VolumeError(f"no node is available for the volume of {claim}. Select one with --to")
     path = f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}"
     patch = {"metadata": {"annotations": {SELECTED_NODE: select("node", node or usable[0], usable)}}}
-    session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
-    deadline = deadline_after(PROVISION_SECONDS)
-    while time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
+    session.patch(path, patch)
+    for _ in poll(PROVISION_SECONDS, interval=POLL_SECONDS):
         name = session.get(path)["spec"].get("volumeName")
         with suppress(NotFound):
             # A failed action returns to the previous data, so the empty directory must exist.
@@ -156,12 +155,10 @@ def send_request(
     volume: LocalVolume,
     *,
     action: Action,
-    node: str = "",
-    backup: str = "",
-    source_volume: str = "",
-    discard_standby: bool = False,
+    options: argparse.Namespace,
+    backup: Backup | None = None,
 ) -> str:
-    """Request an action, and return the ID of the request. VolumeRequest describes the arguments.
+    """Request an action with the values of `--to` and `--discard-standby`, and return the request's ID.
 
     If the same action is already in progress, return its ID, so that an interrupted command can be repeated.
 
@@ -171,10 +168,10 @@ def send_request(
     request = VolumeRequest(
         id=str(uuid.uuid4()),
         action=action,
-        node=node,
-        backup=backup,
-        volume=source_volume,
-        discard_standby=discard_standby,
+        node=options.to,
+        backup=backup.id if backup else "",
+        volume=backup.volume if backup and backup.volume != volume.metadata.name else "",
+        discard_standby=getattr(options, "discard_standby", False),
     )
     name = volume.metadata.name
     for _ in range(MAX_ATTEMPTS):
@@ -194,7 +191,7 @@ def send_request(
         }
         with suppress(Conflict):
             path = LOCAL_VOLUMES.path("", name)
-            session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+            session.patch(path, patch)
             return request.id
     raise VolumeError(
         f"the volume of {claim_of(volume)} has changed in the meantime. Check `edgekube volume list`, "
@@ -212,17 +209,15 @@ def wait_for_result(
     Raises:
         VolumeError: The request has failed, was withdrawn, or has not ended in time.
     """
-    deadline = deadline_after(timeout_seconds)
     claim = claim_of(volume)
     with Progress(f"Waiting for {claim}") as progress:
-        while time.monotonic() < deadline:
+        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
             result = read_result(session, volume, request_id=request_id)
             if result.state == "Succeeded":
                 return result.message
             if result.state == "Failed":
                 raise VolumeError(f"{claim}: {result.message}")
             progress.update(result.message)
-            time.sleep(POLL_SECONDS)
     raise VolumeError(
         f"timed out while waiting for {claim}. The action continues. To see its progress, run: "
         "edgekube volume list"

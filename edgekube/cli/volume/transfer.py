@@ -20,7 +20,7 @@ from edgekube.cli.confirmation import confirm
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
-from edgekube.cli.terminal import escape_controls
+from edgekube.cli.terminal import escape_controls, warn
 from edgekube.cli.volume import archives, requests
 from edgekube.cli.volume.requests import VolumeError
 from edgekube.client.errors import Unreachable
@@ -93,9 +93,7 @@ def run_import(session: Session, options: argparse.Namespace) -> None:
         if claim.volume:
             confirm(options, warning)
         volume = requests.provision(session, claim, node=options.to)
-        request = requests.send_request(
-            session, volume, action="Import", node=options.to, discard_standby=options.discard_standby
-        )
+        request = requests.send_request(session, volume, action="Import", options=options)
         with Progress(f"Uploading the files of {claim}") as progress:
             if stream := _open_import(session, volume, request=request):
                 _send(stream, upload, progress=progress)
@@ -177,10 +175,9 @@ def run_export(session: Session, options: argparse.Namespace) -> int:
             _save(blocks, Path(options.path))
             progress.print(f"The files of {claim} were exported to {options.path}.")
     if changed.is_set():
-        print(
-            "Warning: files changed during the export, so a database in the copy may be unusable. "
-            "For a consistent copy, stop the app and export again.",
-            file=sys.stderr,
+        warn(
+            "files changed during the export, so a database in the copy may be unusable. "
+            "For a consistent copy, stop the app and export again."
         )
     return INCONSISTENT if changed.is_set() else 0
 

@@ -5,7 +5,7 @@ import pytest
 from edgekube.api.kinds import core_v1
 from edgekube.cli.commands import ROOT, SUBCOMMANDS, build_parser
 from edgekube.cli.kubectl.manifests import read_manifests
-from edgekube.cli.output import plain_table, table_rows
+from edgekube.cli.output import format_table, table_rows
 from edgekube.cli.parsing import UsageError
 from edgekube.client.discovery import Discovery
 from edgekube.client.kubeconfig import ClientConfig
@@ -19,7 +19,7 @@ def test_low_priority_table_columns_appear_only_in_wide_output():
     }
     assert table_rows(table, wide=False, namespace=True) == (["NAMESPACE", "NAME"], [["n", "a"]])
     assert table_rows(table, wide=True, namespace=False) == (["NAME", "IP"], [["a", "<none>"]])
-    assert plain_table(["A", "LONG"], [["xyz", "1"]]) == "A     LONG\nxyz   1\n"
+    assert format_table(["A", "LONG"], [["xyz", "1"]]) == "A     LONG\nxyz   1\n"
 
 
 def test_invalid_manifest_error_names_the_problem(tmp_path):

@@ -122,7 +122,7 @@ def test_name_of_a_simulated_cluster_is_optional_when_only_one_exists(tmp_path, 
     monkeypatch.setattr(lab, "LABS", tmp_path / "labs")
 
     def found(*args):
-        return lab._directory(build_parser(BY_NAME["lab"]).parse(args))
+        return lab._selected_lab(build_parser(BY_NAME["lab"]).parse(args))
 
     assert found("status") == tmp_path / "labs" / "lab"
     lab._register(tmp_path / "elsewhere", "mine")
