@@ -16,16 +16,10 @@ SUDO_PATH = frozenset({"/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/b
 """The directories that sudo searches on Debian, regardless of PATH (secure_path in sudoers)."""
 
 
-def command_line(*arguments: str) -> str:
-    """Return a command line that runs edgekube with these arguments in the user's shell."""
-    return shlex.join([*program(), *arguments])
-
-
 def sudo_command_line(*arguments: str) -> str:
     """Return a command line that runs edgekube as root, with sudo unless the user is root."""
-    if _is_root_shell():
-        return command_line(*arguments)
-    return shlex.join(["sudo", *program(sudo=True), *arguments])
+    start = program() if _is_root_shell() else ["sudo", *program(sudo=True)]
+    return shlex.join([*start, *arguments])
 
 
 def repeat_with_sudo() -> str:

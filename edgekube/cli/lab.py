@@ -7,27 +7,26 @@ and network faults.
 import argparse
 import contextlib
 import os
+import shutil
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from edgekube.cli.commands import NOTHING, Command
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.host import add_network, need_root
+from edgekube.cli.machine.up import connect_kubectl, print_demo_url, report_interruption
 from edgekube.cli.names import node_name, not_found, select
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
-from edgekube.config.paths import LAB_STATE
+from edgekube.config.paths import LAB_STATE, LABS
 from edgekube.config.values import dns_label, ip_address_text, port_number
+from edgekube.install.local import host_network, user_kubeconfig
+from edgekube.install.local.preflight import check
+from edgekube.lab import Lab, LabError, LabOptions, demo
 from edgekube.lib.formats.duration import parse_option_duration
 
-if TYPE_CHECKING:
-    from edgekube.lab import Lab
-
-LABS = Path("/var/lib/edgekube-lab")
-"""The directory that contains each lab's directory, or a symbolic link to it."""
 NAME = "lab"
 DEFAULT_LAB_ACTIONS = ("up", "down")
 """The actions that use only the default lab if no name is given. Another lab may belong to another user."""
@@ -368,15 +367,6 @@ def _unregister(directory: Path) -> None:
 
 def run_up(options: argparse.Namespace) -> None:
     """Start a lab and wait until its nodes are Ready."""
-    from edgekube.cli.machine.up import connect_kubectl, print_demo_url, report_interruption  # noqa: PLC0415
-    from edgekube.install.local import host_network  # noqa: PLC0415 - imported on use
-    from edgekube.install.local.preflight import check  # noqa: PLC0415
-    from edgekube.lab import (  # noqa: PLC0415
-        Lab,
-        LabOptions,
-        demo,
-    )
-
     directory = _selected_lab(options)
     _check_name(directory, options.name or NAME)
     for image in options.image:
@@ -442,11 +432,6 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
         name: The cluster's name, used if its state file is missing or damaged.
         keep: Keep the simulated machines' files and the kubeconfig contexts instead of deleting them.
     """
-    import shutil  # noqa: PLC0415 - imported on use
-
-    from edgekube.install.local import user_kubeconfig  # noqa: PLC0415
-    from edgekube.lab import Lab, LabError  # noqa: PLC0415
-
     try:
         lab = Lab.find(directory)
     except LabError:
@@ -475,7 +460,7 @@ def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
 def run_list(options: argparse.Namespace) -> None:
     """Print the machines of a lab."""
     directory = _selected_lab(options)
-    lab = _find(directory)
+    lab = Lab.find(directory)
     rows = []
     for machine in lab.topology.values():
         state = lab.machine(machine.name)
@@ -535,13 +520,7 @@ def run_latency(options: argparse.Namespace) -> None:
     _lab_of_machine(options).latency(options.machine, round(options.delay * 1000, 6))
 
 
-def _lab_of_machine(options: argparse.Namespace) -> "Lab":
-    lab = _find(_selected_lab(options))
+def _lab_of_machine(options: argparse.Namespace) -> Lab:
+    lab = Lab.find(_selected_lab(options))
     select("machine", options.machine, lab.topology)
     return lab
-
-
-def _find(directory: Path) -> "Lab":
-    from edgekube.lab import Lab  # noqa: PLC0415 - imported on use
-
-    return Lab.find(directory)

@@ -25,8 +25,11 @@ def run(words: Sequence[str]) -> int:
         EdgekubeError, OSError, or an ExceptionGroup of them: The command failed.
     """
     name, rest = split_command_name(words)
+    if not name and "--version" in rest:
+        return _run_own_command(OWN_VERSION)
     if not name:
-        return _run_without_command(rest)
+        _run_own_command(["help"])
+        return 0 if set(rest) <= {"-h", "--help"} else 1
     if name == "help" and (topic := kubectl.arguments_for(rest, os.environ)):
         if kubectl.find(split_command_name(topic)[0], os.environ):
             return _run_kubectl_command([*topic, "--help"])
@@ -73,15 +76,6 @@ def _run_own_command(words: Sequence[str]) -> int:
         message, _, rest = str(error).partition("\n")
         hint = habits.advice([*command.name.split(), *arguments]) if arguments else ""
         raise NotSupported(f"{message}{hint}\n{rest}".rstrip()) from error
-
-
-def _run_without_command(words: Sequence[str]) -> int:
-    """Handle `--version` and `--help`. Other flags without a command are an error."""
-    if "--version" in words:
-        return _run_own_command(OWN_VERSION)
-    unknown = [word for word in words if word not in {"-h", "--help"}]
-    _run_own_command(["help"])
-    return 1 if unknown else 0
 
 
 def main() -> None:

@@ -5,6 +5,7 @@ the server's own broker. The settings of each external broker and each dashboard
 """
 
 import argparse
+import getpass
 import secrets
 import sys
 from collections.abc import Mapping
@@ -272,27 +273,15 @@ def _entries(session: Session) -> list[tuple[str, str, Any]]:
 
 
 def _password(options: argparse.Namespace) -> str:
-    import getpass  # noqa: PLC0415 - only needed here
-
-    if options.password_file:
-        return (
-            sys.stdin.read() if options.password_file == "-" else Path(options.password_file).read_text()  # noqa: S105 - a file
-        ).rstrip("\r\n")
-    return (
-        getpass.getpass(f"Password for {options.username}: ")
-        if options.username and sys.stdin.isatty()
-        else ""
-    )
+    if file := options.password_file:
+        return (sys.stdin.read() if file == "-" else Path(file).read_text()).rstrip("\r\n")
+    if options.username and sys.stdin.isatty():
+        return getpass.getpass(f"Password for {options.username}: ")
+    return ""
 
 
 def _save(session: Session, name: str, *, kind: str, values: Mapping[str, str]) -> Any:
-    body = {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": name},
-        "type": kind,
-        "stringData": values,
-    }
+    body = {"metadata": {"name": name}, "type": kind, "stringData": values}
     try:
         return session.client.send("POST", SECRETS, body)
     except AlreadyExists:

@@ -56,11 +56,6 @@ def node_name(text: str) -> str:
     return parsed.name
 
 
-def optional_node_name(text: str) -> str:
-    """Parse a node argument whose default is "", which argparse also passes to the type."""
-    return node_name(text) if text else ""
-
-
 def not_found(what: str, text: str, known: Iterable[str]) -> UsageError:
     """Return the error for an unknown name. It suggests similar names, or lists those that exist."""
     names = sorted(set(known))

@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 from edgekube.lib.errors import EdgekubeError, suggestion
@@ -69,17 +70,6 @@ class UsageError(EdgekubeError):
 
 class NotSupported(UsageError):
     """The command does not accept these arguments, although the real kubectl may."""
-
-
-class OptionalValue(argparse.Action):
-    """A flag with an optional value that is attached with `=`, like kubectl's `--cascade`.
-
-    Without a value, `const` is used.
-    """
-
-    def __call__(self, _parser: Any, namespace: argparse.Namespace, values: Any, *_: Any) -> None:
-        """Store the flag's value in the argparse namespace."""
-        setattr(namespace, self.dest, values)
 
 
 class BriefTitle(str):
@@ -162,7 +152,8 @@ class Parser(argparse.ArgumentParser):
         """Translate one word from kubectl's flag syntax to argparse's."""
         name, equals, value = word.partition("=")
         action = self.flags.get(name)
-        if isinstance(action, OptionalValue) and not equals:
+        if action and action.nargs == "?" and action.const and not equals:
+            # The optional value of a flag such as `--cascade` is never the next word.
             return (f"{name}={action.const}",)
         if not equals or action is None or action.nargs != 0 or value not in {"true", "false"}:
             return (word,)
@@ -311,6 +302,12 @@ def add_duration(parser: ArgumentGroup, flag: str, *, text: str, default: str | 
 def add_dry_run(parser: argparse.ArgumentParser) -> None:
     """Add `--dry-run` to a command that changes a machine or an SD card."""
     parser.add_argument("--dry-run", action="store_true", help="print what would change, and change nothing")
+
+
+def add_root(parser: argparse.ArgumentParser) -> None:
+    """Add `--root` to a command that can also change a system that is not running."""
+    text = "change only the files of the system that is mounted here (default: the running system)"
+    parser.add_argument("--root", type=Path, metavar="DIR", help=text)
 
 
 def deadline_after(seconds: float) -> float:

@@ -2,11 +2,12 @@
 
 import argparse
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from edgekube.api.errors import Forbidden
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.terminal import warn
 from edgekube.client import kubeconfig
@@ -58,9 +59,12 @@ def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
     return paths
 
 
-def missing_kubeconfig_message(paths: Sequence[Path | str]) -> str:
-    """Return the error message for the case that none of the kubeconfig files exists."""
-    return (
+def required_kubeconfig_files(explicit: str) -> Sequence[Path]:
+    """Return the paths of the kubeconfig files. Raise KubeconfigError with advice if none of them exists."""
+    paths = kubeconfig_files(explicit, os.environ)
+    if any(map(os.path.lexists, paths)):
+        return paths
+    raise KubeconfigError(
         f"no kubeconfig at {', '.join(map(str, paths))}\n"
         "If this machine is a server, create one: sudo edgekube user kubeconfig --merge\n"
         "If it is only a node, run the command with sudo to see the node's own pods.\n"
@@ -76,10 +80,7 @@ def load_client_config(options: argparse.Namespace) -> kubeconfig.ClientConfig:
         KubeconfigError: The kubeconfig is missing or invalid.
     """
     selection = {name: getattr(options, name, "") for name in ("context", "cluster", "user")}
-    paths = kubeconfig_files(options.kubeconfig, os.environ)
-    if not any(os.path.lexists(path) for path in paths):
-        raise KubeconfigError(missing_kubeconfig_message(paths))
-    config = kubeconfig.load(paths, **selection)
+    config = kubeconfig.load(required_kubeconfig_files(options.kubeconfig), **selection)
     overrides: dict[str, Any] = {
         name: value for name in ("server", "token", "impersonate") if (value := getattr(options, name, ""))
     }
@@ -110,6 +111,13 @@ class Session:
             **query: The query parameters.
         """
         return self.client.get(path, query, accept=accept)
+
+    def get_permitted(self, path_in: Callable[[str], str], namespace: str = "", **query: str) -> Any:
+        """List a collection in `namespace` or in all. If that is forbidden, use the session's namespace."""
+        try:
+            return self.get(path_in(namespace), **query)
+        except Forbidden:
+            return self.get(path_in(self.namespace), **query)
 
     def patch(self, path: str, patch: Mapping[str, Any]) -> Any:
         """Apply a JSON merge patch to the object at a URL path, and return the result."""

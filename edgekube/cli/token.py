@@ -2,7 +2,6 @@
 
 import argparse
 import hashlib
-import json
 import ssl
 from contextlib import suppress
 from datetime import timedelta
@@ -213,7 +212,7 @@ def _create(session: Session, options: argparse.Namespace) -> object:
     secret = build_token_secret(
         token, description=options.description, expiration=expires, terms=_terms(options)
     )
-    session.client.send("POST", SECRETS, json.loads(msgspec.json.encode(secret)))
+    session.client.send("POST", SECRETS, msgspec.to_builtins(secret))
     return token
 
 

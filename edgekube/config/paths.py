@@ -15,6 +15,8 @@ DEFAULT = Path("/var/lib/edgekube")
 RUN = Path("/run/edgekube")
 NODE_RUN = Path("/run/edgekube-node")
 """The directory for agent files that are kept only until the next boot."""
+LABS = Path("/var/lib/edgekube-lab")
+"""The directory that contains each lab's directory, or a symbolic link to it."""
 LAB_STATE = "lab.json"
 """The name of a lab's state file, which is beside the data directories of its machines."""
 INSTALLED_TOKEN = Path("/etc/edgekube/token")

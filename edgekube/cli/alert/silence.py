@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection, Mapping
 
 from edgekube.api.edge.problems import INCOMPLETE, SILENCES
-from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.cli.names import not_found
 from edgekube.cli.parsing import add_namespace, describe, duration
@@ -82,10 +82,7 @@ def run_silence(session: Session, options: argparse.Namespace) -> None:
 def run_unsilence(session: Session, options: argparse.Namespace) -> None:
     """Remove the selected silences."""
     selector = f"metadata.name={SILENCES}"
-    try:
-        found = session.get(CONFIG_MAPS.path(options.namespace), fieldSelector=selector)["items"]
-    except Forbidden:
-        found = session.get(CONFIG_MAPS.path(session.namespace), fieldSelector=selector)["items"]
+    found = session.get_permitted(CONFIG_MAPS.path, options.namespace, fieldSelector=selector)["items"]
     ids = [f"{each['metadata']['namespace']}/{name}" for each in found for name in each.get("data", ())]
     _write(session, dict.fromkeys(_select("silence", ids, options=options)))
 

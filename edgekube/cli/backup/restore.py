@@ -169,7 +169,9 @@ def run(options: argparse.Namespace) -> None:
         raise VolumeError("\n".join(failures))
 
 
-def _volumes_to_restore(session: Session, selection: catalog.Selection, *, node: str) -> list[LocalVolume]:
+def _volumes_to_restore(
+    session: Session, selection: catalog.Selection, *, node: str | None
+) -> list[LocalVolume]:
     if selection.name:
         volumes = [requests.provision(session, each, node=node) for each in selection.claims]
     else:

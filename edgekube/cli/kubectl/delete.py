@@ -11,15 +11,7 @@ from typing import Any, NamedTuple
 
 from edgekube.api.errors import Forbidden, MethodNotAllowed, NotFound, StatusError
 from edgekube.cli.kubectl.manifests import add_file_options, locate, read_manifests
-from edgekube.cli.parsing import (
-    NotSupported,
-    OptionalValue,
-    UsageError,
-    add_duration,
-    deadline_after,
-    describe,
-    duration,
-)
+from edgekube.cli.parsing import NotSupported, UsageError, add_duration, deadline_after, describe, duration
 from edgekube.cli.session import ResourceRef, Session, open_session
 from edgekube.cli.terminal import warn
 from edgekube.client.discovery import UnknownResource
@@ -97,7 +89,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--cascade",
-        action=OptionalValue,
+        nargs="?",
         choices=tuple(PROPAGATION_POLICIES),
         const="background",
         default="background",

@@ -2,7 +2,7 @@
 
 import argparse
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -56,8 +56,7 @@ def read_manifests(names: Iterable[str], *, recursive: bool) -> Iterator[Manifes
     """Yield every object in the named files and folders. A List yields its items.
 
     Raises:
-        OSError: A file cannot be read.
-        UsageError: A file is not YAML, or an object has no valid apiVersion, kind or name.
+        UsageError: A file cannot be read, or an object has no valid apiVersion, kind or name.
     """
     for name in names:
         for source, text in _texts(name, recursive=recursive):
@@ -102,7 +101,7 @@ def _check_metadata(metadata: Any, source: str) -> None:
 
 def _texts(name: str, *, recursive: bool) -> Iterator[tuple[str, str]]:
     if name == "-":
-        yield "standard input", _decoded(sys.stdin.buffer.read(), "standard input")
+        yield "standard input", _decoded(sys.stdin.buffer.read, "standard input")
         return
     if name.startswith(("http://", "https://")):
         raise NotSupported(f"{name}: reading a URL is not supported. Download the file first.")
@@ -112,11 +111,13 @@ def _texts(name: str, *, recursive: bool) -> Iterator[tuple[str, str]]:
         found = sorted(path.rglob("*") if recursive else path.iterdir())
         files = [file for file in found if file.suffix in SUFFIXES and file.is_file()]
     for file in files:
-        yield str(file), _decoded(file.read_bytes(), str(file))
+        yield str(file), _decoded(file.read_bytes, str(file))
 
 
-def _decoded(data: bytes, source: str) -> str:
+def _decoded(read: Callable[[], bytes], source: str) -> str:
     try:
-        return data.decode("utf-8-sig")
+        return read().decode("utf-8-sig")
+    except OSError as error:
+        raise UsageError(f"{source}: {error.strerror}") from error
     except UnicodeDecodeError as error:
         raise UsageError(f"{source}: not a UTF-8 text file: {error.reason} at byte {error.start}") from error

@@ -13,6 +13,7 @@ from edgekube.cli.commands import BY_NAME
 from edgekube.cli.habits import KUBECTL_COMMANDS
 from edgekube.cli.parsing import split_command, split_command_name
 from edgekube.cli.terminal import warn
+from edgekube.lib.errors import EdgekubeError
 
 COMMANDS_WITHOUT_CLUSTER = frozenset(
     {"", "completion", "config", "kuberc", "kustomize", "options", "plugin", "version"}
@@ -67,13 +68,14 @@ def run(program: Path, words: Sequence[str], *, command: str) -> int:
     Returns:
         The exit code of kubectl. The function returns only on Windows.
     """
-    from edgekube.cli.session import missing_kubeconfig_message  # noqa: PLC0415 - saves memory in services
+    from edgekube.cli.session import required_kubeconfig_files  # noqa: PLC0415 - saves memory in services
 
     env = _environment(program, command)
-    files = env["KUBECONFIG"].split(os.pathsep)
-    if _needs_kubeconfig(command, words) and not any(map(os.path.lexists, files)):
-        # kubectl would only report that it cannot connect to localhost:8080.
-        warn(missing_kubeconfig_message(files))
+    try:
+        if _needs_kubeconfig(command, words):
+            required_kubeconfig_files("")
+    except EdgekubeError as error:
+        warn(str(error))  # kubectl would only report that it cannot connect to localhost:8080.
     sys.stdout.flush()
     if sys.platform == "win32":
         import subprocess  # noqa: PLC0415 - slow to import, and not needed on Unix

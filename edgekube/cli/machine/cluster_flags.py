@@ -145,15 +145,14 @@ def local_installation(data_dir: str | None) -> tuple[UpOptions, settings.Settin
 
     None selects the default data directory. The settings are empty if systemd does not run the cluster.
     """
-    parser = argparse.ArgumentParser()
-    add_cluster(parser)
-    cluster = existing_cluster(parser.parse_args([f"--data-dir={data_dir}"] if data_dir else []))
+    cluster = saved_cluster(data_dir=data_dir)
     is_default = systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
     return cluster, settings.in_effect() if is_default else settings.Settings()
 
 
-def saved_cluster(name: str) -> UpOptions:
-    """Return the options that `edgekube up` last saved in the default data directory."""
+def saved_cluster(name: str = "", *, data_dir: str | None = None) -> UpOptions:
+    """Return the options that `edgekube up` last saved in `data_dir`, or in the default directory."""
     parser = argparse.ArgumentParser()
     add_cluster(parser)
-    return up_options(parser.parse_args([f"--name={name}"]))
+    flags = [f"--{key}={value}" for key, value in (("name", name), ("data-dir", data_dir)) if value]
+    return up_options(parser.parse_args(flags))

@@ -2,7 +2,6 @@
 
 import argparse
 import shlex
-from pathlib import Path
 
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
@@ -10,7 +9,7 @@ from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import describe
 from edgekube.config.options import UpOptions
 from edgekube.install import settings
-from edgekube.install.local import installation
+from edgekube.install.local import installation, up
 from edgekube.install.local.uninstall import plan_uninstall
 
 
@@ -39,25 +38,21 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> None:
     """Stop the cluster that `edgekube up` started on this machine."""
-    from edgekube.install.local import up  # noqa: PLC0415
-
     need_root("down")
     cluster = existing_cluster(options)
-    if installation.is_installed() and cluster.data_dir == UpOptions().data_dir:
+    data_dir = cluster.data_dir
+    is_default = data_dir == UpOptions().data_dir
+    if is_default and installation.is_installed():
         installed = settings.in_effect()
+        data_dir = installed.data_dir
         for step in plan_uninstall(installed, keep_data=True):
             print(step.summary, flush=True)
             step.apply()
-        print(_uninstall_advice(installed.data_dir))
-        return
-    up.down(cluster, print)
-    if cluster.data_dir == UpOptions().data_dir and cluster.data_dir.exists():
-        print(_uninstall_advice(cluster.data_dir))
-    elif cluster.data_dir.exists():
+    else:
+        up.down(cluster, print)
+    if is_default and data_dir.exists():
         print(
-            f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(cluster.data_dir))}"
+            f"The cluster's data is kept in {data_dir}. To delete it, run: {sudo_command_line('uninstall')}"
         )
-
-
-def _uninstall_advice(data_dir: Path) -> str:
-    return f"The cluster's data is kept in {data_dir}. To delete it, run: {sudo_command_line('uninstall')}"
+    elif data_dir.exists():
+        print(f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(data_dir))}")

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, add_kubeconfig_options, argument_type, describe
 from edgekube.cli.session import load_client_config
-from edgekube.client.kubeconfig import ClientConfig
 from edgekube.config.values import cidr_list
 from edgekube.host.network.own_address import own_address
 
@@ -44,7 +43,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--http",
         default="*:80",
         metavar="ADDRESS:PORT",
-        help="where to listen for HTTP (default: %(default)s)",
+        help="where to listen for HTTP",
     )
     parser.add_argument(
         "--https",
@@ -75,7 +74,6 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="CIDR[,CIDR]",
         help="the proxies in front of this one, whose X-Forwarded-* headers are accepted (default: none)",
     )
-    parser.add_argument("-v", "--verbose", action="store_true", help="log debug messages")
     add_kubeconfig_options(parser)
 
 
@@ -89,13 +87,9 @@ def run(options: argparse.Namespace) -> int:
         if not getattr(options, name).rpartition(":")[2].isdigit():
             raise UsageError(f"--{name} {getattr(options, name)}: must be ADDRESS:PORT, e.g. *:80")
 
-    def load_access() -> ClientConfig:
-        access = load_client_config(options)
-        return access._replace(server=options.server or access.server)
-
     return ingress.run(
         ingress.IngressOptions(
-            load_access=load_access,
+            load_access=lambda: load_client_config(options),
             addresses=tuple(options.address) or (own_address(),),
             proxy=ProxyOptions(
                 directory=options.run_dir,

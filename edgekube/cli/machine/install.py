@@ -12,7 +12,7 @@ from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import apply_steps, service_flags
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_json_output
-from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, describe
+from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, add_root, describe
 from edgekube.cli.progress import Progress
 from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
@@ -79,15 +79,7 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
         default=wait_seconds,
         text="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
     )
-    parser.add_argument(
-        "--root",
-        type=Path,
-        metavar="DIR",
-        help=(
-            "change the system that is mounted at this directory. Only files are written (default: "
-            "the running system)"
-        ),
-    )
+    add_root(parser)
     add_dry_run(parser)
     add_json_output(parser)
 

@@ -4,10 +4,9 @@ import argparse
 import os
 from pathlib import Path
 
-from edgekube.cli.lab import LABS
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import kubeconfig_files, local_kubeconfig
-from edgekube.config.paths import RUN, ServerPaths
+from edgekube.config.paths import LABS, RUN, ServerPaths
 
 
 def add_server_directory(parser: argparse.ArgumentParser) -> None:

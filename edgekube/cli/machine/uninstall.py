@@ -66,7 +66,7 @@ def run(options: argparse.Namespace) -> None:
     if options.output:
         apply_steps.print_result(steps, options)
     elif deletes:
-        if member is not None and current.role == settings.AGENT:
+        if member and is_only_node:
             print(
                 "If the cluster still lists this node, run this on a server: edgekube "
                 f"node remove {member.node_name}"

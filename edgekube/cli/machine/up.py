@@ -8,9 +8,8 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
+from edgekube.cli.hints import pasteable, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import up_services
 from edgekube.cli.machine.cluster_flags import add_cluster, up_options, with_address
 from edgekube.cli.machine.host import add_setting, need_root
@@ -22,9 +21,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.config.settings import server
 from edgekube.install.local import up, user_kubeconfig
 from edgekube.install.local.preflight import check
-
-if TYPE_CHECKING:
-    from edgekube.lab.demo import DemoEndpoint
+from edgekube.lab import demo
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -62,8 +59,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> None:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
-    from edgekube.lab import demo  # noqa: PLC0415 - imported on use
-
     need_root("up")
     given = {"disable": options.disable} if options.disable else {}
     cluster = with_address(up_options(options))
@@ -83,13 +78,13 @@ def run(options: argparse.Namespace) -> None:
     if is_current:
         print("\nThe cluster is ready. Try these commands:")
         print("  kubectl get pods")
-        print(f"  {command_line('status')}")
-        print(f"  {command_line('dashboard')}")
+        print(pasteable("  edgekube status"))
+        print(pasteable("  edgekube dashboard"))
         print(f"To remove the cluster and its data, run: {sudo_command_line('uninstall')}")
     else:
         print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *data_dir_flags)}")
     if cluster.sandbox and cluster.offline:
-        command = command_line("image", "push", "IMAGE")
+        command = pasteable("edgekube image push IMAGE")
         print(
             f"The cluster has no internet access and cannot pull images. To upload an image, run: {command}"
         )
@@ -146,7 +141,7 @@ def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
     return True
 
 
-def print_demo_url(endpoint: "DemoEndpoint") -> None:
+def print_demo_url(endpoint: demo.DemoEndpoint) -> None:
     """Print the URL of the demo application, with SSH tunnel instructions if they are needed."""
     if advice := ssh_tunnel_advice(endpoint.address, endpoint.port):
         print(f"\n{advice}")

@@ -72,7 +72,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--timeout",
         default=DEFAULT_TIMEOUT_SECONDS,
-        text="how long the new version may take to start, and then to become healthy (default: 5m)",
+        text="how long the new version may take to start, and then to become healthy",
     )
     parser.add_argument(
         "--offline", action="store_true", help="keep the new version even if it does not reach the server"

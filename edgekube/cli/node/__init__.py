@@ -1,6 +1,6 @@
 """The `edgekube node` subcommands, which manage the cluster's nodes and prepare their SD cards.
 
-Each subcommand has its own module. `ssh` builds the OpenSSH options that run `proxy` as the ProxyCommand, and
+`ssh` builds the OpenSSH options that run `proxy` as the ProxyCommand, and
 `proxy` relays the connection through the API server's subresource `nodes/ssh`.
 """
 
@@ -12,7 +12,7 @@ from edgekube.cli.parsing import describe
 SUBCOMMANDS = (
     Command("list", "list the nodes with their usage, and the boards that wait to join", "node.list_nodes"),
     Command("approve", "allow waiting boards to join the cluster", "node.approve"),
-    Command("deny", "reject the join requests of waiting boards", "node.deny", aliases=("reject",)),
+    Command("deny", "reject the join requests of waiting boards", "node.approve", aliases=("reject",)),
     Command("remove", "remove boards from the cluster and revoke their certificates", "node.remove"),
     Command(
         "prepare",

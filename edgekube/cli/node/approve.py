@@ -1,4 +1,4 @@
-"""Implement `edgekube node approve`, which lets waiting boards join the cluster."""
+"""Implement `edgekube node approve` and `deny`, which decide whether waiting boards join the cluster."""
 
 import argparse
 import time
@@ -7,7 +7,6 @@ from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
 from edgekube.api.errors import NotFound
 from edgekube.cli.node.join_requests import (
-    BOARD_HELP,
     REQUESTS,
     Application,
     NotWaiting,
@@ -24,6 +23,7 @@ from edgekube.config.values import node_name
 
 SIGNING_TIMEOUT_SECONDS = 15.0
 POLL_SECONDS = 0.25
+BOARD_HELP = "the name or the verification code of a waiting board. `edgekube node list` shows both"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -245,3 +245,35 @@ def _wait_until_signed(session: Session, path: str, *, name: str) -> None:
         f"the approval of {name} is recorded, but the server has not issued its certificates within "
         f"{SIGNING_TIMEOUT_SECONDS:.0f} seconds. Check the server with: edgekube status"
     )
+
+
+def add_deny(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `edgekube node deny` to `parser`."""
+    describe(
+        parser,
+        """
+        A denied board does not appear in `edgekube node list` for 30 days, or until you delete its join
+        request with `edgekube delete csr`.
+        """,
+        examples="""
+        # Reject one board
+        edgekube node deny 7AYU-7XXK
+
+        # Reject all waiting boards
+        edgekube node deny --all
+        """,
+    )
+    parser.add_argument("boards", nargs="*", metavar="CODE|NAME", help=BOARD_HELP)
+    parser.add_argument("--all", action="store_true", help="deny all boards that are waiting for approval")
+
+
+def run_deny(session: Session, options: argparse.Namespace) -> None:
+    """Deny the selected join requests."""
+    if bool(options.boards) == options.all:
+        raise UsageError("specify either the boards to deny or --all")
+    waiting = [each for each in list_applications(session) if not each.conditions]
+    for application in (
+        waiting if options.all else [select_application(waiting, word) for word in options.boards]
+    ):
+        set_decision(session, application, condition="Denied", message="Denied by edgekube node deny.")
+        print(f'board "{application.name}" denied (code {application.code})')

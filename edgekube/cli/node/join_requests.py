@@ -14,7 +14,6 @@ from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import Session
 
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
-BOARD_HELP = "the name or the verification code of a waiting board. `edgekube node list` shows both"
 
 
 class NotWaiting(UsageError):

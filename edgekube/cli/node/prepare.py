@@ -14,7 +14,7 @@ from pathlib import Path
 
 from edgekube.cli.node import card_flags
 from edgekube.cli.output import add_json_output
-from edgekube.cli.parsing import UsageError, add_dry_run, describe
+from edgekube.cli.parsing import UsageError, add_dry_run, add_root, describe
 from edgekube.cli.progress import Progress
 from edgekube.host.board.boot_folder import is_boot_folder
 from edgekube.host.board.system_files import SystemFiles
@@ -79,15 +79,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="undo the preparation by restoring the files that this command changed",
     )
     add_json_output(parser)
-    parser.add_argument(
-        "--root",
-        type=Path,
-        metavar="DIR",
-        help=(
-            "prepare the system that is mounted at this directory, changing only its files (default: the "
-            "running system)"
-        ),
-    )
+    add_root(parser)
     card_flags.add(parser)
 
 

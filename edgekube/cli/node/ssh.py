@@ -17,9 +17,8 @@ from pathlib import Path
 from edgekube.cli.names import node_name
 from edgekube.cli.node.proxy import HOST_KEY_ALIAS, add_wait
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.session import kubeconfig_files, missing_kubeconfig_message
+from edgekube.cli.session import required_kubeconfig_files
 from edgekube.client import kubeconfig
-from edgekube.client.errors import KubeconfigError
 
 SUFFIX = ".edgekube"
 FIXED_OPTIONS = {
@@ -130,9 +129,7 @@ def _ssh_options(options: argparse.Namespace, suffix: str) -> dict[str, str]:
 
 def _connection_flags(options: argparse.Namespace) -> list[str]:
     """Return the flags that select the same cluster and user as `options`, in any later environment."""
-    files = kubeconfig_files(options.kubeconfig, os.environ)
-    if not any(map(os.path.lexists, files)):
-        raise KubeconfigError(missing_kubeconfig_message(files))
+    files = required_kubeconfig_files(options.kubeconfig)
     values = [
         # `--kubeconfig` cannot name several files. In that case, the proxy depends on $KUBECONFIG.
         ("kubeconfig", files[0].absolute() if len(files) == 1 else ""),

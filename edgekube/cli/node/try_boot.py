@@ -65,13 +65,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--timeout",
         default=default.timeout_seconds,
-        text="how long the node may take to become healthy after the trial boot (default: 10m)",
+        text="how long the node may take to become healthy after the trial boot",
     )
     add_duration(
         parser,
         "--settle",
         default=default.settle_seconds,
-        text="how long the node must stay healthy for the trial boot to succeed (default: 30s)",
+        text="how long the node must stay healthy for the trial boot to succeed",
     )
     parser.add_argument(
         "--new-root",

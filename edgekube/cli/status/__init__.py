@@ -29,7 +29,6 @@ from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
 
 REQUEST_SECONDS = 15.0
-OWN_COMMANDS = COMMAND_WORDS
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -108,8 +107,8 @@ def run(options: argparse.Namespace) -> int:
         report.problems = [
             replace(
                 each,
-                remedy=pasteable(each.remedy, OWN_COMMANDS),
-                command=pasteable(each.command, OWN_COMMANDS),
+                remedy=pasteable(each.remedy, COMMAND_WORDS),
+                command=pasteable(each.command, COMMAND_WORDS),
             )
             for each in report.problems
         ]
@@ -170,7 +169,7 @@ def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: b
     if report.is_cluster_unknown and is_loopback(server):
         # This command runs on this machine, where edgekube may not be on sudo's PATH.
         last = report.problems[-1]
-        report.problems[-1] = replace(last, command=pasteable(last.command, OWN_COMMANDS))
+        report.problems[-1] = replace(last, command=pasteable(last.command, COMMAND_WORDS))
 
 
 def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
@@ -205,4 +204,4 @@ def _with_connection(problem: ListedProblem, options: argparse.Namespace, *, sud
     ]
     join = subprocess.list2cmdline if sys.platform == "win32" else shlex.join
     words = ("sudo" if sudo else "", program, arguments, join(flags))
-    return replace(problem, command=pasteable(" ".join(filter(None, words)), OWN_COMMANDS))
+    return replace(problem, command=pasteable(" ".join(filter(None, words)), COMMAND_WORDS))

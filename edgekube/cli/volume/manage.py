@@ -5,8 +5,6 @@ from collections.abc import Collection, Iterator
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import require_namespace
@@ -100,12 +98,8 @@ def add_start_empty(parser: argparse.ArgumentParser) -> None:
 
 def run_list(session: Session, options: argparse.Namespace) -> None:
     """Print the table of volumes, followed by their problems."""
-    query = {"accept": TABLE, "includeObject": "Object"}
-    try:
-        table = session.get(VOLUME_SUMMARIES.path("" if options.claim else options.namespace), **query)
-    except Forbidden:
-        # A user with a single namespace gets the volumes of that namespace.
-        table = session.get(VOLUME_SUMMARIES.path(session.namespace), **query)
+    namespace = "" if options.claim else options.namespace
+    table = session.get_permitted(VOLUME_SUMMARIES.path, namespace, accept=TABLE, includeObject="Object")
     table["rows"] = table["rows"] or []
     if options.claim:
         name = find_claim(session, options.claim).volume
@@ -152,36 +146,32 @@ def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()
 
 def run_move(session: Session, options: argparse.Namespace) -> None:
     """Move a volume to another node."""
-    _perform(session, volume_of(session, find_claim(session, options.claim)), action="Move", options=options)
+    _perform(session, options, action="Move")
 
 
 def run_use_standby(session: Session, options: argparse.Namespace) -> None:
     """Continue with the standby copy of a volume."""
-    _replace_data(
-        session, options, action="UseStandby", warning="The changes since the last copy will be lost."
-    )
+    _perform(session, options, action="UseStandby", warning="The changes since the last copy will be lost.")
 
 
 def run_start_empty(session: Session, options: argparse.Namespace) -> None:
     """Continue with an empty volume."""
-    _replace_data(
+    _perform(
         session, options, action="StartEmpty", warning="The volume and its standby copies will be empty."
     )
 
 
-def _replace_data(session: Session, options: argparse.Namespace, *, action: Action, warning: str) -> None:
+def _perform(session: Session, options: argparse.Namespace, *, action: Action, warning: str = "") -> None:
+    """Request an action, and print its result. An action with a `warning` needs a confirmation."""
     volume = volume_of(session, find_claim(session, options.claim))
-    facts = "".join(
-        f"The volume of {options.claim} is {each.status} on {each.node}."
-        f" It has {describe_protection(each)}.\n"
-        for each in list_summaries(session, volume.spec.claim_namespace)
-        if each.volume == volume.metadata.name
-    )
-    confirm(options, facts + warning)
-    _perform(session, volume, action=action, options=options)
-
-
-def _perform(session: Session, volume: LocalVolume, *, action: Action, options: argparse.Namespace) -> None:
+    if warning:
+        facts = "".join(
+            f"The volume of {options.claim} is {each.status} on {each.node}."
+            f" It has {describe_protection(each)}.\n"
+            for each in list_summaries(session, volume.spec.claim_namespace)
+            if each.volume == volume.metadata.name
+        )
+        confirm(options, facts + warning)
     request_id = send_request(session, volume, action=action, options=options)
     message = wait_for_result(session, volume, request_id=request_id, timeout_seconds=options.timeout)
     print(escape_controls(message))

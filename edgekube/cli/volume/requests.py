@@ -12,9 +12,10 @@ from edgekube.api.edge.backups import Backup
 from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest
 from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
+from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import add_yes
-from edgekube.cli.names import not_found, optional_node_name, parse_name, select
+from edgekube.cli.names import node_name, not_found, parse_name, select
 from edgekube.cli.parsing import UsageError, add_duration
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
@@ -54,8 +55,7 @@ def add_request_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of every action."""
     parser.add_argument(
         "--to",
-        type=optional_node_name,
-        default="",
+        type=node_name,
         metavar="NODE",
         help="the node on which pods use the volume afterward (default: the server selects one)",
     )
@@ -80,13 +80,9 @@ def list_volumes(session: Session) -> list[LocalVolume]:
 
 def list_claims(session: Session) -> list[Claim]:
     """Return the claims of all namespaces, or of the user's namespace if the others are forbidden."""
-    try:
-        items = session.get("/api/v1/persistentvolumeclaims")["items"]
-    except Forbidden:
-        items = session.get(f"/api/v1/namespaces/{session.namespace}/persistentvolumeclaims")["items"]
     return [
         Claim(each["metadata"]["namespace"], each["metadata"]["name"], each["spec"].get("volumeName", ""))
-        for each in items
+        for each in session.get_permitted(PERSISTENT_VOLUME_CLAIMS.path)["items"]
     ]
 
 
@@ -124,7 +120,7 @@ def volume_of(session: Session, claim: Claim) -> LocalVolume:
         ) from error
 
 
-def provision(session: Session, claim: Claim, *, node: str) -> LocalVolume:
+def provision(session: Session, claim: Claim, *, node: str | None) -> LocalVolume:
     """Return the LocalVolume of a claim. If it is not bound, first select a node for it."""
     if claim.volume:
         return volume_of(session, claim)
@@ -168,7 +164,7 @@ def send_request(
     request = VolumeRequest(
         id=str(uuid.uuid4()),
         action=action,
-        node=options.to,
+        node=options.to or "",
         backup=backup.id if backup else "",
         volume=backup.volume if backup and backup.volume != volume.metadata.name else "",
         discard_standby=getattr(options, "discard_standby", False),
