@@ -64,10 +64,8 @@ class BoardWorkload(_Value, frozen=True, kw_only=True):
     kind: str
     name: str
     restarts: int = 0
-    reason: str = ""
-    """The reason why a pod is not ready, such as CrashLoopBackOff, or "" if all pods are ready."""
-    pod: str = ""
-    since: str = ""
+    unready_pod: str = ""
+    """The name of a pod that is not ready, or "" if all are. The list of problems has the cause."""
 
 
 class Board(_Value, frozen=True, kw_only=True):

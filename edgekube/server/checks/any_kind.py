@@ -25,9 +25,10 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.tasks import time_limit
 from edgekube.server.checks.annotations import find_mistake
-from edgekube.server.checks.cluster import Cluster, workload_subject
+from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.states import unapplied_update
 from edgekube.server.controllers.garbage_collector.graph import FOREGROUND
+from edgekube.server.health.pod_failures import workload_of
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +105,7 @@ class ObjectInspector:
         if meta.deletion_timestamp:
             self._deleting[identity] = meta
         elif message := find_mistake(resource.kind, meta):
-            owner = workload_subject(new) if isinstance(new, core_v1.Pod) else subject
+            owner = workload_of(new) if isinstance(new, core_v1.Pod) else subject
             self._mistakes[identity] = Problem(
                 reason="AnnotationIgnored", subject=owner, message=message, variant=_scope(owner)
             )

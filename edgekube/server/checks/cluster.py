@@ -33,12 +33,6 @@ WORKLOADS: tuple[Resource[Any], ...] = (
 )
 
 
-def workload_subject(pod: core_v1.Pod) -> Subject:
-    """Return the subject under which the problems of a pod are listed."""
-    key = workload_of(pod)
-    return Subject(kind=key.kind, namespace=key.namespace, name=key.name)
-
-
 class Cluster:
     """The cached objects of the cluster, and the lookups that several checks need."""
 
@@ -87,7 +81,7 @@ class Cluster:
                 if not is_revision and spec.template.metadata:
                     yield subject_of(owner), spec.template.metadata.labels
         for pod in self.within(PODS, namespace):
-            yield workload_subject(pod), pod.metadata.labels
+            yield workload_of(pod), pod.metadata.labels
 
     def last_warning(self, obj: Object, *reasons: str) -> str:
         """Return the message of an object's newest Warning event with one of these reasons, or ""."""

@@ -19,7 +19,8 @@ from edgekube.api.types import apps_v1, autoscaling_v2, batch_v1, certificates_v
 from edgekube.client.control.events import subject_of
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.checks.cluster import Cluster, workload_subject
+from edgekube.server.checks.cluster import Cluster
+from edgekube.server.health.pod_failures import workload_of
 
 MAX_OVERLAP_SECONDS = 3600.0
 """The time for which a running Job may delay the next run of a CronJob with `concurrencyPolicy: Forbid`."""
@@ -165,7 +166,7 @@ def unapplied_update(pod: core_v1.Pod) -> Problem | None:
     for each in pod.status.conditions:
         if each.reason == DOWNLOAD_FAILED or each.type in {"PodResizePending", "PodResizeInProgress"}:
             message = f"Pod {pod.metadata.name}: {each.message or each.type}"
-            return Problem(subject=workload_subject(pod), reason="UpdateNotApplied", message=message)
+            return Problem(subject=workload_of(pod), reason="UpdateNotApplied", message=message)
     return None
 
 

@@ -4,15 +4,17 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
-from edgekube.server.health.pod_failures import GRACE_SECONDS, Failure, known_cause, not_ready_since
+from edgekube.lib.problems import Problem
+from edgekube.server.health.pod_failures import GRACE_SECONDS, known_cause, not_ready_since, restated
 
 STARTUP_GRACE_SECONDS = 60.0
 """The time for which a starting pod may show no progress before it is reported."""
@@ -35,14 +37,11 @@ class _Container(NamedTuple):
     spec: core_v1.Container
     status: core_v1.ContainerStatus
     state: core_v1.ContainerState
-    reported: Failure
-    """The cause and the details from the agent. Its type is "" if there are none."""
-
-    def failure(self, cause: str, message: str) -> Failure:
-        return replace(self.reported, type=cause, message=message)
+    reported: Problem
+    """The cause and the details from the agent. Its reason is "" if there are none."""
 
 
-def running_failure(pod: core_v1.Pod, *, now: float) -> Failure | None:
+def running_failure(pod: core_v1.Pod, *, now: float) -> Problem | None:
     """Return why a container cannot be created or keeps exiting. `now` is in Unix seconds."""
     for container in _containers(pod):
         if found := _waiting_failure(pod, container, now=now) or _crash_failure(pod, container, now=now):
@@ -50,10 +49,10 @@ def running_failure(pod: core_v1.Pod, *, now: float) -> Failure | None:
     return None
 
 
-def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Failure | None:
+def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Problem | None:
     """Return what a pod has long been waiting for, or None if it is ready or has only just started.
 
-    The type is PodStarting for a pod that makes progress, or is within the time that its probes allow.
+    The reason is PodStarting for a pod that makes progress, or is within the time that its probes allow.
 
     Args:
         warnings: The pod's Warning events, newest first.
@@ -67,9 +66,11 @@ def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: floa
     times += [each.state.terminated.finished_at for each in containers if each.state.terminated]
     idle_seconds = now - max(map(parse_time, times))
     message = f"Pod {pod.metadata.name} makes no progress. {warnings[0].message if warnings else ''}"
-    found = Failure(type="PodNotReady", message=message, since=since, pod=pod.metadata.name)
-    if pulling := next((each for each in containers if each.reported.type == "PodStarting"), None):
-        found = pulling.failure("PodStarting", f'The node is pulling the image "{pulling.spec.image}".')
+    found = Problem(reason="PodNotReady", message=message, since=since, values={"pod": pod.metadata.name})
+    if pulling := next((each for each in containers if each.reported.reason == "PodStarting"), None):
+        found = restated(
+            pulling.reported, "PodStarting", f'The node is pulling the image "{pulling.spec.image}".'
+        )
     elif unready := next((each for each in containers if each.state.running and not each.status.ready), None):
         found = _unready_failure(pod, unready, warnings=warnings, now=now)
     elif gate := next(
@@ -77,9 +78,9 @@ def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: floa
     ):
         found = replace(found, message=gate.message)
     elif idle_seconds < STARTUP_GRACE_SECONDS:
-        found = replace(found, type="PodStarting", message=f"Pod {pod.metadata.name} is being set up.")
+        found = restated(found, "PodStarting", f"Pod {pod.metadata.name} is being set up.")
     is_early = now - parse_time(since) < STARTUP_GRACE_SECONDS
-    return None if is_early and found.type != "ProbeFailed" else found
+    return None if is_early and found.reason != "ProbeFailed" else found
 
 
 def _containers(pod: core_v1.Pod) -> Iterator[_Container]:
@@ -93,18 +94,16 @@ def _containers(pod: core_v1.Pod) -> Iterator[_Container]:
     for spec in (*pod.spec.init_containers, *pod.spec.containers):
         if status := statuses.get(spec.name):
             condition = find_condition(pod.status.conditions, CONTAINER_CAUSE_PREFIX + spec.name)
-            reported = Failure(
-                type=known_cause(condition.reason) if condition else "",
+            reported = Problem(
+                reason=known_cause(condition.reason) if condition else "",
                 message=condition.message if condition else "",
                 since=not_ready_since(pod) or pod.status.start_time,
-                pod=pod.metadata.name,
-                container=spec.name,
-                node=pod.spec.node_name,
+                values={"pod": pod.metadata.name, "container": spec.name, "node": pod.spec.node_name},
             )
             yield _Container(spec, status, status.state or core_v1.ContainerState(), reported)
 
 
-def _waiting_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Failure | None:
+def _waiting_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Problem | None:
     waiting = container.state.waiting
     reported = container.reported
     if waiting is None or waiting.reason == "CrashLoopBackOff":
@@ -112,54 +111,52 @@ def _waiting_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> 
     if default := _IMAGE_REASONS.get(waiting.reason):
         image = reported.message if reported.message in pod_spec_images(pod.spec) else container.spec.image
         details = waiting.message.removeprefix(f'Back-off pulling image "{image}": ErrImagePull: ')
-        if reported.type == "PullSecretMissing":
+        if reported.reason == "PullSecretMissing":
             names = ", ".join(each.name for each in pod.spec.image_pull_secrets)
             details = f"The pod's imagePullSecrets are {names}. {details}"
         message = f'The image "{image}" cannot be pulled. {details}'
         is_valid = default != "InvalidImageName"
-        return replace(
-            reported, type=reported.type or default, message=message, image=image if is_valid else ""
-        )
+        return restated(reported, reported.reason or default, message, image=image if is_valid else "")
     # Otherwise, a message describes a failure to set up the pod's volumes, devices or network.
     has_lasted = waiting.message and now - parse_time(reported.since) >= GRACE_SECONDS
     if (
         waiting.reason in _START_REASONS
-        or reported.type in {"SecretMissing", "ConfigMapMissing"}
+        or reported.reason in {"SecretMissing", "ConfigMapMissing"}
         or has_lasted
     ):
-        return container.failure(reported.type or "StartFailed", waiting.message)
+        return restated(reported, reported.reason or "StartFailed", waiting.message)
     return None
 
 
-def _crash_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Failure | None:
+def _crash_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Problem | None:
     spec, status, state, reported = container
     ended = state.terminated or (status.last_state.terminated if status.last_state else None)
     is_backing_off = state.waiting is not None and state.waiting.reason == "CrashLoopBackOff"
     if not is_backing_off and not (ended and _exited_again(container, ended, now=now)):
         return None
     if ended and ended.reason == "StartError":
-        return container.failure(reported.type or "StartFailed", ended.message)
+        return restated(reported, reported.reason or "StartFailed", ended.message)
     name = f"{'Init container' if spec in pod.spec.init_containers else 'Container'} {spec.name}"
     restarts = f"Restarts so far: {status.restart_count}."
     if ended and ended.reason == "OOMKilled":
         limits = (each.limits.get("memory") for each in (spec.resources, pod.spec.resources) if each)
         if limit := next(filter(None, limits), ""):
-            return container.failure("OOMKilled", f"{name} exceeded its memory limit of {limit}. {restarts}")
-        return container.failure("NodeOutOfMemory", f"{name} was killed for lack of memory. {restarts}")
-    if reported.type and reported.message:
-        probes = (spec.startup_probe, spec.liveness_probe) if reported.type == "KilledByProbe" else ()
-        return container.failure(reported.type, f"{_port_note(spec, *probes)}{reported.message}")
+            return restated(reported, "OOMKilled", f"{name} exceeded its memory limit of {limit}. {restarts}")
+        return restated(reported, "NodeOutOfMemory", f"{name} was killed for lack of memory. {restarts}")
+    if reported.reason and reported.message:
+        probes = (spec.startup_probe, spec.liveness_probe) if reported.reason == "KilledByProbe" else ()
+        return restated(reported, reported.reason, f"{_port_note(spec, *probes)}{reported.message}")
     code = f" with code {ended.exit_code}" if ended else ""
     has_completed = ended and ended.finished_at and not ended.exit_code
     cause = "ContainerCompletes" if has_completed else "CrashLoopBackOff"
-    return container.failure(cause, f"{name} exited{code}. {restarts}")
+    return restated(reported, cause, f"{name} exited{code}. {restarts}")
 
 
 def _exited_again(container: _Container, ended: core_v1.ContainerStateTerminated, *, now: float) -> bool:
     """Return whether a container is crash looping, although it is not in CrashLoopBackOff now."""
     _, status, state, reported = container
     # The restart count also includes reboots and updates, for which the agent reports no cause.
-    if not ended.finished_at or not (reported.type or ended.reason == "OOMKilled"):
+    if not ended.finished_at or not (reported.reason or ended.reason == "OOMKilled"):
         return False
     if state.terminated:
         return bool(status.restart_count and ended.exit_code)
@@ -174,15 +171,15 @@ def _exited_again(container: _Container, ended: core_v1.ContainerStateTerminated
 
 def _unready_failure(
     pod: core_v1.Pod, container: _Container, *, warnings: Sequence[core_v1.Event], now: float
-) -> Failure:
+) -> Problem:
     """Return why a running container is not ready."""
-    spec, status, state, _ = container
+    spec, status, state, reported = container
     run_seconds = now - parse_time(state.running.started_at if state.running else "")
     if spec in pod.spec.init_containers and spec.restart_policy != "Always":
         # Nothing depends on the readiness of a pod that runs a task.
         is_late = run_seconds >= INIT_GRACE_SECONDS and pod.spec.restart_policy not in {"Never", "OnFailure"}
         message = f"Init container {spec.name} has not finished."
-        return container.failure("InitContainerWaiting" if is_late else "PodStarting", message)
+        return restated(reported, "InitContainerWaiting" if is_late else "PodStarting", message)
     results = (
         each.message
         for each in warnings
@@ -192,9 +189,9 @@ def _unready_failure(
     message = _port_note(spec, probe) + next(results, f"Container {spec.name} has not passed its probe.")
     # The agent restarts the container when a startup probe has used up its attempts.
     if probe is None or not status.started:
-        return container.failure("PodStarting", message)
+        return restated(reported, "PodStarting", message)
     allowed = (probe.initial_delay_seconds or 0) + (probe.period_seconds or 0) + STARTUP_GRACE_SECONDS
-    return container.failure("ProbeFailed" if run_seconds >= allowed else "PodStarting", message)
+    return restated(reported, "ProbeFailed" if run_seconds >= allowed else "PodStarting", message)
 
 
 def _port_note(container: core_v1.Container, *probes: core_v1.Probe | None) -> str:

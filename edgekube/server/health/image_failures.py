@@ -5,11 +5,12 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.pushed_images import PushedImage, short_image_name
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.health.pod_failures import Failure
+from edgekube.server.health.pod_failures import restated
 
 _NO_SOURCE = frozenset(
     {"ImageNotFound", "ImageAccessDenied", "ImageNotImported", "RegistryUnreachable", "ImageNotPushed"}
@@ -17,28 +18,27 @@ _NO_SOURCE = frozenset(
 """The ways in which a pull fails if the image was meant to be pushed."""
 
 
-def with_pushes(failure: Failure, pushed: Iterable[PushedImage]) -> Failure:
+def with_pushes(failure: Problem, pushed: Iterable[PushedImage]) -> Problem:
     """Return a more specific failure if its image is a pushed image, or is meant to be one.
 
     Args:
         pushed: The images in the pod's namespace.
     """
-    if not (name := short_image_name(failure.image)):
+    image = failure.values.get("image", "")
+    if not (name := short_image_name(image)):
         return failure
     names = sorted(short_image_name(each.spec.image) for each in pushed)
     if name in names:
-        return replace(failure, type="PushedImageUnavailable") if failure.type in _NO_SOURCE else failure
+        return replace(failure, reason="PushedImageUnavailable") if failure.reason in _NO_SOURCE else failure
     other_tags = [each for each in names if each.rpartition(":")[0] == name.rpartition(":")[0]]
     # Docker Hub denies access to names that do not exist, and none of its official images is private.
-    is_unknown = "/" not in name and failure.type == "ImageAccessDenied"
-    is_local = failure.image.startswith("localhost/")
-    if not (is_local or is_unknown or (other_tags and failure.type in _NO_SOURCE)):
+    is_unknown = "/" not in name and failure.reason == "ImageAccessDenied"
+    is_local = image.startswith("localhost/")
+    if not (is_local or is_unknown or (other_tags and failure.reason in _NO_SOURCE)):
         return failure
     known = f", which has only {', '.join(other_tags)}" if other_tags else ""
-    message = f'The image "{failure.image}" was not pushed to this namespace{known}.'
-    return replace(
-        failure, type="ImageNotPushed", message=message if is_local else f"{message} {failure.message}"
-    )
+    message = f'The image "{image}" was not pushed to this namespace{known}.'
+    return restated(failure, "ImageNotPushed", message if is_local else f"{message} {failure.message}")
 
 
 def image_subject(namespace: str, image: str) -> Subject:

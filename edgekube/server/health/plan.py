@@ -27,11 +27,9 @@ from edgekube.api.edge.node_conditions import (
     AGENT_STOPPED,
     CONNECTION_FLAPPING,
     KUBELET_STOPPED,
-    NODE_NOT_READY,
     SHUTTING_DOWN,
     split_condition_message,
 )
-from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardStatus, BoardWorkload, Health
@@ -329,47 +327,18 @@ def _model(node: core_v1.Node) -> str:
 
 
 def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
-    groups: dict[tuple[str, str, str], list[core_v1.Pod]] = {}
+    groups: dict[Subject, list[core_v1.Pod]] = {}
     for pod in pods:
         groups.setdefault(workload_of(pod), []).append(pod)
-    found = []
-    for (namespace, kind, name), own in sorted(groups.items())[:MAX_WORKLOADS]:
-        unready, reason, since = next(filter(None, map(_unready, own)), ("", "", ""))
-        restarts = sum(each.restart_count for pod in own for each in pod.status.container_statuses)
-        found.append(
-            BoardWorkload(
-                namespace=namespace,
-                kind=kind,
-                name=name,
-                restarts=restarts,
-                reason=reason,
-                pod=unready,
-                since=since,
-            )
+    return tuple(
+        BoardWorkload(
+            namespace=key.namespace,
+            kind=key.kind,
+            name=key.name,
+            restarts=sum(each.restart_count for pod in groups[key] for each in pod.status.container_statuses),
+            unready_pod=next(
+                (pod.metadata.name for pod in groups[key] if not_ready_since(pod) is not None), ""
+            ),
         )
-    return tuple(found)
-
-
-def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
-    """Return an unready pod's name, the reason, and the time since which it has been unready.
-
-    Return None for a ready pod.
-    """
-    since = not_ready_since(pod)
-    if since is None:
-        return None
-    reasons = map(_reason, (*pod.status.init_container_statuses, *pod.status.container_statuses))
-    reason = next(filter(None, reasons), "Unready" if pod.status.phase == "Running" else "ContainerCreating")
-    return pod.metadata.name, NODE_NOT_READY if is_marked_not_ready(pod) else printable(reason), since
-
-
-def _reason(container: core_v1.ContainerStatus) -> str:
-    state = container.state
-    last = container.last_state
-    if container.ready or state is None:
-        return ""
-    reason = state.waiting.reason if state.waiting else ""
-    if reason == "CrashLoopBackOff" or (state.terminated and container.restart_count):
-        ended = state.terminated or (last.terminated if last else None)
-        return "OOMKilled" if ended and ended.reason == "OOMKilled" else "CrashLoopBackOff"
-    return reason
+        for key in sorted(groups, key=lambda key: (key.namespace, key))[:MAX_WORKLOADS]
+    )

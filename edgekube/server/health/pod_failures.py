@@ -1,17 +1,19 @@
 """Describe the failure of a pod, and find the workload that the pod belongs to.
 
-The functions in this module do no I/O.
+The problem of a pod has no subject until `workload_plan` selects it for the workload. Its values name the
+`pod`, `container`, `claim`, `node` and `image` for the remedy. The functions in this module do no I/O.
 """
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.pod_rollouts import COMMITTED, SWITCHED, TRIAL, is_replaced_by, replacement_of
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
+from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.problems.catalog import images, pods, scheduling
 
 MAX_WORD = 64
@@ -24,42 +26,24 @@ _OWNER = re.compile(r"\w{1,63} [a-z0-9][a-z0-9.-]{0,252}", re.ASCII)
 """The kind and the name of an owner. The API accepts any text in an owner reference."""
 
 
-class WorkloadKey(NamedTuple):
-    """Identifies a workload. A pod without a controller is a workload of the kind Pod."""
-
-    namespace: str
-    kind: str
-    name: str
+def restated(problem: Problem, reason: str, message: str, **values: str) -> Problem:
+    """Return a copy of a pod's problem with a more exact cause, and more values for its remedy."""
+    return replace(problem, reason=reason, message=message).with_values(**values)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
-    """The cause of a pod's failure.
+def workload_of(pod: core_v1.Pod) -> Subject:
+    """Return the workload of a pod, such as its Deployment rather than its ReplicaSet.
 
-    `type` selects an entry in the catalog of problems, which suggests a command to the user. `pod`,
-    `container`, `claim`, `node` and `image` are the names that are inserted into that command.
+    A pod without a controller is a workload of the kind Pod.
     """
-
-    type: str
-    message: str
-    since: str
-    pod: str = ""
-    container: str = ""
-    claim: str = ""
-    node: str = ""
-    image: str = ""
-
-
-def workload_of(pod: core_v1.Pod) -> WorkloadKey:
-    """Return the workload of a pod, such as its Deployment rather than its ReplicaSet."""
     meta = pod.metadata
     owner = next((each for each in meta.owner_references if each.controller and each.kind != "Node"), None)
     if owner is None or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
-        return WorkloadKey(meta.namespace, "Pod", meta.name)
+        return Subject("Pod", meta.namespace, meta.name)
     suffix = "-" + meta.labels.get("pod-template-hash", "")
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
-        return WorkloadKey(meta.namespace, "Deployment", owner.name.removesuffix(suffix))
-    return WorkloadKey(meta.namespace, owner.kind, owner.name)
+        return Subject("Deployment", meta.namespace, owner.name.removesuffix(suffix))
+    return Subject(owner.kind, meta.namespace, owner.name)
 
 
 def printable(text: str, limit: int = MAX_WORD) -> str:

@@ -12,7 +12,7 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from decimal import Decimal
 
 import msgspec
@@ -31,7 +31,8 @@ from edgekube.api.types import core_v1, storage_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import suggestion
-from edgekube.server.health.pod_failures import GRACE_SECONDS, Failure, cause_of_event, known_cause
+from edgekube.lib.problems import Problem
+from edgekube.server.health.pod_failures import GRACE_SECONDS, cause_of_event, known_cause, restated
 
 DEFAULT_SCHEDULER = "default-scheduler"
 FAULT_TAINT_PREFIXES = (
@@ -66,15 +67,15 @@ class ObservedCluster:
     now: float
 
 
-def scheduling_failure(pod: core_v1.Pod, cluster: ObservedCluster) -> Failure | None:
+def scheduling_failure(pod: core_v1.Pod, cluster: ObservedCluster) -> Problem | None:
     """Return why a pod has no node, or None if the scheduler may still be placing it."""
     refusal = next((each for each in pod.status.conditions if each.reason == "Unschedulable"), None)
     reported = find_condition(pod.status.conditions, CAUSE)
-    failure = Failure(
-        type=known_cause(reported.reason if reported else "") or "Unschedulable",
+    failure = Problem(
+        reason=known_cause(reported.reason if reported else "") or "Unschedulable",
         message=refusal.message.partition(" preemption:")[0] if refusal else "",
         since=pod.metadata.creation_timestamp,
-        pod=pod.metadata.name,
+        values={"pod": pod.metadata.name},
     )
     if refusal is not None:
         return _claim_failure(pod, cluster, failure=failure) or _node_failure(pod, cluster, failure=failure)
@@ -83,22 +84,22 @@ def scheduling_failure(pod: core_v1.Pod, cluster: ObservedCluster) -> Failure | 
     return _unattempted(pod, cluster, failure=failure) or _claim_failure(pod, cluster, failure=failure)
 
 
-def _unattempted(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failure) -> Failure | None:
+def _unattempted(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem | None:
     """Return why the scheduler does not try to place a pod, or None if no reason is known."""
     if gates := ", ".join(each.name for each in pod.spec.scheduling_gates):
-        return replace(failure, type="SchedulingGated", message=f"The pod has the scheduling gates {gates}.")
+        return restated(failure, "SchedulingGated", f"The pod has the scheduling gates {gates}.")
     for event in cluster.warnings(pod.metadata.uid):
         if event.reason == "FailedResourceClaimCreation":
-            return replace(failure, type="DeviceClaimInvalid", message=event.message)
+            return restated(failure, "DeviceClaimInvalid", event.message)
     if (scheduler := pod.spec.scheduler_name or DEFAULT_SCHEDULER) != DEFAULT_SCHEDULER:
-        return replace(failure, type="SchedulerMissing", message=f'The pod\'s scheduler is "{scheduler}".')
+        return restated(failure, "SchedulerMissing", f'The pod\'s scheduler is "{scheduler}".')
     return None
 
 
-def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failure) -> Failure | None:
+def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem | None:
     """Return a failure if one of a pod's PersistentVolumeClaims cannot be used on any node."""
     # A claim that waits for its first pod stays unbound for as long as that pod fails for another reason.
-    is_blamed = failure.type == "ClaimUnbound"
+    is_blamed = failure.reason == "ClaimUnbound"
     for key, _is_ephemeral in pod_claims(pod):
         claim = cluster.claims.get(key)
         name = f'The PersistentVolumeClaim "{key.name}"'
@@ -107,7 +108,7 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failu
                 each.metadata.name for each in cluster.claims if each.metadata.namespace == key.namespace
             ]
             message = f"{name} does not exist{suggestion(key.name, others) or '.'}"
-            return replace(failure, type="ClaimMissing", message=message)
+            return restated(failure, "ClaimMissing", message)
         event = next(iter(cluster.warnings(claim.metadata.uid)), None)
         storage_class = persistent_volumes.storage_class_name(claim)
         volume_name = claim.spec.volume_name
@@ -126,15 +127,15 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failu
                 message = f'{name} needs the StorageClass "{storage_class}". The cluster has {existing}.'
         else:
             continue
-        return replace(failure, type=cause, message=message, claim=key.name)
+        return restated(failure, cause, message, claim=key.name)
     return None
 
 
-def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failure) -> Failure:
+def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem:
     """Return why none of the nodes runs a pod whose claims are usable."""
     nodes = list(cluster.nodes)
     if not nodes:
-        return replace(failure, type="NoNodeToRunOn", message="The cluster has no nodes.")
+        return restated(failure, "NoNodeToRunOn", "The cluster has no nodes.")
     selected = [node for node in nodes if matches_node(pod.spec, node.metadata.name, node.metadata.labels)]
     requests = _requests(pod)
     suitable = selected
@@ -142,26 +143,26 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Failur
         suitable = [node for node in suitable if _allocatable(node, resource)]
         if selected and not suitable:
             subject = "No node" if selected == nodes else "No node that the pod selects"
-            return replace(failure, type="DeviceMissing", message=f"{subject} has the device {resource}.")
+            return restated(failure, "DeviceMissing", f"{subject} has the device {resource}.")
     for key, _is_ephemeral in pod_claims(pod):
         claim = cluster.claims.get(key)
         if claim is not None and (volume := cluster.volumes.get(Key("", claim.spec.volume_name))):
-            found = _volume_failure(pod, volume, nodes, suitable, failure=replace(failure, claim=key.name))
+            found = _volume_failure(pod, volume, nodes, suitable, failure=failure.with_values(claim=key.name))
             if found is not None:
                 return found
             suitable = _nodes_with(volume, suitable)
     if not suitable:
-        return replace(failure, type="NoMatchingNode", message=_mismatch(pod.spec, nodes))
+        return restated(failure, "NoMatchingNode", _mismatch(pod.spec, nodes))
     return _capacity_failure(pod, suitable, failure=failure)
 
 
-def selection_failure(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node], *, since: str) -> Failure | None:
+def selection_failure(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node], *, since: str) -> Problem | None:
     """Return a failure if a DaemonSet with this pod spec would have no node even if all were healthy."""
     selected = [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
     if not nodes or any(_unavailability(spec, node) != "UntoleratedTaint" for node in selected):
         return None
     message = _UNAVAILABLE_MESSAGES["UntoleratedTaint"] if selected else _mismatch(spec, nodes)
-    return Failure(type="DaemonSetWithoutNodes", message=message, since=since)
+    return Problem(reason="DaemonSetWithoutNodes", message=message, since=since)
 
 
 def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
@@ -183,8 +184,8 @@ def _volume_failure(
     nodes: Sequence[core_v1.Node],
     suitable: Sequence[core_v1.Node],
     *,
-    failure: Failure,
-) -> Failure | None:
+    failure: Problem,
+) -> Problem | None:
     """Return a failure if the location of a volume prevents a pod from running.
 
     Args:
@@ -193,25 +194,25 @@ def _volume_failure(
         failure: The failure to complete. It names the volume's claim.
     """
     holders = _nodes_with(volume, nodes)
-    subject = f'The volume of the claim "{failure.claim}" is on'
+    subject = f'The volume of the claim "{failure.values["claim"]}" is on'
     if not holders:
         message = f"{subject} {_host_of(volume)}, which is not in the cluster."
-        return replace(failure, type="VolumeNodeRemoved", message=message)
+        return restated(failure, "VolumeNodeRemoved", message)
     if suitable and not _nodes_with(volume, suitable):
         message = f"{subject} {_host_of(volume)}, which the pod's other requirements exclude."
-        return replace(failure, type="VolumeNodeConflict", message=message)
+        return restated(failure, "VolumeNodeConflict", message)
     name = holders[0].metadata.name
     cause = _unavailability(pod.spec, holders[0]) if len(holders) == 1 and volume.spec.node_affinity else ""
     if cause == "NodesCordoned":
         message = f"{subject} node {name}, which is cordoned."
-        return replace(failure, type="VolumeNodeCordoned", message=message, node=name)
+        return restated(failure, "VolumeNodeCordoned", message, node=name)
     if cause == "NodesUnavailable":
         message = f"{subject} node {name}, which does not accept pods because of a problem."
-        return replace(failure, type="VolumeNodeUnavailable", message=message, node=name)
+        return restated(failure, "VolumeNodeUnavailable", message, node=name)
     return None
 
 
-def _capacity_failure(pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, failure: Failure) -> Failure:
+def _capacity_failure(pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, failure: Problem) -> Problem:
     """Return why none of the nodes that suit a pod has room for it.
 
     Args:
@@ -226,16 +227,16 @@ def _capacity_failure(pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, fai
             message = (
                 f"The pod requests more {resource} than any suitable node has. The largest has {largest}."
             )
-            return replace(failure, type="RequestTooLarge", message=message)
+            return restated(failure, "RequestTooLarge", message)
     node_with = {_unavailability(pod.spec, node): node.metadata.name for node in suitable}
     obstacles = set(node_with)
-    if failure.type in _SOLVED_BY_ANY_NODE and "" in obstacles:
+    if failure.reason in _SOLVED_BY_ANY_NODE and "" in obstacles:
         # A taint reserves a node permanently, so that node is not the missing one.
         obstacles -= {"", "UntoleratedTaint"}
     if obstacles and "" not in obstacles:
         cause = next(each for each in _UNAVAILABLE_MESSAGES if each in obstacles)
         message = f"{_UNAVAILABLE_MESSAGES[cause]} {failure.message}"
-        return replace(failure, type=cause, message=message, node=node_with[cause])
+        return restated(failure, cause, message, node=node_with[cause])
     return failure
 
 

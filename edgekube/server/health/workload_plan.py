@@ -4,7 +4,9 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
@@ -21,17 +23,15 @@ from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
-from edgekube.lib.problems.catalog import CATALOG
 from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS, running_failure, slow_start
 from edgekube.server.health.image_failures import image_subject, with_pushes
 from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import (
     GRACE_SECONDS,
-    Failure,
-    WorkloadKey,
     cause_of_event,
     not_ready_since,
     printable,
+    restated,
     without_parked_pods,
 )
 from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure, selection_failure
@@ -54,7 +54,7 @@ class ObservedWorkload(ObservedCluster):
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
     """
 
-    key: WorkloadKey
+    key: Subject
     owner: Workload | None
     pods: Sequence[core_v1.Pod]
     cron_jobs: Lister[batch_v1.CronJob]
@@ -107,21 +107,22 @@ def plan_problem(workload: ObservedWorkload) -> Problem | None:
 
     Return None if the workload is healthy or may still be starting.
     """
-    if workload.owner is not None and workload.owner.metadata.deletion_timestamp:
-        return _termination_problem(workload)
-    if isinstance(workload.owner, batch_v1.Job) and (failed := _job_condition(workload.owner, "Failed")):
-        failure = _job_failure(workload, workload.owner, condition=failed)
-        return _problem(workload, failure) if failure else None
-    if failure := _pod_failure(workload):
-        return _problem(workload, failure)
-    return (
-        _container_problem(workload)
-        or _creation_problem(workload)
-        or _rollout_problem(workload)
-        or _node_problem(workload)
-        or _termination_problem(workload)
-        or _waiting_problem(workload)
-    )
+    owner = workload.owner
+    if owner is not None and owner.metadata.deletion_timestamp:
+        found = _termination_problem(workload)
+    elif isinstance(owner, batch_v1.Job) and (failed := _job_condition(owner, "Failed")):
+        found = _job_failure(workload, owner, condition=failed)
+    else:
+        found = (
+            _pod_failure(workload)
+            or _container_problem(workload)
+            or _creation_problem(workload)
+            or _rollout_problem(workload)
+            or _node_problem(workload)
+            or _termination_problem(workload)
+            or _waiting_problem(workload)
+        )
+    return _completed(workload, found) if found else None
 
 
 def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
@@ -137,12 +138,13 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
     if not is_current or is_aborted or status.phase not in {"RolledBack", "Blocked"}:
         return None
-    failure = Failure(
-        type="RolloutBlocked" if status.phase == "Blocked" else "RolloutRolledBack",
+    return Problem(
+        reason="RolloutBlocked" if status.phase == "Blocked" else "RolloutRolledBack",
         message=status.message,
         since=status.started_at or rollout.metadata.creation_timestamp,
+        values={"rollout": rollout_name(workload.key.kind, workload.key.name)},
+        nodes=tuple(node.name for node in status.nodes if node.state == "Failed"),
     )
-    return _problem(workload, failure, nodes=[node.name for node in status.nodes if node.state == "Failed"])
 
 
 def _container_problem(workload: ObservedWorkload) -> Problem | None:
@@ -152,7 +154,7 @@ def _container_problem(workload: ObservedWorkload) -> Problem | None:
         return None
     pushed = (each for each in workload.images if each.metadata.namespace == workload.key.namespace)
     failure = _with_stall_note(workload, with_pushes(failing[0], pushed))
-    return _problem(workload, failure, nodes=[each.node for each in failing])
+    return replace(failure, nodes=tuple(each.values["node"] for each in failing))
 
 
 def _termination_problem(workload: ObservedWorkload) -> Problem | None:
@@ -169,56 +171,54 @@ def _termination_problem(workload: ObservedWorkload) -> Problem | None:
         if status == "Ready" and workload.now - deadline > STARTUP_GRACE_SECONDS:
             name = node.metadata.name
             message = f"Node {name} has not removed the pod {meta.name}, although its grace period has ended."
-            failure = Failure(
-                type="PodStuckTerminating", message=message, since=meta.deletion_timestamp, node=name
+            return Problem(
+                reason="PodStuckTerminating",
+                message=message,
+                since=meta.deletion_timestamp,
+                nodes=(name,),
+                values={"node": name},
             )
-            return _problem(workload, failure, nodes=[name])
     return None
 
 
 def _waiting_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a problem if pods cannot be scheduled, or take too long to become ready or to be changed."""
     if failure := _scheduling_failure(workload) or _missing_pods(workload):
-        return _problem(workload, _with_stall_note(workload, failure))
+        return _with_stall_note(workload, failure)
     delays = [found for pod in workload.reachable_pods if (found := _delay(workload, pod))]
-    failures = (_with_stall_note(workload, each) for each in delays if CATALOG[each.type].severity != "Info")
+    failures = (_with_stall_note(workload, each) for each in delays if each.severity != "Info")
     failure = next(failures, None) or _stalled_rollout(workload) or next(iter(delays), None)
-    return _problem(workload, failure, nodes=[each.node for each in delays]) if failure else None
+    nodes = tuple(each.values.get("node", "") for each in delays)
+    return replace(failure, nodes=nodes) if failure else None
 
 
-def _problem(workload: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = ()) -> Problem:
-    namespace, kind, name = workload.key
+def _completed(workload: ObservedWorkload, problem: Problem) -> Problem:
+    """Add the subject, the possible causes, and the values that all problems of workloads have."""
+    key = workload.key
     ready, desired = workload.counts()
-    names = tuple(sorted(set(filter(None, nodes)))[:MAX_NODES])
-    node = workload.nodes.get(Key("", failure.node))
+    values = {**problem.values, "ready": str(ready), "desired": str(desired)}
+    pod = values.pop("pod", "")
+    values["target"] = f"pod/{pod}" if pod else f"{key.kind.lower()}/{key.name}"
+    names = tuple(sorted(set(filter(None, problem.nodes)))[:MAX_NODES])
+    host = Subject.node(values.get("node", ""))
     causes = {
-        "NodesUnavailable": (Subject.node(failure.node),),
+        "NodesUnavailable": (host,),
         NODE_NOT_READY: tuple(map(Subject.node, names)),
-        "VolumeNodeUnavailable": (Subject.node(failure.node),),
-        "VolumeNodeRemoved": (Subject(kind="Volume", namespace=namespace, name=failure.claim),),
+        "VolumeNodeUnavailable": (host,),
+        "VolumeNodeRemoved": (Subject("Volume", key.namespace, values.get("claim", "")),),
     }
-    if node and has_condition(node.status.conditions, f"{AGENT_PROBLEM_PREFIX}RuntimeFailing"):
-        causes["PodNotReady"] = (Subject.node(failure.node),)
-    return Problem(
-        reason=failure.type,
-        message=printable(failure.message, MAX_MESSAGE).strip(),
-        subject=Subject(kind=kind, namespace=namespace, name=name),
-        values={
-            "target": f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
-            "container": failure.container,
-            "claim": failure.claim,
-            "node": failure.node,
-            "architecture": printable(node.metadata.labels.get("kubernetes.io/arch", "")) if node else "",
-            "image": failure.image,
-            "rollout": rollout_name(kind, name),
-            "ready": str(ready),
-            "desired": str(desired),
-        },
-        since=failure.since,
+    if node := workload.nodes.get(Key("", host.name)):
+        values["architecture"] = printable(node.metadata.labels.get("kubernetes.io/arch", ""))
+        if has_condition(node.status.conditions, f"{AGENT_PROBLEM_PREFIX}RuntimeFailing"):
+            causes["PodNotReady"] = (host,)
+    image = values.get("image")
+    return replace(
+        problem,
+        message=printable(problem.message, MAX_MESSAGE).strip(),
+        subject=key,
+        values=values,
         nodes=names,
-        caused_by=causes.get(
-            failure.type, (image_subject(namespace, failure.image),) if failure.image else ()
-        ),
+        caused_by=causes.get(problem.reason, (image_subject(key.namespace, image),) if image else ()),
     )
 
 
@@ -232,7 +232,7 @@ def _job_condition(job: batch_v1.Job, kind: str) -> batch_v1.JobCondition | None
 
 def _job_failure(
     workload: ObservedWorkload, job: batch_v1.Job, *, condition: batch_v1.JobCondition
-) -> Failure | None:
+) -> Problem | None:
     """Return the failure of a Job, unless a later run of its CronJob has succeeded."""
     since = condition.last_transition_time
     for owner in job.metadata.owner_references:
@@ -245,16 +245,19 @@ def _job_failure(
             return None
     message = f"{condition.message.rstrip('.')}."
     if condition.reason == "DeadlineExceeded":
-        return Failure(type="DeadlineExceeded", message=message, since=since)
+        return Problem(reason="DeadlineExceeded", message=message, since=since)
     for pod in reversed(workload.pods):
         if container := _container_with_log(workload, pod):
-            return Failure(
-                type="Failed", message=message, since=since, pod=pod.metadata.name, container=container
+            return Problem(
+                reason="Failed",
+                message=message,
+                since=since,
+                values={"pod": pod.metadata.name, "container": container},
             )
-    return Failure(type="Terminated", message=message, since=since)
+    return Problem(reason="Terminated", message=message, since=since)
 
 
-def _pod_failure(workload: ObservedWorkload) -> Failure | None:
+def _pod_failure(workload: ObservedWorkload) -> Problem | None:
     """Return why a pod without a controller is in the Failed phase, or None for other workloads."""
     pod = next(iter(workload.pods), None) if workload.key.kind == "Pod" else None
     if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
@@ -265,12 +268,11 @@ def _pod_failure(workload: ObservedWorkload) -> Failure | None:
         cause = pod.status.reason
     elif pod.status.reason and not pod.status.container_statuses:
         cause = "RejectedByNode"
-    return Failure(
-        type=cause,
+    return Problem(
+        reason=cause,
         message=pod.status.message or "A container exited with an error.",
         since=not_ready_since(pod) or pod.metadata.creation_timestamp,
-        pod=pod.metadata.name,
-        container=container,
+        values={"pod": pod.metadata.name, "container": container},
     )
 
 
@@ -308,7 +310,7 @@ def _creation_problem(workload: ObservedWorkload) -> Problem | None:
         return None
     cause = cause_of_event(event) or "FailedCreate"
     message = event.message.removeprefix(COMBINED)
-    return _problem(workload, Failure(type=cause, message=message, since=event.first_timestamp))
+    return Problem(reason=cause, message=message, since=event.first_timestamp)
 
 
 def _node_problem(workload: ObservedWorkload) -> Problem | None:
@@ -333,29 +335,37 @@ def _node_problem(workload: ObservedWorkload) -> Problem | None:
         if len(nodes) == 1
         else f"Node {first} and {len(nodes) - 1} more are not ready."
     )
-    failure = Failure(type=NODE_NOT_READY, message=message, since=status_of(nodes[first])[1], node=first)
-    return _problem(workload, failure, nodes=list(nodes))
+    return Problem(
+        reason=NODE_NOT_READY,
+        message=message,
+        since=status_of(nodes[first])[1],
+        nodes=tuple(nodes),
+        values={"node": first},
+    )
 
 
-def _scheduling_failure(workload: ObservedWorkload) -> Failure | None:
+def _scheduling_failure(workload: ObservedWorkload) -> Problem | None:
     pending = (pod for pod in workload.active_pods if not pod.spec.node_name)
     return next(filter(None, (scheduling_failure(pod, workload) for pod in pending)), None)
 
 
-def _stalled_rollout(workload: ObservedWorkload) -> Failure | None:
+def _stalled_rollout(workload: ObservedWorkload) -> Problem | None:
     conditions = workload.owner.status.conditions if isinstance(workload.owner, apps_v1.Deployment) else ()
     stall = next((each for each in conditions if each.reason == "ProgressDeadlineExceeded"), None)
     if stall is None:
         return None
     pod = next((each.metadata.name for each in workload.active_pods if not_ready_since(each)), "")
-    return Failure(type="RolloutStalled", message=stall.message, since=stall.last_transition_time, pod=pod)
+    return Problem(
+        reason="RolloutStalled", message=stall.message, since=stall.last_transition_time, values={"pod": pod}
+    )
 
 
-def _with_stall_note(workload: ObservedWorkload, failure: Failure) -> Failure:
+def _with_stall_note(workload: ObservedWorkload, failure: Problem) -> Problem:
     """Add to the failure of a pod that it holds up an update."""
-    if any(pod.metadata.name == failure.pod and _blocks_update(workload, pod) for pod in workload.pods):
-        message = f"Pod {failure.pod} still has an earlier template. {failure.message}"
-        return replace(failure, type="UpdateBlockedByPod", message=message, image="")
+    name = failure.values.get("pod")
+    if any(pod.metadata.name == name and _blocks_update(workload, pod) for pod in workload.pods):
+        message = f"Pod {name} still has an earlier template. {failure.message}"
+        return restated(failure, "UpdateBlockedByPod", message, image="")
     if _stalled_rollout(workload) is None:
         return failure
     return replace(failure, message=f"The rollout has stalled. {failure.message}")
@@ -371,28 +381,31 @@ def _blocks_update(workload: ObservedWorkload, pod: core_v1.Pod) -> bool:
     return bool(is_outdated and not_ready_since(pod) and not (rolling and rolling.partition))
 
 
-def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Failure | None:
+def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Problem | None:
     """Return what a pod has long been waiting for, which is its start or the images of an update."""
     node = workload.node_of(pod)
     if pod.spec.node_name and node is None and pod.status.phase == "Pending":
         message = f"The pod's nodeName is {pod.spec.node_name}, which is not in the cluster."
-        return Failure(type="NoMatchingNode", message=message, since=pod.metadata.creation_timestamp)
+        return Problem(reason="NoMatchingNode", message=message, since=pod.metadata.creation_timestamp)
     # After an outage, the pod's status is stale until its node has reported it again.
     if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
         return None
     if failure := slow_start(pod, workload.warnings(pod.metadata.uid), now=workload.now):
-        return replace(failure, node=pod.spec.node_name)
+        return failure.with_values(node=pod.spec.node_name)
     update = update_condition(pod)
     if update and update.reason in {DOWNLOADING, DOWNLOAD_DEFERRED}:
         since = update.last_transition_time
         if workload.now - parse_time(since) > STARTUP_GRACE_SECONDS:
-            return Failure(
-                type="UpdateDownloading", message=update.message, since=since, pod=pod.metadata.name
+            return Problem(
+                reason="UpdateDownloading",
+                message=update.message,
+                since=since,
+                values={"pod": pod.metadata.name},
             )
     return None
 
 
-def _missing_pods(workload: ObservedWorkload) -> Failure | None:
+def _missing_pods(workload: ObservedWorkload) -> Problem | None:
     """Return a failure if a workload has no pods, although the API server has rejected none."""
     owner = workload.owner
     if owner is None or workload.pods:
@@ -401,7 +414,7 @@ def _missing_pods(workload: ObservedWorkload) -> Failure | None:
     if workload.now - parse_time(since) <= STARTUP_GRACE_SECONDS:
         return None
     if workload.counts()[1]:
-        return Failure(type="FailedCreate", message="No pod has been created.", since=since)
+        return Problem(reason="FailedCreate", message="No pod has been created.", since=since)
     if isinstance(owner, apps_v1.DaemonSet):
         return selection_failure(owner.spec.template.spec, list(workload.nodes), since=since)
     return None

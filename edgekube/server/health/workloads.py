@@ -30,7 +30,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.check import Check
 from edgekube.server.health.image_failures import misplaced_images
-from edgekube.server.health.pod_failures import WorkloadKey, workload_of
+from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
 
 BATCH_SECONDS = 1.0
@@ -42,14 +42,14 @@ The result can change with time, and with changes to nodes, claims and events.
 """
 
 
-def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
+def _workloads_of(pod: core_v1.Pod) -> Iterable[Subject]:
     return (workload_of(pod),)
 
 
-def _deployments_of(obj: Object) -> Iterable[WorkloadKey]:
+def _deployments_of(obj: Object) -> Iterable[Subject]:
     meta = obj.metadata
     owners = (each for each in meta.owner_references if each.controller and each.kind == "Deployment")
-    return [WorkloadKey(meta.namespace, "Deployment", each.name) for each in owners]
+    return [Subject("Deployment", meta.namespace, each.name) for each in owners]
 
 
 def _key_of(subject: Subject) -> Key:
@@ -69,7 +69,7 @@ class WorkloadController:
 
     def __init__(self, informers: Informers, *, clock: Clock = time.time) -> None:
         self._diagnoses: ObjectCache[_Diagnosis] = ObjectCache()
-        self._unchecked: set[WorkloadKey] = set()
+        self._unchecked: set[Subject] = set()
         """The workloads that existed at the start and have not been diagnosed yet."""
         self._is_loaded = False
         self._clock = clock
@@ -93,8 +93,8 @@ class WorkloadController:
         pods = informers.of(PODS)
         warnings = informers.of(EVENTS, fields="type=Warning")
         self._warnings_of = Index(warnings, lambda event: (event.involved_object.uid,))
-        self._controller: Controller[WorkloadKey] = Controller(self.name, self)
-        caches: list[Lister[Any]] = [
+        self._controller: Controller[Subject] = Controller(self.name, self)
+        self._caches: list[Lister[Any]] = [
             pods,
             warnings,
             self._nodes,
@@ -103,10 +103,8 @@ class WorkloadController:
             self._cron_jobs,
             self._classes,
             self._images,
+            *self._owners.values(),
         ]
-        self._caches = (*caches, *self._owners.values())
-        for cache in self._caches:
-            self._controller.wait_for(cache)
         pods.subscribe(self._pod_changed)
         self._rollouts.subscribe(self._rollout_changed)
         for kind, cache in self._owners.items():
@@ -134,7 +132,7 @@ class WorkloadController:
             self._diagnoses.synced.set()
         await self._controller.run()
 
-    async def reconcile(self, key: WorkloadKey) -> float | None:
+    async def reconcile(self, key: Subject) -> float | None:
         """Check one workload for problems.
 
         Returns:
@@ -157,15 +155,14 @@ class WorkloadController:
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
         )
-        subject = Subject(kind=key.kind, namespace=key.namespace, name=key.name)
         problem: Problem | None = Problem(
-            reason="ChecksFailing", message="Its diagnosis has failed.", subject=subject
+            reason="ChecksFailing", message="Its diagnosis has failed.", subject=key
         )
         try:
             problem = plan_problem(workload)
         finally:
             self._unchecked.discard(key)
-            self._record(subject, problem)
+            self._record(key, problem)
         return RECHECK_SECONDS if problem or not workload.is_settled() else None
 
     def _record(self, subject: Subject, problem: Problem | None) -> None:
@@ -179,7 +176,7 @@ class WorkloadController:
         if not self._unchecked:
             self._diagnoses.synced.set()
 
-    def _enqueue(self, key: WorkloadKey) -> None:
+    def _enqueue(self, key: Subject) -> None:
         if not self._is_loaded:
             self._unchecked.add(key)
         self._controller.queue.add_within(key, BATCH_SECONDS)
@@ -194,10 +191,10 @@ class WorkloadController:
     def _rollout_changed(self, old: StagedRollout | None, new: StagedRollout | None) -> None:
         if (rollout := new or old) and rollout.status.workload_kind in self._owners:
             status = rollout.status
-            key = WorkloadKey(rollout.metadata.namespace, status.workload_kind, status.workload_name)
+            key = Subject(status.workload_kind, rollout.metadata.namespace, status.workload_name)
             self._enqueue(key)
 
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:
-            key = WorkloadKey(owner.metadata.namespace, kind, owner.metadata.name)
+            key = Subject(kind, owner.metadata.namespace, owner.metadata.name)
             self._enqueue(next(iter(_deployments_of(owner)), key))

@@ -12,7 +12,7 @@ from edgekube.lib.problems.entry import PLACEHOLDER, Entry
 from tools.generate.reference.pages import code, table
 from tools.generate.reference.source import Argument, Call, IncompleteReference, Source
 
-PROVIDED = frozenset({"kind", "namespace", "name", "log_command"})
+PROVIDED = frozenset({"kind", "namespace", "name", "target", "log_command"})
 """The placeholders for which the code that raises a problem passes no value."""
 
 

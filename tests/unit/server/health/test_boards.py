@@ -127,7 +127,7 @@ async def test_cause_of_a_node_outage_is_classified_when_the_node_reconnects(fle
     assert found == [("ConnectionLoss", True), ("PowerLoss", True), ("Reboot", True), ("Throttled", False)]
 
 
-async def test_dashboard_lists_the_workloads_of_a_node_and_their_failure_reasons(fleet):
+async def test_dashboard_lists_the_workloads_of_a_node_and_their_unready_pods(fleet):
     await fleet.add("pi")
     await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-5d", "uid": "1", "controller": True}
@@ -144,7 +144,7 @@ async def test_dashboard_lists_the_workloads_of_a_node_and_their_failure_reasons
         PODS, Key("default", "web-5d-x"), {"status": {"containerStatuses": [container]}}, subresource="status"
     )
     (found,) = (await list_after_settling(fleet))[0].workloads
-    assert (found.kind, found.name, found.reason, found.restarts) == ("Deployment", "web", "OOMKilled", 3)
+    assert (found.kind, found.name, found.unready_pod, found.restarts) == ("Deployment", "web", "web-5d-x", 3)
 
 
 async def test_watching_board_metrics_uses_under_1_kb_per_second_and_status_changes_are_not_delayed(

@@ -186,7 +186,7 @@ CASES = [
 def test_scheduling_failure_is_traced_to_its_cause(expected, pending, objects):
     result = schedule(pending, objects)
     assert isinstance(result, Unschedulable)
-    assert diagnose(pending, objects, message=str(result), cause=result.cause).type == expected
+    assert diagnose(pending, objects, message=str(result), cause=result.cause).reason == expected
     assert expected in CATALOG
 
 
@@ -228,4 +228,4 @@ def test_message_names_the_missing_device_and_the_removed_node():
 def test_pod_that_the_scheduler_has_not_refused_is_reported_only_with_a_cause(expected, pending, event):
     storage_class = "fast" if expected == "StorageClassMissing" else ""
     failure = diagnose(pending, [A, claim("", storage_class=storage_class)], event=event)
-    assert (failure and failure.type) == expected
+    assert (failure and failure.reason) == expected

@@ -21,7 +21,6 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Subject
 from edgekube.server.health import boards, workloads
 from edgekube.server.health.image_failures import misplaced_images
-from edgekube.server.health.pod_failures import WorkloadKey
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
 from tests.support.kubeconfig import write_kubeconfig
 from tests.support.pods import pod_manifest
@@ -148,7 +147,7 @@ def diagnose(
         for reason, text in events
     ]
     seen = ObservedWorkload(
-        key=WorkloadKey("shop", type(owner).__name__, "web"),
+        key=Subject(type(owner).__name__, "shop", "web"),
         owner=owner,
         pods=msgspec.convert(pods, list[core_v1.Pod]),
         nodes=ObjectCache([msgspec.convert(node, core_v1.Node)]),

@@ -60,7 +60,7 @@ function boardsOfPods(pods, problems) {
   const readyOf = (pod) => pod.status.conditions?.find(({ type }) => type === "Ready") || {};
   const runOf = ([id, own]) => {
     const unready = own.find((pod) => readyOf(pod).status !== "True"), containers = own.flatMap(({ status }) => status.containerStatuses || []);
-    return { ...ownerOf(own[0]), id, restarts: containers.reduce((sum, { restartCount = 0 }) => sum + restartCount, 0), reason: unready && "Unready", pod: unready?.metadata.name };
+    return { ...ownerOf(own[0]), id, restarts: containers.reduce((sum, { restartCount = 0 }) => sum + restartCount, 0), unreadyPod: unready?.metadata.name };
   };
   return [...groupBy(active, ({ spec }) => spec.nodeName)].map(([name, own]) => ({
     name, address: own[0].status.hostIP, problems: [], isOffline: own.some((pod) => readyOf(pod).reason === "NodeNotReady"), workloads: [...groupBy(own, (pod) => idOf(ownerOf(pod)))].map(runOf),
@@ -79,7 +79,7 @@ function workloadsOf(sources, boards, problems) {
     if (!w.uid) { w.want++; w.have += isReady; }
     return w;
   };
-  for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isOffline).runs.push({ board, run });
+  for (const board of boards) for (const run of board.workloads) count(run, !run.unreadyPod && !board.isOffline).runs.push({ board, run });
   for (const pod of sources.pods.all.filter(({ spec }) => !spec.nodeName)) count(ownerOf(pod), false).pending.push(pod);
   for (const problem of problems) (found.get(problem.id) || count(problem, false)).problem = problem;
   for (const w of found.values()) for (const { run } of w.runs) run.problem = w.problem;

@@ -17,7 +17,7 @@ export function groupBy(items, keyOf) {
 export function runState({ board, run }) {
   if (board.isOffline) return board.level === "autonomous" ? ["autonomous", "was running when its node went offline"] : ["critical", "its node is offline"];
   if (run.problem?.nodes.includes(board.name)) return ["critical", run.problem.what];
-  return run.reason ? ["gone", "is not ready yet"] : ["healthy", "is running"];
+  return run.unreadyPod ? ["gone", "is not ready yet"] : ["healthy", "is running"];
 }
 
 export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerCase()}/${name}`;

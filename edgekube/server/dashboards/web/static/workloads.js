@@ -87,10 +87,10 @@ export function Workload({ path: [namespace, kind, name, on, podName, containerN
   const w = state.fleet.workloads.find(({ id }) => id === `${namespace}/${kind}/${name}`);
   if (!w) return html`<${NotFound} name=${name} />`;
   const online = w.runs.filter(({ board }) => !board.isOffline), t = w.problem, levels = byLevel(w);
-  const { board, run } = w.runs.find(({ board }) => board.name === on) || online.find(({ run }) => run.reason) || online[0] || w.runs[0] || {};
+  const { board, run } = w.runs.find(({ board }) => board.name === on) || online.find(({ run }) => run.unreadyPod) || online[0] || w.runs[0] || {};
   const level = t?.level || (levels.has("healthy") && levels.has("critical") ? "warning" : Object.keys(LEGEND).find((each) => levels.has(each)) || "gone");
   // The pod template of a Job or a standalone pod is not watched, so one of its pods takes its place.
-  const show = (pods) => html`${!w.uid && pods.length > 0 && html`<${WorkloadResources} workload=${{ ...w, ...connectionsOf(pods[0]) }} />`}<${Pod} workload=${w} board=${board} pods=${pods} podName=${podName || run?.pod} containerName=${containerName} />`;
+  const show = (pods) => html`${!w.uid && pods.length > 0 && html`<${WorkloadResources} workload=${{ ...w, ...connectionsOf(pods[0]) }} />`}<${Pod} workload=${w} board=${board} pods=${pods} podName=${podName || run?.unreadyPod} containerName=${containerName} />`;
   return html`<h1 tabindex="-1">${w.name}</h1>
     <p class="says"><${StatusLight} level=${level} /><span>${t?.since ? since(`It ${t.what}`, t.since) : html`<${Running} workload=${w} levels=${levels} />`}</span></p>
     ${w.uid && html`<${WorkloadActions} workload=${w} />`}${t && html`<${Advice} ...${t} />`}${w.rolloutPolicy && html`<${Rollout} key=${w.id} workload=${w} />`}${w.uid && html`<${WorkloadResources} workload=${w} />`}
