@@ -56,6 +56,16 @@ def deployment(**meta):
     )
 
 
+def paused(updated):
+    spec = {**deployment()["spec"], "paused": True}
+    return obj("Deployment", spec=spec, status={"replicas": 1, "updatedReplicas": updated})
+
+
+def load_balancer(address):
+    status = {"loadBalancer": {"ingress": [{"ip": address}]}}
+    return {**service(type="LoadBalancer", loadBalancerClass="a.io/b"), "status": status}
+
+
 def cron_job(**spec):
     job = {"template": {**TEMPLATE, "spec": {"containers": CONTAINERS, "restartPolicy": "Never"}}}
     return obj("CronJob", spec={"schedule": "* * * * *", "jobTemplate": {"spec": job}, **spec})
@@ -174,6 +184,10 @@ CASES = {
     "requests": ("AutoscalerFailing", "set resources deployment/web", autoscaler("FailedGetResourceMetric")),
     "drain": ("DrainBlocked", "node pi", pod(), budget(1)),
     "resize": ("UpdateNotApplied", "Pod web", {**pod(), "status": condition("PodResizePending", "True")}),
+    "paused": ("RolloutPaused", "rollout resume", paused(updated=0)),
+    "paused-after-update": ("", "", paused(updated=1)),
+    "at-ingress-address": ("PortTaken", "192.0.2.1", pod(), load_balancer("192.0.2.1")),
+    "at-own-address": ("", "", pod(), load_balancer("192.0.2.50")),
     "overdue": ("CronJobNotRunning", "has not started", cron_job()),
     "wave": ("WaveSelectsNoNode", "wave a", waves("canery")),
     "misspelled": (

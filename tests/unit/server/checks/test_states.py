@@ -1,0 +1,47 @@
+"""Tests the checks that need only the status of one object."""
+
+import msgspec
+import pytest
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
+from edgekube.api.types import certificates_v1, core_v1
+from edgekube.server.checks import states
+
+
+def findings(check, kind, **fields):
+    meta = {"name": "a", "annotations": {"edgekube.io/join-name": "pi"}}
+    found = check(msgspec.convert({"metadata": meta, **fields}, kind), None)
+    return [(each.reason, each.subject.kind, each.message) for each in found]
+
+
+@pytest.mark.parametrize(
+    ("phase", "expected"),
+    [("Failed", [("VolumeNotReclaimed", "PersistentVolume", "busy")]), ("Released", [])],
+)
+def test_only_a_failed_volume_is_a_problem(phase, expected):
+    status = {"phase": phase, "message": "busy"}
+    assert findings(states.check_volume, core_v1.PersistentVolume, status=status) == expected
+
+
+@pytest.mark.parametrize(
+    ("is_paused", "expected"), [(True, [("RolloutPaused", "DaemonSet", "wave 1")]), (False, [])]
+)
+def test_staged_rollout_is_a_problem_until_it_is_resumed(is_paused, expected):
+    status = {"phase": "Paused", "workloadKind": "DaemonSet", "message": "wave 1"}
+    assert (
+        findings(states.check_rollout, StagedRollout, spec={"paused": is_paused}, status=status) == expected
+    )
+
+
+def test_only_an_undecided_join_request_is_a_problem():
+    def find(user, *decisions):
+        return findings(
+            states.check_join_request,
+            certificates_v1.CertificateSigningRequest,
+            spec={"username": user, "request": "", "signerName": "a.io/b"},
+            status={"conditions": [{"type": each, "status": "True"} for each in decisions]},
+        )
+
+    joining = "system:edgekube-join"
+    assert find(joining) == [("JoinRequestWaiting", "Cluster", "The board pi has requested to join.")]
+    assert find(joining, "Approved") == find(joining, "Denied") == find("joe") == []
