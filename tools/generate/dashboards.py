@@ -88,7 +88,7 @@ def _descriptions(kind: type) -> dict[str, str]:
 
 
 def _fields(payload: type[msgspec.Struct], *, is_required: bool = True) -> str:
-    texts = _descriptions(payload)
+    texts = _descriptions(payload.__bases__[0]) | _descriptions(payload)
     info = msgspec.inspect.type_info(payload)
     assert isinstance(info, msgspec.inspect.StructType)
     fields = (each for each in info.fields if each.required == is_required)

@@ -52,7 +52,22 @@ class FleetState(_Payload, frozen=True, kw_only=True):
     """Whether the backups of the server or of a volume have a problem."""
 
 
-class NodeState(_Payload, frozen=True, kw_only=True):
+class _SubjectState(_Payload, frozen=True, kw_only=True):
+    """The fields that nodes, workloads and volumes take from the list of problems."""
+
+    problem: bool
+    """Whether it needs attention, which is false during a normal start or an expected outage."""
+    problems: tuple[str, ...]
+    """The types of all problems, with the worst first."""
+    message: str
+    """The details of the worst problem, or an empty string."""
+    remedy: str
+    """The remedy for the worst problem, or an empty string."""
+    command: str
+    """The shell command that belongs to that remedy, or an empty string."""
+
+
+class NodeState(_SubjectState, frozen=True, kw_only=True):
     """The health and the measurements of one node."""
 
     status: BoardStatus
@@ -63,20 +78,10 @@ class NodeState(_Payload, frozen=True, kw_only=True):
     """Whether the node is connected to the server."""
     health: Health
     """The severity of the worst problem, where `Autonomous` means that the node is expected to be offline."""
-    problem: bool
-    """Whether the node needs attention, which is false for a node that is expected to be offline."""
-    problems: tuple[str, ...]
-    """The types of all problems, with the worst first."""
     reason: str
     """The type of the worst problem, or an empty string."""
     summary: str
     """All problems in a few words, or `Working`."""
-    message: str
-    """The details of the worst problem, or an empty string."""
-    remedy: str
-    """The remedy for the worst problem, or an empty string."""
-    command: str
-    """The shell command that belongs to that remedy, or an empty string."""
     unschedulable: bool
     """Whether the node is cordoned."""
     workloads: tuple[str, ...] = ()
@@ -123,7 +128,7 @@ class NodeState(_Payload, frozen=True, kw_only=True):
     """The disk writes since midnight on the node."""
 
 
-class WorkloadState(_Payload, frozen=True, kw_only=True):
+class WorkloadState(_SubjectState, frozen=True, kw_only=True):
     """The health of one Deployment, StatefulSet or DaemonSet."""
 
     desired: int
@@ -132,25 +137,17 @@ class WorkloadState(_Payload, frozen=True, kw_only=True):
     """The number of ready pods, which excludes those on offline nodes."""
     health: Health
     """The severity of the problem, where `Autonomous` means that its nodes are expected to be offline."""
-    problem: bool
-    """Whether the workload needs attention, which is false while it starts normally."""
     reason: str
     """The type of the problem, `Starting` if pods are not ready yet, or an empty string."""
     since: str
     """The time at which the problem began, or an empty string."""
     summary: str
     """The summary of the problem, or else a state such as `Starting` or `Working`."""
-    message: str
-    """The details of the problem, or an empty string."""
-    remedy: str
-    """The remedy for the problem, or an empty string."""
-    command: str
-    """The shell command that belongs to the remedy, or an empty string."""
     nodes: tuple[str, ...]
     """The nodes on which the problem occurs."""
 
 
-class VolumeState(_Payload, frozen=True, kw_only=True):
+class VolumeState(_SubjectState, frozen=True, kw_only=True):
     """The location and the protection of one local-path volume."""
 
     status: VolumeStatus
@@ -167,18 +164,8 @@ class VolumeState(_Payload, frozen=True, kw_only=True):
     """Whether the last check found no change since that copy."""
     backup_time: str
     """The time of the newest backup, or an empty string."""
-    problem: bool
-    """Whether the volume needs attention."""
-    problems: tuple[str, ...]
-    """The types of all problems, with the worst first."""
     summary: str
     """The summary of the worst problem, or else the status."""
-    message: str
-    """The details of the worst problem, or an empty string."""
-    remedy: str
-    """The remedy for the worst problem, or an empty string."""
-    command: str
-    """The shell command that belongs to that remedy, or an empty string."""
 
 
 class RolloutWave(_Payload, frozen=True, kw_only=True):

@@ -79,14 +79,10 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[List
         since=board.since,
         online=board.is_online,
         health=_health(worst),
-        problem=any(each.severity != "Info" for each in problems),
-        problems=tuple(each.reason for each in problems),
+        **_problem_fields(problems),
         reason=worst.reason if worst else "",
         summary=", ".join(each.title for each in problems)
         or ("Working" if board.status == "Ready" else board.status),
-        message=worst.message if worst else "",
-        remedy=worst.remedy if worst else "",
-        command=worst.command if worst else "",
         unschedulable=board.unschedulable,
         workloads=tuple(f"{each.kind.lower()}/{each.namespace}.{each.name}" for each in board.workloads),
         pods=board.pods,
@@ -112,16 +108,17 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[List
 
 
 def plan_workload(
-    subject: TopicSubject, workload: Any, *, problem: ListedProblem | None, topics: DashboardTopics
+    subject: TopicSubject, workload: Any, *, problems: Sequence[ListedProblem], topics: DashboardTopics
 ) -> Retained:
     """Return the retained MQTT messages that describe a workload, as payloads by topic.
 
     Args:
         subject: The kind and name of the workload, as they appear in topics.
         workload: The Deployment, StatefulSet or DaemonSet.
-        problem: The workload's problem, or None if it has none.
+        problems: The workload's problems, with the worst first.
         topics: The MQTT topics of the cluster.
     """
+    problem = problems[0] if problems else None
     ready, desired = _counts(subject, workload)
     if problem and "ready" in problem.values:
         # The status of a DaemonSet omits the pods on offline nodes.
@@ -131,7 +128,7 @@ def plan_workload(
         desired=desired,
         ready=ready,
         health=_health(problem),
-        problem=problem is not None and problem.severity != "Info",
+        **_problem_fields(problems),
         reason=problem.reason if problem else starting,
         since=problem.since if problem else "",
         summary=(
@@ -139,9 +136,6 @@ def plan_workload(
             if problem
             else starting or ("Working" if desired else "No pods are requested")
         ),
-        message=problem.public_message if problem else "",
-        remedy=problem.remedy if problem else "",
-        command=problem.command if problem else "",
         nodes=problem.nodes if problem else (),
     )
     return _messages(
@@ -188,7 +182,6 @@ def plan_volume(
     topics: DashboardTopics,
 ) -> Retained:
     """Return the retained MQTT messages that describe a volume, as payloads by topic."""
-    worst = problems[0] if problems else None
     state = VolumeState(
         status=volume.status,
         node=volume.node,
@@ -197,12 +190,8 @@ def plan_volume(
         copy_time=max((each.time for each in volume.copies), default=""),
         copy_is_current=any(each.is_current for each in volume.copies),
         backup_time=volume.backup_time,
-        problem=any(each.severity != "Info" for each in problems),
-        problems=tuple(each.reason for each in problems),
-        summary=worst.summary.removesuffix(".") if worst else volume.status,
-        message=worst.message if worst else "",
-        remedy=worst.remedy if worst else "",
-        command=worst.command if worst else "",
+        **_problem_fields(problems),
+        summary=problems[0].summary.removesuffix(".") if problems else volume.status,
     )
     return _messages(subject, topics, device=object_device(subject, topics), availability=ONLINE, state=state)
 
@@ -270,6 +259,16 @@ def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
     the removal must be repeated.
     """
     return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
+
+
+def _problem_fields(problems: Sequence[ListedProblem]) -> dict[str, Any]:
+    return {
+        "problem": any(each.severity != "Info" for each in problems),
+        "problems": tuple(each.reason for each in problems),
+        "message": problems[0].public_message if problems else "",
+        "remedy": problems[0].remedy if problems else "",
+        "command": problems[0].command if problems else "",
+    }
 
 
 def _entry(problem: ListedProblem) -> JsonObject:

@@ -168,8 +168,7 @@ class RetainedPublisher:
             return plan.plan_volume(subject, found, problems=problems, topics=self._topics)
         if subject.kind == ROLLOUT:
             return plan.plan_rollout(subject, found, topics=self._topics)
-        problem = next(iter(problems), None)
-        return plan.plan_workload(subject, found, problem=problem, topics=self._topics)
+        return plan.plan_workload(subject, found, problems=problems, topics=self._topics)
 
     def _subjects(self) -> Iterable[TopicSubject]:
         existing = (subject_of(kind, key_of(obj)) for kind, cache in self._caches.items() for obj in cache)

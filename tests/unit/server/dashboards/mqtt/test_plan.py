@@ -91,7 +91,9 @@ def test_fleet_counts_all_problems_and_lists_the_worst():
 )
 def test_workload_state_has_a_reason(ready, known, expected):
     found = state(
-        plan_workload(WEB, deployment(ready=ready), problem=known and ListedProblem.of(known), topics=TOPICS)
+        plan_workload(
+            WEB, deployment(ready=ready), problems=[ListedProblem.of(known)] if known else [], topics=TOPICS
+        )
     )
     assert (found["problem"], found["reason"], found["summary"]) == expected
 
@@ -106,7 +108,7 @@ def test_state_of_an_offline_node_lists_its_workloads_and_does_not_claim_that_it
 def test_output_of_a_failed_probe_is_not_published():
     known = msgspec.structs.replace(problem(), message="Liveness probe failed: password=hunter2")
     workload = state(
-        plan_workload(WEB, deployment(ready=0), problem=known and ListedProblem.of(known), topics=TOPICS)
+        plan_workload(WEB, deployment(ready=0), problems=[ListedProblem.of(known)], topics=TOPICS)
     )
     (listed,) = fleet([board()], [known])["problems"]
     assert workload["message"] == listed["message"] == "Liveness probe failed"
