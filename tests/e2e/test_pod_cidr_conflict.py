@@ -73,12 +73,6 @@ def unavailable(cluster, node):
     )
 
 
-def has_event(cluster, reason, node):
-    """Return whether the node has an event with this reason."""
-    items = cluster.json("get", "events", "-A", "--field-selector", f"reason={reason}")["items"]
-    return any(item["involvedObject"]["name"] == node for item in items)
-
-
 def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster):
     """This can happen when Node objects come from two backups. The newer node reports the conflict."""
     older = web(cluster, "older", "node1")
@@ -99,7 +93,6 @@ def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(again))
     message = eventually(lambda: unavailable(cluster, "node2"), "node2 reports that its pod CIDR is in use")
     assert all(word in message for word in (shared_cidr, "node1", "node2")), message
-    eventually(lambda: has_event(cluster, "PodCIDRConflict", "node2"), "there is a PodCIDRConflict event")
     assert cidr_of(cluster, "node1") == cidr_of(cluster, "node2") == shared_cidr
     assert not unavailable(cluster, "node1")
     assert older.ask("get", f"http://{older.address}:8080/") == ["older"]

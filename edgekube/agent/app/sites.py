@@ -64,7 +64,6 @@ class SiteRoutes:
             open=self._open_tunnel,
             request=parts.link.requests.tunnel,
             hosts=parts.transport.hosts,
-            warn=lambda message: self._warn("TunnelUnavailable", message),
         )
         self.sites = Sites(
             NeighborTable(name, probe_key),

@@ -134,14 +134,12 @@ class Kubelet:
         self._status_changed.set()
 
     def set_network_problem(self, problem: str) -> None:
-        """Report why other nodes cannot reach this node's pods, as a node condition and an event.
+        """Report why other nodes cannot reach this node's pods, as a node condition.
 
         An empty string clears the problem.
         """
         self._network.set_problem(problem)
         self._status_changed.set()
-        if problem:
-            self.events.node_event("PodCIDRConflict", problem, warning=True)
 
     async def shut_down(self, *, grace: float, critical: float) -> None:
         """Terminate all pods because the machine is shutting down.

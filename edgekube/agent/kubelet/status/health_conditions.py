@@ -22,7 +22,7 @@ Messages contain no frequently changing values, because each change causes a wri
 """
 
 
-class HealthCheck(NamedTuple):
+class ConditionRule(NamedTuple):
     """The definition of a node condition that reports a hardware health problem.
 
     Attributes:
@@ -123,22 +123,22 @@ def _watchdog(sample: HealthSample) -> Finding:
     return ("WatchdogNotArmed", message) if sample.is_watchdog_inactive else None
 
 
-CHECKS: Mapping[str, HealthCheck] = {
-    "UnderVoltage": HealthCheck(_voltage, "NoUnderVoltage"),
-    "Throttled": HealthCheck(_throttling, "NotThrottled", recovery_seconds=300),
-    "HighTemperature": HealthCheck(_heat, "NoHighTemperature", onset_seconds=30, recovery_seconds=300),
-    "FlashWorn": HealthCheck(_wear, "NoWearKnown"),
-    "ReadonlyFilesystem": HealthCheck(_readonly, "FilesystemIsNotReadOnly"),
-    "DiskErrors": HealthCheck(_errors, "NoDiskErrors"),
+CHECKS: Mapping[str, ConditionRule] = {
+    "UnderVoltage": ConditionRule(_voltage, "NoUnderVoltage"),
+    "Throttled": ConditionRule(_throttling, "NotThrottled", recovery_seconds=300),
+    "HighTemperature": ConditionRule(_heat, "NoHighTemperature", onset_seconds=30, recovery_seconds=300),
+    "FlashWorn": ConditionRule(_wear, "NoWearKnown"),
+    "ReadonlyFilesystem": ConditionRule(_readonly, "FilesystemIsNotReadOnly"),
+    "DiskErrors": ConditionRule(_errors, "NoDiskErrors"),
     # The onset is longer than the measurement interval, because one slow write during an image pull proves
     # nothing.
-    "SlowDisk": HealthCheck(_speed, "NoSlowDisk", onset_seconds=900),
-    "WatchdogInactive": HealthCheck(_watchdog, "NoInactiveWatchdog"),
-    "WeakWifi": HealthCheck(_wifi, "NoWeakWifi", onset_seconds=120, recovery_seconds=300),
+    "SlowDisk": ConditionRule(_speed, "NoSlowDisk", onset_seconds=900),
+    "WatchdogInactive": ConditionRule(_watchdog, "NoInactiveWatchdog"),
+    "WeakWifi": ConditionRule(_wifi, "NoWeakWifi", onset_seconds=120, recovery_seconds=300),
 }
 
 
-def advance(check: HealthCheck, state: ConditionState, *, sample: HealthSample) -> ConditionState:
+def advance(check: ConditionRule, state: ConditionState, *, sample: HealthSample) -> ConditionState:
     """Return a condition's state after a new health reading.
 
     Args:

@@ -19,7 +19,7 @@ from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.budget import BudgetMeter
 from edgekube.agent.kubelet.status.hardware import HardwareStatus
 from edgekube.agent.kubelet.status.network_state import NetworkState
-from edgekube.agent.kubelet.status.preflight_conditions import check_verdicts, check_warnings
+from edgekube.agent.kubelet.status.preflight_conditions import check_verdicts
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
@@ -427,8 +427,6 @@ class NodeStatusLoop:
     def _record_events(self, node: core_v1.Node) -> None:
         """Record events for the agent's startup and for changed conditions."""
         name = node.metadata.name
-        for reason, message in check_warnings(self._previous_conditions(), node.status.conditions):
-            self._events.node_event(reason, message, warning=True)
         for reason, message in (
             *(() if self._reported else (node_events.STARTING,)),
             *node_events.condition_events(name, self._previous_conditions(), node.status.conditions),

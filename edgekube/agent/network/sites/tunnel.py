@@ -73,8 +73,6 @@ class TunnelAccess:
     request: Callable[[TunnelRequest], Awaitable[TunnelGrant]]
     hosts: Callable[[], Iterable[str]]
     """Returns the hosts of the servers."""
-    warn: Callable[[str], None]
-    """Reports why the tunnel cannot be opened."""
 
 
 class TunnelLoop:
@@ -129,8 +127,6 @@ class TunnelLoop:
             problem = f"the tunnel between sites cannot be opened: {error}"
             if not isinstance(error, Disconnected):
                 self._supervisor.mark_failed(error)
-                if problem != self.problem:
-                    self._access.warn(problem)
             self.problem = problem
             self._is_stale = False
             self.state.fail(self.state.wanted, problem, now=_now())

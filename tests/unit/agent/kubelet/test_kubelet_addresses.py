@@ -155,11 +155,8 @@ async def test_pod_cidr_conflict_sets_network_unavailable_condition(harness):
     await harness.until(lambda: unavailable() == "False")
     harness.kubelet.set_network_problem("another has it")
     await harness.until(lambda: unavailable() == "True", seconds=5)
-    event = harness.reporter.events[-1]
-    assert (event.path, event.key.name, event.reason) == ("v1/nodes", "pi", "PodCIDRConflict")
     harness.kubelet.set_network_problem("")
     await harness.until(lambda: unavailable() == "False", seconds=5)
-    assert harness.reporter.events[-1] is event
 
 
 @pytest.mark.looptime

@@ -36,6 +36,5 @@ async def test_node_without_memory_cgroup_or_clock_sync_stays_ready_and_sets_con
     assert line in found["MemoryCgroupMissing"].message
     assert line in harness.reporter.last("uid-limited").container_statuses[0].state.waiting.message
     assert len(harness.containers()) == 1
-    assert repr(harness.reporter.events).count("'MemoryCgroupMissing'") == 1
     harness.board.set_preflight_failures(failures[:1])
     await harness.until(lambda: conditions(harness)["ClockUnsynchronized"].status == "False")

@@ -27,7 +27,6 @@ async def test_failing_tunnel_is_reported_until_it_opens_unless_the_node_is_offl
         open=Mock(side_effect=error, return_value=nullcontext(Mock())),
         request=AsyncMock(return_value=Mock(secret=b"", absent=["shop"], responsive=[])),
         hosts=tuple,
-        warn=Mock(),
     )
     loop = TunnelLoop(sites, access)
     loop.state.demand("shop", b"", now=asyncio.get_running_loop().time())
@@ -56,7 +55,7 @@ async def tunnel_without_responses():
         grant.secret = b"secret" if message.wanted else b""
         return copy(grant)
 
-    access = TunnelAccess(open=lambda: nullcontext(tunnel), request=request, hosts=tuple, warn=Mock())
+    access = TunnelAccess(open=lambda: nullcontext(tunnel), request=request, hosts=tuple)
     loop = TunnelLoop(sites, access)
     loop.state.demand("shop", b"", now=asyncio.get_running_loop().time())
     problems = Problems()
