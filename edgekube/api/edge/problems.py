@@ -126,7 +126,6 @@ class ProblemList:
         shown: The problems that every view shows.
         silenced: The problems that would be shown if they were not silenced.
         is_complete: False if problems may be missing, because not all checks have run.
-        is_healthy: Whether the list is complete and shows no failure. Warnings are allowed.
     """
 
     def __init__(self, items: Iterable[ListedProblem] = ()) -> None:
@@ -134,7 +133,6 @@ class ProblemList:
         self.shown = tuple(each for each in self.items if not each.folded_into and not each.is_silenced)
         self.silenced = tuple(each for each in self.items if not each.folded_into and each.is_silenced)
         self.is_complete = not any(each.reason in INCOMPLETE for each in self.items)
-        self.is_healthy = self.is_complete and not any(each.severity == "Critical" for each in self.shown)
         self._by_subject: dict[Subject, list[ListedProblem]] = {}
         for each in self.items:
             self._by_subject.setdefault(each.subject, []).append(each)

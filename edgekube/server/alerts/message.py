@@ -8,6 +8,7 @@ from typing import Literal
 
 from edgekube.api.edge.problems import ListedProblem
 from edgekube.server.alerts.settings import Notice
+from edgekube.server.health.pod_failures import printable
 
 MAX_NAMES = 5
 MAX_NAME_BYTES = 80
@@ -114,7 +115,7 @@ def _details(problem: ListedProblem) -> list[str]:
 
 def _plain(text: str, max_bytes: int) -> str:
     """Return one line of limited size without control characters, mentions and the markup of links."""
-    line = "".join(each if each.isprintable() else " " for each in text[:max_bytes])
+    line = printable(text, max_bytes)
     return _MARKUP.sub(r"\g<0> ", line).encode()[:max_bytes].decode(errors="ignore")
 
 

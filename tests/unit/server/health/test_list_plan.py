@@ -9,6 +9,10 @@ WEB = Subject("Deployment", "shop", "web")
 SERVICE = Subject("Service", "shop", "web")
 
 
+def is_healthy(listed):
+    return listed.is_complete and all(each.severity != "Critical" for each in listed.shown)
+
+
 def problem(reason, subject, *causes, message=""):
     return Problem(reason=reason, message=message, subject=subject, caused_by=causes, values={"zone": "barn"})
 
@@ -30,11 +34,11 @@ def test_offline_node_lists_its_effects_and_a_namespace_sees_only_its_own_part()
 
 def test_effects_of_an_expected_outage_are_no_failures():
     listed = plan_list([*EFFECTS, problem("ExpectedOffline", PI)])
-    assert listed.is_healthy and listed.within("shop").is_healthy
+    assert is_healthy(listed) and is_healthy(listed.within("shop"))
 
 
 def test_neither_a_warning_nor_a_cycle_hides_a_failure():
-    assert not plan_list([*EFFECTS, problem("WeakWifi", PI)]).is_healthy
+    assert not is_healthy(plan_list([*EFFECTS, problem("WeakWifi", PI)]))
     assert len(plan_list([problem("A", WEB, SERVICE), problem("B", SERVICE, WEB)]).shown) == 1
 
 
@@ -67,7 +71,7 @@ def test_full_disk_of_one_machine_is_listed_once_unless_the_cause_is_silenced():
     found = [problem("DiskAlmostFull", PI), problem("DiskPressure", PI), problem("DiskFull", server)]
     assert shown(plan_list(found)) == [("DiskPressure", (server,))]
     assert len(plan_list([*found, problem("DiskAlmostFull", Subject.node("other"))]).shown) == 2
-    assert not plan_list(found, {"kube-system/node.pi.diskpressure"}).is_healthy
+    assert not is_healthy(plan_list(found, {"kube-system/node.pi.diskpressure"}))
 
 
 def test_webhook_without_a_service_explains_the_workloads_that_it_blocks():
