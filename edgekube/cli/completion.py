@@ -108,14 +108,9 @@ def _add_arguments(command: Command, parser: argparse.ArgumentParser) -> None:
             _add_arguments(each, subparsers.add_parser(each.word, help=each.help))
     else:
         add_command_arguments(command, parser)
-        _complete_names(parser)
-
-
-def _complete_names(parser: argparse.ArgumentParser) -> None:
-    """Attach completers to the arguments that take resource, pod or namespace names."""
-    for action in arguments_of(parser):
-        if action.dest in {"what", "pod", "namespace"}:
-            action.completer = _names  # type: ignore[attr-defined]
+        for action in arguments_of(parser):
+            if action.dest in {"what", "pod", "namespace"}:
+                action.completer = _names  # type: ignore[attr-defined]
 
 
 def _names(

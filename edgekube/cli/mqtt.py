@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from edgekube.api.errors import AlreadyExists, NotFound
 from edgekube.cli.commands import Command
-from edgekube.cli.names import not_found
+from edgekube.cli.names import select
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress, poll
@@ -222,12 +222,9 @@ def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Remove an external broker, or a user of the server's own broker."""
     known = {f"{entry_type}/{name}": secret for entry_type, name, secret in _entries(session)}
     found = [key for key in known if options.name in {key, key.partition("/")[2]}]
-    if not found:
-        raise not_found("broker or user", options.name, known)
-    if len(found) > 1:
-        raise UsageError(f"specify {' or '.join(found)}")
-    session.client.request("DELETE", f"{SECRETS}/{known[found[0]]['metadata']['name']}")
-    print(f"{found[0]} removed")
+    name = select("broker or user", options.name, known, matches=found)
+    session.client.request("DELETE", f"{SECRETS}/{known[name]['metadata']['name']}")
+    print(f"{name} removed")
 
 
 def run_add_user(session: Session, options: argparse.Namespace) -> None:

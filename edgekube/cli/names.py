@@ -5,7 +5,7 @@ A name that does not exist is an error with a suggestion. It never results in an
 
 import argparse
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -67,21 +67,19 @@ def not_found(what: str, text: str, known: Iterable[str]) -> UsageError:
     return UsageError(f'{what} "{text}" not found{hint}')
 
 
-def select(what: str, text: str, known: Iterable[str], *, prefix: bool = False) -> str:
-    """Return the known name that equals `text`, or with `prefix` the only one that starts with it.
+def select(what: str, text: str, known: Iterable[str], *, matches: Collection[str] | None = None) -> str:
+    """Return the known name that equals `text`, or the only one of the `matches` that the caller has found.
 
     Raises:
         UsageError: No name matches, or several do.
     """
     names = set(known)
-    if text in names:
-        return text
-    matches = sorted(each for each in names if prefix and text and each.startswith(text))
-    if not matches:
+    found = sorted(names & {text} if matches is None else set(matches))
+    if not found:
         raise not_found(what, text, names)
-    if len(matches) > 1:
-        raise UsageError(f'{what} "{text}" is ambiguous. It matches {", ".join(matches[:MAX_LISTED_NAMES])}')
-    return matches[0]
+    if len(found) > 1:
+        raise UsageError(f'{what} "{text}" is ambiguous. It matches {", ".join(found[:MAX_LISTED_NAMES])}')
+    return found[0]
 
 
 def get_object(session: Session, collection: str, *, what: str, name: str) -> Any:

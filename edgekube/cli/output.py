@@ -15,11 +15,6 @@ TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 """The Accept header that requests a server-side Table, with plain JSON as the fallback."""
 
 
-def as_json(tree: Any) -> str:
-    """Format a value as indented JSON with sorted keys."""
-    return json.dumps(tree, indent=4, ensure_ascii=False, sort_keys=True) + "\n"
-
-
 def add_output(parser: argparse.ArgumentParser, *more_formats: str) -> None:
     """Add the option `--output`, which every listing has."""
     parser.add_argument(
@@ -39,9 +34,11 @@ def add_json_output(parser: argparse.ArgumentParser) -> None:
 
 def print_data(options: argparse.Namespace, tree: Any) -> bool:
     """Print a value and return True if `--output` selects JSON or YAML. Otherwise, return False."""
-    if formatter := {"json": as_json, "yaml": yaml.dump}.get(options.output):
-        sys.stdout.write(formatter(tree))
-    return formatter is not None
+    if options.output == "json":
+        print(json.dumps(tree, indent=4, ensure_ascii=False, sort_keys=True))
+    elif options.output == "yaml":
+        sys.stdout.write(yaml.dump(tree))
+    return options.output in {"json", "yaml"}
 
 
 def print_listing(

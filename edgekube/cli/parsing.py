@@ -201,25 +201,6 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
     return list(words[:index]), list(words[index + 1 :])
 
 
-def add_kubeconfig_options(parser: ArgumentGroup) -> None:
-    """Add the `--kubeconfig` and `--context` options to `parser`."""
-    parser.add_argument(
-        "--kubeconfig",
-        default="",
-        metavar="FILE",
-        help=(
-            "the kubeconfig file to use (default: `$KUBECONFIG`, then `~/.kube/config`, then the cluster "
-            "on this machine)"
-        ),
-    )
-    parser.add_argument(
-        "--context",
-        default="",
-        metavar="NAME",
-        help="the kubeconfig context to use (default: the current context)",
-    )
-
-
 def add_namespace(parser: ArgumentGroup, text: str) -> None:
     """Add `--namespace` with the given help text."""
     parser.add_argument("-n", "--namespace", default="", metavar="NAME", help=text)
@@ -231,7 +212,21 @@ def add_api_options(parser: argparse.ArgumentParser) -> None:
     A command in which `--namespace` has a special meaning declares that option itself, with `add_namespace`.
     """
     group = parser.add_argument_group(BriefTitle(CONNECTION_OPTIONS))
-    add_kubeconfig_options(group)
+    group.add_argument(
+        "--kubeconfig",
+        default="",
+        metavar="FILE",
+        help=(
+            "the kubeconfig file to use (default: `$KUBECONFIG`, then `~/.kube/config`, then the cluster "
+            "on this machine)"
+        ),
+    )
+    group.add_argument(
+        "--context",
+        default="",
+        metavar="NAME",
+        help="the kubeconfig context to use (default: the current context)",
+    )
     if parser.get_default("namespace") is None:
         add_namespace(group, "the namespace to use (default: the one in the context)")
     group.add_argument(

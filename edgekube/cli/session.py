@@ -101,6 +101,7 @@ class Session:
         self.client = client
         self.namespace = namespace
         self.discovery = Discovery(client)
+        self.pods = self.discovery.resolve("pods")  # This type is known without a request.
 
     def get(self, path: str, accept: str = JSON, **query: str) -> Any:
         """Send a GET request and return the decoded JSON response.
@@ -155,11 +156,6 @@ class Session:
     def path(self, ref: ResourceRef, *, all_namespaces: bool = False) -> str:
         """Return the URL path of a resource type or an object, by default in the session's namespace."""
         return ref.resource.path("" if all_namespaces else self.namespace, ref.name)
-
-    @property
-    def pods(self) -> ApiResource:
-        """The Pod resource type, which is known without discovery."""
-        return ApiResource("", "v1", "Pod", "pods", singular="pod")
 
 
 @contextmanager

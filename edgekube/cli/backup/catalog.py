@@ -9,7 +9,7 @@ import msgspec
 
 from edgekube.api.edge.backups import BACKUPS_PATH, Backup, BackupList
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.cli.names import not_found, require_namespace, select
+from edgekube.cli.names import require_namespace, select
 from edgekube.cli.parsing import add_namespace
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import MAX_TIMEOUT_SECONDS, Session, open_server_session
@@ -91,10 +91,8 @@ def select_named(
     if name not in known:
         require_complete(listed)
         ids = [each.id for each in listed.items if len(text) >= MIN_ID_LENGTH and each.id.startswith(text)]
-        if not ids:
-            near = (short_id(each) for each in listed.items if each.id[:2] == text[:2])
-            raise not_found("claim or backup", text, sources.union(near))
-        name = select("backup", text, ids, prefix=True)
+        near = (short_id(each) for each in listed.items if each.id[:2] == text[:2])
+        name = select("claim or backup", text, sources.union(near), matches=ids)
     backups = [each for each in listed.items if name in _names_of(each)]
     selected = {name, *map(source_of, backups)}
     return Selection(

@@ -14,7 +14,7 @@ from edgekube.api.edge.pushed_images import (
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.types import core_v1
-from edgekube.cli.names import get_object, listed_namespace, node_name, not_found, require_namespace
+from edgekube.cli.names import get_object, listed_namespace, node_name, require_namespace, select
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import Session
@@ -104,11 +104,8 @@ def select_image(text: str, pushed: Sequence[PushedImage]) -> PushedImage:
         or text == local_reference(each)
         or (len(digest) >= SHORT_DIGEST_LENGTH and each.spec.digest.startswith(f"sha256:{digest}"))
     ]
-    if not found:
-        raise not_found("pushed image", text, (each.spec.image for each in pushed))
-    if len(found) > 1:
-        raise UsageError(f"specify {' or '.join(each.spec.image for each in found)}")
-    return found[0]
+    by_image = {each.spec.image: each for each in found}
+    return by_image[select("pushed image", text, (each.spec.image for each in pushed), matches=by_image)]
 
 
 def _pushed(session: Session, namespace: str) -> list[PushedImage]:

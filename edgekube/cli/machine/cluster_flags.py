@@ -124,22 +124,6 @@ def with_address(cluster: UpOptions) -> UpOptions:
     return replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
 
 
-def existing_cluster(options: argparse.Namespace) -> UpOptions:
-    """Return the options of the existing cluster that the flags select.
-
-    Raises:
-        UsageError: `--port` differs from the port of the cluster in `--data-dir`.
-    """
-    cluster = up_options(options)
-    port = saved_options.load_options(cluster.data_dir).port
-    if options.port not in {None, port} and cluster.data_dir.exists():
-        raise UsageError(
-            f"the cluster in {cluster.data_dir} has port {port}, not {options.port}. To select a "
-            "different cluster, use --data-dir"
-        )
-    return cluster
-
-
 def local_installation(data_dir: str | None) -> tuple[UpOptions, settings.Settings]:
     """Return the options of `edgekube up` in a data directory, and the settings of its systemd services.
 

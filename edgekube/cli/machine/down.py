@@ -4,9 +4,10 @@ import argparse
 import shlex
 
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
+from edgekube.cli.machine.cluster_flags import add_cluster, up_options
 from edgekube.cli.machine.host import need_root
-from edgekube.cli.parsing import describe
+from edgekube.cli.parsing import UsageError, describe
+from edgekube.config import saved_options
 from edgekube.config.options import UpOptions
 from edgekube.install import settings
 from edgekube.install.local import installation, up
@@ -39,8 +40,14 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> None:
     """Stop the cluster that `edgekube up` started on this machine."""
     need_root("down")
-    cluster = existing_cluster(options)
+    cluster = up_options(options)
     data_dir = cluster.data_dir
+    port = saved_options.load_options(data_dir).port
+    if options.port not in {None, port} and data_dir.exists():
+        raise UsageError(
+            f"the cluster in {data_dir} has port {port}, not {options.port}. To select a "
+            "different cluster, use --data-dir"
+        )
     is_default = data_dir == UpOptions().data_dir
     if is_default and installation.is_installed():
         installed = settings.in_effect()

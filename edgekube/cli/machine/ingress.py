@@ -4,7 +4,7 @@ import argparse
 from ipaddress import ip_network
 from pathlib import Path
 
-from edgekube.cli.parsing import UsageError, add_kubeconfig_options, argument_type, describe
+from edgekube.cli.parsing import UsageError, add_api_options, argument_type, describe
 from edgekube.cli.session import load_client_config
 from edgekube.config.values import cidr_list
 from edgekube.host.network.own_address import own_address
@@ -32,12 +32,6 @@ def add(parser: argparse.ArgumentParser) -> None:
             "the directory for HAProxy's files. It holds private keys, so choose one on an "
             "in-memory file system"
         ),
-    )
-    parser.add_argument(
-        "--server",
-        default="",
-        metavar="URL",
-        help="the URL at which this machine reaches the API server (default: from the kubeconfig)",
     )
     parser.add_argument(
         "--http",
@@ -74,7 +68,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="CIDR[,CIDR]",
         help="the proxies in front of this one, whose X-Forwarded-* headers are accepted (default: none)",
     )
-    add_kubeconfig_options(parser)
+    add_api_options(parser)
 
 
 def run(options: argparse.Namespace) -> int:

@@ -12,6 +12,7 @@ from edgekube.cli.machine import apply_steps
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_json_output
 from edgekube.cli.parsing import add_dry_run, describe
+from edgekube.config.paths import LABS
 from edgekube.install import settings
 from edgekube.install.local import installation
 from edgekube.install.local.uninstall import plan_program_removal, plan_uninstall
@@ -53,7 +54,7 @@ def run(options: argparse.Namespace) -> None:
     current = settings.in_effect()
     member = installation.member(current)
     steps = plan_uninstall(current, keep_data=options.keep_data)
-    labs = [] if options.keep_data else sorted(path for path in lab.LABS.glob("*") if path.is_dir())
+    labs = [] if options.keep_data else sorted(path for path in LABS.glob("*") if path.is_dir())
     for path in labs:
         steps.append(Action(f"remove the test cluster {path.name}", partial(_remove_lab, path)))
     if not options.keep_data:
@@ -89,4 +90,4 @@ def _remove_lab(path: Path) -> None:
     with contextlib.redirect_stdout(sys.stderr):
         lab.stop_lab(path.resolve(), path.name, keep=False)
     with contextlib.suppress(OSError):
-        lab.LABS.rmdir()
+        LABS.rmdir()

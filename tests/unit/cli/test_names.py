@@ -34,9 +34,9 @@ def test_every_printed_form_of_a_name_is_parsed():
 
 
 def test_shortened_id_must_be_unique():
-    assert select("backup", "ab", ["abc", "ade"], prefix=True) == "abc"
+    assert select("backup", "ab", ["abc", "ade"], matches=["abc"]) == "abc"
     with pytest.raises(UsageError, match="ambiguous"):
-        select("backup", "a", ["abc", "ade"], prefix=True)
+        select("backup", "a", ["abc", "ade"], matches=["abc", "ade"])
 
 
 def test_every_listing_accepts_json():
@@ -89,3 +89,12 @@ async def test_image_is_removed_by_its_printed_name_or_digest(fleet, served, cap
     await fleet.client.create(PODS, Pod(metadata=ObjectMeta(namespace="default", name="web"), spec=spec))
     with pytest.raises(UsageError, match="the pod web uses team/app:1"):
         await served.edgekube("image", "remove", "team/app:1")
+
+
+async def test_mqtt_entry_is_replaced_and_a_shared_name_needs_its_type(served, capsys):
+    for words in (("add-user", "home"), ("add-user", "home"), ("add", "mqtt://127.0.0.1", "--name=home")):
+        assert await served.edgekube("mqtt", *words, "--wait=0") == 0
+    assert "replaced" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="broker/home, user/home"):
+        await served.edgekube("mqtt", "remove", "home")
+    assert await served.edgekube("mqtt", "remove", "user/home") == 0
