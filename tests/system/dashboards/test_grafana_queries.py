@@ -57,8 +57,8 @@ async def test_every_grafana_dashboard_query_returns_data(fleet, prometheus):
     await fleet.add("boat", ready="Unknown", annotations={"edgekube.io/connection": "metered"})
     fleet.measure("barn", temperatureCelsius=50, flashWearPercent=93, flashWrittenBytes=1, wifiSignalDbm=-60)
     await fleet.deploy("web")
-    refusal = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
-    status = {"status": {"conditions": [refusal]}}
+    stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}
+    status = {"status": {"conditions": [stall]}}
     await fleet.client.patch(DEPLOYMENTS, Key("default", "web"), status, subresource="status")
     dashboard = json.loads((EXAMPLES / "dashboards" / "grafana.json").read_text())
     for panel in dashboard["panels"]:

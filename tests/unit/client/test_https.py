@@ -224,13 +224,13 @@ def test_malformed_ca_certificate_in_the_api_client_configuration_raises_kubecon
         ClientConfig(server="https://x", authority=b"no pem").ssl_context()
 
 
-async def test_https_client_error_names_the_exception_type_if_a_timeout_has_no_message(monkeypatch):
+async def test_https_client_error_explains_a_timeout_that_has_no_message(monkeypatch):
     def time_out(*_args, **_kwargs):
         raise TimeoutError
 
     async with HttpsTransport(ClientConfig(server="http://127.0.0.1:1")) as transport:
         monkeypatch.setattr("aiohttp.ClientSession._request", time_out)
-        with pytest.raises(Unreachable, match=r":1: TimeoutError$"):
+        with pytest.raises(Unreachable, match=r":1: no response$"):
             await Client(transport).get(core.PODS, Key("default", "web"))
 
 

@@ -75,9 +75,9 @@ def test_joining_server_inherits_the_profile_and_passes_it_to_the_api_server(tmp
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"profile": "cis"}, "--profile"),
-        ({"pod_security_default": "strict"}, "--pod-security-default"),
-        ({"pod_security_exempt_namespaces": "Not_A_Name"}, "--pod-security-exempt-namespaces"),
+        ({"profile": "cis"}, ": profile: "),
+        ({"pod_security_default": "strict"}, ": pod-security-default: "),
+        ({"pod_security_exempt_namespaces": "Not_A_Name"}, ": pod-security-exempt-namespaces: "),
         ({"profile": "hardened", "insecure_join": True}, "--insecure-join cannot be used"),
     ],
 )

@@ -14,6 +14,6 @@ def files():
 
 def test_commands_and_subcommands_have_man_pages(files):
     assert {"usr/share/man/man1/edgekube.1.gz", "usr/share/man/man1/edgekube-install.1.gz"} <= files.keys()
-    text = gzip.decompress(files["usr/share/man/man1/edgekube-token-create.1.gz"]).decode()
-    assert text.startswith(".TH EDGEKUBE-TOKEN-CREATE 1 1970-01-02 ")
+    text = gzip.decompress(files["usr/share/man/man1/edgekube-token-add.1.gz"]).decode()
+    assert text.startswith(".TH EDGEKUBE-TOKEN-ADD 1 1970-01-02 ")
     assert "\n.TP\n\\&\\fB\\-\\-ttl=DURATION\\fR\n" in text

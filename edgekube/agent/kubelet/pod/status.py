@@ -214,7 +214,11 @@ def _cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
     last = view.current if view.exited else view.previous
     if last is None or not (view.exited or is_repeated):
         return "", ""
-    return state.exit_causes.get(last.id, ("CrashLoopBackOff" if is_repeated else "", ""))
+    cause, message = state.exit_causes.get(last.id, ("", ""))
+    # A program that has succeeded shows that the node can run its image.
+    if not cause or (cause == "ImageWrongArchitecture" and last.exit_code == 0):
+        return "CrashLoopBackOff" if is_repeated else "", ""
+    return cause, message
 
 
 def _condition(

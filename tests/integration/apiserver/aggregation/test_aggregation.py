@@ -180,7 +180,7 @@ async def test_unavailable_extension_server_does_not_affect_other_api_groups(ext
 async def test_extension_server_certificate_is_verified_unless_verification_is_disabled(extended, wardle):
     await extended.post(API_SERVICES, api_service())
     found = await wait_for_availability(extended, ("False", "FailedDiscoveryCheck"))
-    assert "certificate verify failed" in json.dumps(found["status"])
+    assert "unable to get local issuer certificate" in json.dumps(found["status"])
     await extended.replace(
         f"{API_SERVICES}/v1alpha1.wardle.example.com", api_service(insecureSkipTLSVerify=True)
     )

@@ -158,7 +158,7 @@ async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_as
         await subscriber.send(topic, b"online", retain=True)
     fleet.measure(NODE.name, temperatureCelsius=50)
     await fleet.deploy("web")
-    refusal = {"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: small"}
+    stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}
     await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
     await until(
         lambda: (
@@ -191,12 +191,12 @@ async def test_dashboard_mqtt_topics_are_republished_after_the_broker_or_home_as
         f"{PI}/state"
     )
     await fleet.client.patch(
-        DEPLOYMENTS, Key("default", "web"), {"status": {"conditions": [refusal]}}, subresource="status"
+        DEPLOYMENTS, Key("default", "web"), {"status": {"conditions": [stall]}}, subresource="status"
     )
     await until(
-        lambda: subscriber.json("edgekube/farm/deployment/default.web/state")["reason"] == "QuotaExceeded"
+        lambda: subscriber.json("edgekube/farm/deployment/default.web/state")["reason"] == "RolloutStalled"
     )
-    await until(lambda: "default/web is blocked by a quota" in subscriber.json(f"{FLEET}/state")["summary"])
+    await until(lambda: "Deployment default/web" in subscriber.json(f"{FLEET}/state")["summary"])
     await fleet.client.delete(NODES, NODE)
     await until(lambda: not any("barn" in topic for topic in subscriber))
     await served.edgekube("mqtt", "remove")

@@ -52,9 +52,7 @@ def test_pushed_image_is_pulled_from_a_reachable_server(machine, tmp_path, monke
             with pytest.raises(RegistryUnavailable, match="has no blob"):
                 await images.pull(name.replace("/default/", "/other/"))
             foreign = await server.push(small_layout(tmp_path, architecture="s390x"))
-            with pytest.raises(
-                ImagePullError, match="no image found in image index for architecture"
-            ) as failure:
+            with pytest.raises(ImagePullError, match="It is built for linux/s390x") as failure:
                 await images.pull(local_reference(foreign.pushed))
             assert not isinstance(failure.value, RegistryUnavailable)
 
