@@ -1,4 +1,4 @@
-"""Reports the listening sockets of a ready pod, but only if a Service leads to a port that is closed.
+"""Reports the listening sockets of a ready pod, but only if a Service or a host port leads to a closed port.
 
 The sockets are read from /proc/PID/net (see proc_net(5)), so the pod receives no connection. The server
 decides whether a closed port is a problem.
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from edgekube.agent.kubelet.pod.worker import PodWorker
-from edgekube.api.edge.listeners import Listener, target_of
+from edgekube.api.edge.listeners import Listener, host_port_targets, target_of
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
 
@@ -58,9 +58,8 @@ def describe(targets: set[Listener | None], sockets: set[Listener]) -> str | Non
     return ", ".join(map(str, [*sorted(sockets & targets), *sorted(others)[:MAX_UNLISTED]]))
 
 
-def _examine(worker: PodWorker, services: Iterable[core_v1.Service]) -> str | None:
-    pod = worker.pod
-    targets = {
+def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Listener | None]:
+    return host_port_targets(pod) | {
         target_of(port, pod)
         for service in services
         if service.metadata.namespace == pod.metadata.namespace
@@ -68,6 +67,10 @@ def _examine(worker: PodWorker, services: Iterable[core_v1.Service]) -> str | No
         and has_labels(service.spec.selector, pod.metadata.labels)
         for port in service.spec.ports
     }
+
+
+def _examine(worker: PodWorker, targets: set[Listener | None]) -> str | None:
+    pod = worker.pod
     attachment = worker.state.attachment
     # The runtime of a RuntimeClass may have its own network stack.
     for pid in worker.pids if targets and worker.ready and not pod.spec.runtime_class_name else ():
@@ -80,21 +83,27 @@ def _examine(worker: PodWorker, services: Iterable[core_v1.Service]) -> str | No
 async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterable[core_v1.Service]) -> None:
     """Keep the condition PORT_CLOSED of all pods up to date, until canceled."""
     closed_rounds: dict[str, int] = {}
+    started: dict[str, tuple[int, ...]] = {}  # The processes of each pod when it last had an open port.
     for number in itertools.count():
         await asyncio.sleep(INTERVAL_SECONDS)
         previous = closed_rounds
         closed_rounds = {}
+        started = {uid: pids for uid, pids in started.items() if uid in previous}
         for uid, worker in tuple(workers.items()):
             is_settled = uid in previous and not 0 < previous[uid] <= STARTUP_ROUNDS
             if is_settled and number % RECHECK_ROUNDS:
                 closed_rounds[uid] = previous[uid]
                 continue
-            message = _examine(worker, services)
+            targets = _targets(worker.pod, services)
+            message = _examine(worker, targets)
             rounds = 0 if message is None else previous.get(uid, 0) + 1
             if worker.ready:
                 closed_rounds[uid] = rounds
             # An open port shows that the app has started, unless it can belong to another program.
-            has_started = message and len(worker.pids) == 1 and not worker.pod.spec.host_network
+            is_alone = len(worker.pids) == 1 and not worker.pod.spec.host_network
+            if (message and is_alone) or (targets and message is None):
+                started[uid] = tuple(worker.pids)
+            has_started = started.get(uid) == tuple(worker.pids)
             if message is None or rounds > (1 if has_started else STARTUP_ROUNDS):
                 worker.set_listeners(message)
             await asyncio.sleep(0)

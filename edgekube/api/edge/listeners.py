@@ -26,6 +26,12 @@ def parse_listeners(text: str) -> set[Listener]:
     return {Listener(int(port), protocol, bool(colon)) for colon, port, protocol in found}
 
 
+def host_port_targets(pod: core_v1.Pod) -> set[Listener]:
+    """Return the sockets to which a pod's host ports lead. On the host network, these are all its ports."""
+    ports = (port for container in pod.spec.containers for port in container.ports if port.host_port)
+    return {Listener(port.container_port, port.protocol or "TCP") for port in ports}
+
+
 def target_of(port: core_v1.ServicePort, pod: core_v1.Pod) -> Listener | None:
     """Return the socket to which a Service port leads, or None if the pod has no port of that name."""
     protocol = port.protocol or "TCP"

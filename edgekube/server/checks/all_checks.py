@@ -34,7 +34,7 @@ from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.checks import network_policies, services, states
+from edgekube.server.checks import network_policies, references, services, states
 from edgekube.server.checks.any_kind import ADD_ONS, ObjectInspector
 from edgekube.server.checks.cluster import WORKLOADS, Cluster
 from edgekube.server.checks.ingresses import check_ingresses
@@ -86,6 +86,11 @@ class ObjectChecks:
         yield each(
             SERVICES, network_policies.check_exposure, PODS, NETWORK_POLICIES, INGRESSES, INGRESS_CLASSES
         )
+        yield each(SERVICES, references.check_external_name)
+        yield each(PODS, services.check_host_ports)
+        yield each(PODS, references.check_pod_names, SERVICES)
+        yield each(NETWORK_POLICIES, references.check_policy_selectors, PODS, NAMESPACES, *WORKLOADS)
+        yield each(POD_DISRUPTION_BUDGETS, references.check_budget_selector, PODS, NAMESPACES, *WORKLOADS)
         yield each(NETWORK_POLICIES, network_policies.check_dns, PODS, NAMESPACES)
         yield each(PERSISTENT_VOLUMES, states.check_volume)
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)

@@ -7,7 +7,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
-from edgekube.api.kinds.core_v1 import EVENTS, PODS, REPLICATION_CONTROLLERS
+from edgekube.api.kinds.core_v1 import EVENTS, PODS, REPLICATION_CONTROLLERS, SERVICES
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
 from edgekube.api.resource import Object, Resource
@@ -44,7 +44,14 @@ class Cluster:
         self._warnings = informers.of(EVENTS, fields="type=Warning")
         # An index subscribes to its cache, which a running loop must not do.
         self._pods_with = informers.index(PODS, indexed_labels)
-        indexed: tuple[Resource[Any], ...] = (*WORKLOADS, PODS, ENDPOINT_SLICES, INGRESSES, NETWORK_POLICIES)
+        indexed: tuple[Resource[Any], ...] = (
+            *WORKLOADS,
+            PODS,
+            SERVICES,
+            ENDPOINT_SLICES,
+            INGRESSES,
+            NETWORK_POLICIES,
+        )
         for resource in indexed:
             informers.index(resource, namespace_of)
 

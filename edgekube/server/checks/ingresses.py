@@ -7,6 +7,8 @@ functions in this module do no I/O.
 import json
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from edgekube.api.edge.ingress_hosts import wildcard_of
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
@@ -40,15 +42,21 @@ def check_ingresses(
     """
     # The other Ingress of a contested host has the problem HostTaken.
     found = [each for each in plan(inputs).problems if each.reason != "HostContested"]
+    unserved: list[Problem] = []
     addresses: set[str] = set()
     for ingress in inputs.ingresses:
         found += _missing_service(ingress, inputs)
         found += _certificate_problems(ingress, inputs, now=cluster.now())
         if is_for_this_controller(ingress, inputs.classes):
-            found += _proxy_problems(ingress, cluster)
+            unserved += _proxy_problems(ingress, cluster)
             addresses |= {entry.ip for entry in published_entries(ingress) if not entry.ports}
         else:
             found += _foreign_problems(ingress, inputs, has_controller=has_other_controller)
+    own = next((subject_of(each) for each in inputs.classes if each.spec.controller == CONTROLLER), None)
+    if own and len(unserved) > 1 and not addresses:
+        found.append(replace(unserved[0], subject=own, variant="All"))
+        unserved = [replace(each, caused_by=(own,)) for each in unserved]
+    found += unserved
     for service in inputs.services.values():
         if service_needs_ports_at(service, addresses):
             message = f"The built-in ingress receives ports 80 and 443 at {', '.join(sorted(addresses))}."

@@ -1,10 +1,13 @@
-"""Finds the NetworkPolicies that certainly block an exposed Service or DNS.
+"""Finds the NetworkPolicies that block a Service or DNS.
 
-A rule that might allow the traffic counts as allowing it. The functions in this module do no I/O.
+A restriction that may be intended is only a warning. The functions in this module do no I/O.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_network
 from itertools import islice
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_POD_LABEL
 from edgekube.api.edge.listeners import Listener, target_of
@@ -14,9 +17,16 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, networking_v1
 from edgekube.client.control.events import subject_of
 from edgekube.lib.problems import Problem
-from edgekube.protocol.network_policy import PolicyRule, parse_rule, policy_directions, selects
+from edgekube.protocol.network_policy import PolicyRule, named_ports, parse_rule, policy_directions, selects
 from edgekube.server.checks.cluster import Cluster
-from edgekube.server.checks.services import SAMPLE_SIZE, json_patch, ready_pods, routes_to
+from edgekube.server.checks.services import (
+    SAMPLE_SIZE,
+    is_published,
+    json_patch,
+    may_be_unused,
+    ready_pods,
+    routes_to,
+)
 from edgekube.server.ingress.plan import is_for_this_controller, published_entries
 
 DNS_RULE = {
@@ -26,53 +36,106 @@ DNS_RULE = {
 
 
 def check_exposure(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if the policies of a pod admit neither the LAN nor the built-in ingress."""
+    """Yield a problem if source ranges or the policies of a pod keep out the clients of a Service."""
     namespace = service.metadata.namespace
     policies = [each for each in cluster.within(NETWORK_POLICIES, namespace) if policy_directions(each)[0]]
-    for pod in ready_pods(service, cluster) if policies else ():
+    ranges = [networking_v1.IPBlock(cidr=each.strip()) for each in service.spec.load_balancer_source_ranges]
+    pods = ready_pods(service, cluster) if policies or ranges else []
+    if ranges and pods and not any(_includes_lan(ranges, pod.status.host_ip) for pod in pods):
+        message = f"loadBalancerSourceRanges has no address in the network of {pods[0].status.host_ip}."
+        yield Problem(subject=subject_of(service), reason="SourceRangesExcludeLan", message=message)
+    for pod in pods:
         own = [each for each in policies if selects(each, pod)]
-        ports = [
-            port
-            for ingress, port in routes_to(service, cluster)
-            if is_for_this_controller(ingress, cluster.of(INGRESS_CLASSES))
-            # A node can always reach its own pods.
-            and any(entry.ip != pod.status.host_ip for entry in published_entries(ingress))
-        ]
-        ports += service.spec.ports if service.spec.type in {"LoadBalancer", "NodePort"} else ()
-        targets = [target for port in ports if (target := target_of(port, pod))]
-        rules = [parse_rule(namespace, rule.from_, rule.ports) for each in own for rule in each.spec.ingress]
-        if own and targets and not any(_may_allow(rule, each) for rule in rules for each in targets):
-            new = {"ports": [{"port": each.port, "protocol": each.protocol} for each in sorted(set(targets))]}
-            patch = (
-                json_patch("/spec/ingress/-", new)
-                if own[0].spec.ingress
-                else json_patch("/spec/ingress", [new])
-            )
-            names = ", ".join(sorted(each.metadata.name for each in own))
-            yield Problem(
-                subject=subject_of(service),
-                reason="ServiceBlockedByPolicy",
-                message=f"No rule of the NetworkPolicy {names} admits outside clients to port {targets[0]}.",
-                values={"policy": own[0].metadata.name, "patch": patch},
-            )
+        if own and (problem := _blocked(service, cluster, pod=pod, policies=own)):
+            yield problem
             return
+
+
+def _blocked(
+    service: core_v1.Service,
+    cluster: Cluster,
+    *,
+    pod: core_v1.Pod,
+    policies: list[networking_v1.NetworkPolicy],
+) -> Problem | None:
+    """Return the problem that the policies of one pod cause for a Service, if any."""
+    routes = list(routes_to(service, cluster))
+    proxied = [
+        port
+        for ingress, port in routes
+        if is_for_this_controller(ingress, cluster.of(INGRESS_CLASSES))
+        # A node can always reach its own pods.
+        and any(entry.ip != pod.status.host_ip for entry in published_entries(ingress))
+    ]
+    targets = sorted({target for port in proxied or service.spec.ports if (target := target_of(port, pod))})
+    if not targets:
+        return None
+    rules = [
+        parse_rule(pod.metadata.namespace, rule.from_, rule.ports)
+        for each in policies
+        for rule in each.spec.ingress
+    ]
+    matching = [rule for rule in rules if any(_has_port(rule, each, pod=pod) for each in targets)]
+    names = sorted(each.metadata.name for each in policies)
+
+    def problem(reason: str, clients: str) -> Problem:
+        message = f"No rule of NetworkPolicy {', '.join(names)} admits {clients} to pod port {targets[0]}."
+        return Problem(
+            subject=subject_of(service), reason=reason, message=message, values={"policy": names[0]}
+        )
+
+    if not (proxied or is_published(service)):
+        is_harmless = matching or routes or (rules and may_be_unused(service, cluster))
+        return None if is_harmless else problem("ServiceMayBeBlocked", "any client")
+    blocks = [block for rule in matching for block in rule.ip_blocks]
+    if any(rule.any_peer for rule in matching) or _includes_lan(blocks, pod.status.host_ip):
+        return None
+    # Through a tunnel, the connections of the built-in ingress may come from the CIDR of the pods.
+    admits_pods = any(query.selects_all_pods for rule in matching for query in rule.queries)
+    if blocks or (admits_pods and not is_published(service)):
+        return problem("ServiceMayBeBlocked", f"the network of {pod.status.host_ip}")
+    found = problem("ServiceBlockedByPolicy", "outside clients")
+    if rules or len(targets) > 1:
+        return found  # A patch would override the owner's choice of clients or ports.
+    new = {"ports": [{"port": targets[0].port, "protocol": targets[0].protocol}]}
+    return replace(found, variant="NoRule").with_values(patch=json_patch("/spec/ingress", [new]))
+
+
+def _includes_lan(blocks: Iterable[networking_v1.IPBlock], address: str) -> bool:
+    """Return whether a block has an address of a node's network, which is assumed to have the usual size."""
+    lan = ip_network(f"{address}/{64 if ':' in address else 24}" if address else "0.0.0.0/0", strict=False)
+    for block in blocks:
+        excepted = (ip_network(each, strict=False) for each in block.except_)
+        if lan.overlaps(ip_network(block.cidr, strict=False)) and not any(
+            lan[0] in each and lan[-1] in each for each in excepted
+        ):
+            return True
+    return False
 
 
 def check_dns(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a policy lets a pod open connections, but no policy lets it resolve names.
 
-    A policy without egress rules is no problem, because a pod that may connect to nothing needs no DNS.
+    A pod that may connect to nothing, or only to single addresses, needs no DNS.
     """
-    if not (policy.spec.egress and policy_directions(policy)[1]):
+    cidrs = [
+        peer.ip_block.cidr if peer and peer.ip_block else ""
+        for rule in policy.spec.egress
+        for peer in rule.to or (None,)
+    ]
+    if not policy_directions(policy)[1] or all(
+        cidr and ip_network(cidr, strict=False).num_addresses == 1 for cidr in cidrs
+    ):
         return
     namespace = policy.metadata.namespace
+    needs_names = any(not cidr or cidr.endswith("/0") for cidr in cidrs)
     system = cluster.of(NAMESPACES).get(Key("", DNS_NAMESPACE))
     labels = system.metadata.labels if system else {}
 
     def allows_dns(egress: networking_v1.NetworkPolicyEgressRule) -> bool:
         rule = parse_rule(namespace, egress.to, egress.ports)
         is_peer = any(query.matches(DNS_NAMESPACE, dict([DNS_POD_LABEL]), labels) for query in rule.queries)
-        return _may_allow(rule._replace(any_peer=rule.any_peer or is_peer), Listener(53, "UDP"))
+        return bool(is_peer or rule.any_peer or rule.ip_blocks) and _has_port(rule, Listener(53, "UDP"))
 
     policies = cluster.within(NETWORK_POLICIES, namespace)
     allowing = [
@@ -86,19 +149,23 @@ def check_dns(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator
             message = f"No egress rule lets pod {pod.metadata.name} reach the cluster DNS on port 53/UDP."
             yield Problem(
                 subject=subject_of(policy),
-                reason="PolicyBlocksDns",
+                reason="PolicyBlocksDns" if needs_names else "PolicyOmitsDns",
                 message=message,
                 values={"patch": json_patch("/spec/egress/-", DNS_RULE)},
             )
             return
 
 
-def _may_allow(rule: PolicyRule, target: Listener) -> bool:
-    """Return whether a rule might allow a port for a peer that is not a pod."""
-    has_peer = rule.any_peer or rule.ip_blocks or any(query.selects_all_pods for query in rule.queries)
+def _has_port(rule: PolicyRule, target: Listener, *, pod: core_v1.Pod | None = None) -> bool:
+    """Return whether a rule applies to a port. Without a pod, every port name counts as a match."""
+    has_name = any(
+        each.protocol == target.protocol
+        and (not pod or target.port in named_ports(pod, target.protocol, str(each.port)))
+        for each in rule.named_ports
+    )
     has_port = any(
         each.protocol == target.protocol
         and (not each.port or int(each.port) <= target.port <= int(each.end_port or each.port))
         for each in rule.numbered_ports
     )
-    return bool(has_peer and (has_port or rule.named_ports or not rule.numbered_ports))
+    return has_port or has_name or not (rule.named_ports or rule.numbered_ports)

@@ -1,22 +1,28 @@
 """Decides whether a connection to a Service can reach a program. The functions in this module do no I/O."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
 from itertools import islice
 
+from msgspec.structs import replace
+
 from edgekube.api.edge.dns import DNS_NAMESPACE
-from edgekube.api.edge.listeners import PORT_CLOSED, Listener, parse_listeners, target_of
+from edgekube.api.edge.listeners import PORT_CLOSED, Listener, host_port_targets, parse_listeners, target_of
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.helpers.selectors import has_labels
+from edgekube.api.kinds.core_v1 import SERVICES
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, networking_v1
 from edgekube.client.control.events import subject_of
-from edgekube.lib.problems import Problem
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
+from edgekube.server.checks.intent import is_generated, is_typo, nearly_has_labels
+from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.ingress.plan import backends_of
 
 SAMPLE_SIZE = 20
@@ -50,25 +56,55 @@ def check_service(service: core_v1.Service, cluster: Cluster) -> Iterator[Proble
         return
     routed = [port for _, port in routes_to(service, cluster)]
     if pods := ready_pods(service, cluster):
-        # The clients of a headless Service connect to any port, so its ports are often placeholders.
-        if routed or service.spec.cluster_ip != "None":
-            yield from islice(_port_problems(service, pods, routed=routed), 1)
-    elif routed or not _may_be_unused(service):
-        if service.spec.selector:
-            yield from _selector_problems(service, cluster)
-        elif not any(
-            each.endpoints and key_of(service) in service_keys(each)
-            for each in cluster.within(ENDPOINT_SLICES, service.metadata.namespace)
-        ):
-            message = "The Service has no selector, and no EndpointSlice lists an address for it."
-            yield Problem(subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message)
+        found = [*_port_problems(service, cluster, pods=pods, routed=routed), *_mixed_apps(service, pods)]
+        yield from sorted(found, key=lambda each: each.severity != "Critical")[:1]
+    elif service.spec.selector:
+        yield from _selector_problems(service, cluster)
+    elif not may_be_unused(service, cluster):
+        yield from _slice_problems(service, cluster)
 
 
-def _may_be_unused(service: core_v1.Service) -> bool:
+def is_published(service: core_v1.Service) -> bool:
+    """Return whether clients outside the cluster connect to a Service directly."""
+    return service.spec.type in {"LoadBalancer", "NodePort"} or bool(service.spec.external_ips)
+
+
+def _is_exposed(service: core_v1.Service, cluster: Cluster) -> bool:
+    return is_published(service) or any(routes_to(service, cluster))
+
+
+def may_be_unused(service: core_v1.Service, cluster: Cluster) -> bool:
     """Return whether a chart or an operator may have created an internal Service for an optional part."""
-    meta = service.metadata
-    is_generated = meta.owner_references or meta.labels.keys() & {"app.kubernetes.io/managed-by", "heritage"}
-    return service.spec.type == "ClusterIP" and bool(is_generated)
+    return is_generated(service) and not _is_exposed(service, cluster)
+
+
+def _slice_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem unless a Service without a selector has an address for one of its ports."""
+    slices = [
+        each
+        for each in cluster.within(ENDPOINT_SLICES, service.metadata.namespace)
+        if each.endpoints and key_of(service) in service_keys(each)
+    ]
+    names = {port.name or "" for each in slices for port in each.ports or ()}
+    if not slices:
+        message = "The Service has no selector, and no EndpointSlice lists an address for it."
+        yield Problem(subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message)
+    elif service.spec.cluster_ip != "None" and names.isdisjoint(port.name for port in service.spec.ports):
+        message = f"No port of the Service has one of the names {sorted(names)} that its endpoints use."
+        yield Problem(
+            subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message, variant="PortName"
+        )
+
+
+def _mixed_apps(service: core_v1.Service, pods: Sequence[core_v1.Pod]) -> Iterator[Problem]:
+    """Yield a problem if workloads with different images share the requests. A canary has the same image."""
+    images = {
+        workload_of(pod): re.split("[:@]", pod.spec.containers[0].image.split("/")[-1])[0] for pod in pods
+    }
+    if len(set(images.values())) > 1 and service.spec.cluster_ip != "None" and not is_generated(service):
+        names = " and ".join(f"{each.kind} {each.name}" for each in sorted(images))
+        message = f"The selector matches {names}, which run different images."
+        yield Problem(subject=subject_of(service), reason="ServiceSelectsSeveralApps", message=message)
 
 
 def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
@@ -83,19 +119,28 @@ def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[P
         if labels and len(candidates) < MAX_COMPARED_WORKLOADS:
             same_keys = {key: labels[key] for key in selector if key in labels}
             candidates.setdefault(f"{owner.kind} {owner.name}", same_keys or labels)
+    typos = [name for name, labels in candidates.items() if nearly_has_labels(required, labels)]
+    if may_be_unused(service, cluster) and not typos:
+        return
     message = f"No pod or workload in the namespace {namespace} has the labels {_text(selector)}."
     scores = {name: _similarity(selector, labels) for name, labels in candidates.items()}
-    nearest = max(scores, key=lambda name: scores[name], default="")
+    nearest = max(typos or scores, key=lambda name: scores[name], default="")
     if scores.get(nearest, 0) < 0.5:
         yield Problem(subject=subject_of(service), reason="ServiceSelectsNoPod", message=message)
         return
-    yield Problem(
-        subject=subject_of(service),
-        reason="ServiceSelectsNoPod",
-        message=f"{message} The closest match is {nearest}, with {_text(candidates[nearest])}.",
-        variant="NearMiss",
-        values={"workload": nearest, "patch": json_patch("/spec/selector", candidates[nearest])},
-    )
+    labels = candidates[nearest]
+    message += f" The closest match is {nearest}, with {_text(labels)}."
+    problem = Problem(subject=subject_of(service), reason="ServiceSelectsNoPod", message=message)
+    # A merely similar workload can be the app's database, which a patch would publish.
+    is_meant = typos == [nearest] or nearest.endswith(f" {service.metadata.name}")
+    if is_meant and len(_workloads(labels, cluster, namespace=namespace)) == 1:
+        values = {"workload": nearest, "patch": json_patch("/spec/selector", labels)}
+        problem = replace(problem, variant="NearMiss", values=values)
+    yield problem
+
+
+def _workloads(selector: Mapping[str, str], cluster: Cluster, *, namespace: str) -> set[Subject]:
+    return {owner for owner, labels in cluster.pod_labels(namespace) if has_labels(selector, labels)}
 
 
 def _similarity(selector: Mapping[str, str], labels: Mapping[str, str]) -> float:
@@ -113,61 +158,119 @@ def json_patch(path: str, value: object) -> str:
     return json.dumps([{"op": "add", "path": path, "value": value}], separators=(",", ":"))
 
 
-def _port_problems(
-    service: core_v1.Service, pods: Sequence[core_v1.Pod], *, routed: Sequence[core_v1.ServicePort]
-) -> Iterator[Problem]:
-    """Yield the problems of the ports that must work.
+def _sockets(pod: core_v1.Pod, targets: Iterable[Listener | None]) -> set[Listener]:
+    """Return the listening sockets of a pod. Its node reports nothing if all targets are open."""
+    report = find_condition(pod.status.conditions, PORT_CLOSED)
+    return parse_listeners(report.message) if report else set(filter(None, targets))
 
-    Many Services list optional ports, such as one for HTTPS. If another port works, a closed port therefore
-    counts only if an Ingress uses it, or if it is the first port and the pod listens on an unlisted one.
-    """
+
+def _port_problems(
+    service: core_v1.Service,
+    cluster: Cluster,
+    *,
+    pods: Sequence[core_v1.Pod],
+    routed: Sequence[core_v1.ServicePort],
+) -> Iterator[Problem]:
+    """Yield a problem for each closed port, unless it appears to be optional, such as one for metrics."""
     ports = service.spec.ports
-    for pod in pods:
-        targets = [target_of(port, pod) for port in ports]
-        report = find_condition(pod.status.conditions, PORT_CLOSED)
-        sockets = parse_listeners(report.message) if report else set(filter(None, targets))
-        unlisted = sorted(sockets.difference(targets))
-        for index, (port, target) in enumerate(zip(ports, targets, strict=True)):
-            is_needed = port in routed or sockets.isdisjoint(targets) or (index == 0 and unlisted)
-            # A pod without the named port gets no connections, which is harmless if another pod has it.
-            is_closed = target not in sockets if target else not any(target_of(port, each) for each in pods)
-            if is_needed and is_closed:
-                yield _closed_port(service, index, pod=pod, target=target, unlisted=unlisted)
+    for port in ports:
+        # A pod without the named port gets no connections, which is harmless if another pod has it.
+        used = [each for each in pods if target_of(port, each)] or pods
+        closed = [each for each in used if (own := target_of(port, each)) not in _sockets(each, [own])]
+        if not closed:
+            continue
+        pod = closed[0]
+        target = target_of(port, pod)
+        targets = [target_of(each, pod) for each in ports]
+        sockets = _sockets(pod, targets)
+        served = sockets & {
+            target_of(each, pod)
+            for other in cluster.within(SERVICES, service.metadata.namespace)
+            if other.spec.selector
+            and other.spec.cluster_ip != "None"
+            and has_labels(other.spec.selector, pod.metadata.labels)
+            for each in other.spec.ports
+        }
+        problem = _closed_port(service, port, pod=pod, sockets=sockets)
+        if set(map(workload_of, used)) - set(map(workload_of, closed)):
+            other = workload_of(pod)
+            message = f"The selector also matches {other.kind} {other.name}. {problem.message}"
+            problem = Problem(subject=problem.subject, reason="ServiceSelectsOtherPods", message=message)
+        elif len(closed) == len(used) and (
+            patch := _port_patch(service, cluster, port=port, pod=pod, unused=sockets - served)
+        ):
+            problem = replace(problem, variant="Known", values={"patch": patch})
+
+        names = (each.name for container in pod.spec.containers for each in container.ports)
+        is_misspelled = not target and any(is_typo(str(port.target_port), name) for name in names)
+        is_main = sockets.isdisjoint(targets) or (port == ports[0] and sockets - served - set(targets))
+        # The clients of a headless Service connect to any port, so its ports are often placeholders.
+        is_placeholder = service.spec.cluster_ip == "None" and problem.reason != "ServiceTargetOnLoopback"
+        is_optional = is_placeholder or (served.difference(targets) and may_be_unused(service, cluster))
+        if port in routed or is_misspelled or (is_main and not is_optional):
+            yield problem
+        elif not (is_optional or is_generated(service)) and (sockets - served or not target):
+            yield Problem(subject=problem.subject, reason="ServicePortClosed", message=problem.message)
 
 
 def _closed_port(
-    service: core_v1.Service,
-    index: int,
-    *,
-    pod: core_v1.Pod,
-    target: Listener | None,
-    unlisted: Sequence[Listener],
+    service: core_v1.Service, port: core_v1.ServicePort, *, pod: core_v1.Pod, sockets: set[Listener]
 ) -> Problem:
-    """Describe a Service port that leads nowhere. `target` is None if the pod has no port of that name."""
-    port = service.spec.ports[index]
+    """Describe a Service port that leads nowhere."""
+    target = target_of(port, pod)
     start = f"Port {port.port} leads to {port.target_port}/{port.protocol}, but pod {pod.metadata.name}"
-    if target and target._replace(is_loopback=True) in unlisted:
+    if target and target._replace(is_loopback=True) in sockets:
         message = f"{start} listens there only on the loopback address (127.0.0.1 or ::1)."
         return Problem(subject=subject_of(service), reason="ServiceTargetOnLoopback", message=message)
     message = f"{start} {'does not listen there' if target else 'declares no such port'}."
-    if unlisted:
-        message += f" It listens on {', '.join(map(str, unlisted))}."
-    # The sockets of a pod on the host network include those of the node's own programs.
-    reachable = [each for each in unlisted if not (each.is_loopback or pod.spec.host_network)]
-    same_protocol = [each.port for each in reachable if each.protocol == port.protocol]
-    if same_number := [each.protocol for each in reachable if target and each.port == target.port]:
-        patch = json_patch(f"/spec/ports/{index}/protocol", same_number[0])
-    elif len(same_protocol) == 1:
-        patch = json_patch(f"/spec/ports/{index}/targetPort", same_protocol[0])
-    else:
-        return Problem(subject=subject_of(service), reason="ServiceTargetPortWrong", message=message)
     return Problem(
         subject=subject_of(service),
         reason="ServiceTargetPortWrong",
-        message=message,
-        variant="Known",
-        values={"patch": patch},
+        message=f"{message} It listens on {_listed(sockets)}." if sockets else message,
+        variant="NoSocket" if target and not sockets else "",
+        values={"pod": pod.metadata.name},
     )
+
+
+def _listed(sockets: set[Listener]) -> str:
+    return ", ".join(map(str, sorted(sockets))) or "no port"
+
+
+def _port_patch(
+    service: core_v1.Service,
+    cluster: Cluster,
+    *,
+    port: core_v1.ServicePort,
+    pod: core_v1.Pod,
+    unused: set[Listener],
+) -> str:
+    """Return the patch for a closed port, or "" if it might lead clients to another program."""
+    # The socket can belong to a sidecar, or on the host network to a program of the node.
+    if len(unused) != 1 or pod.spec.host_network or len(pod.spec.containers) > 1:
+        return ""
+    (socket,) = unused
+    owners = _workloads(service.spec.selector, cluster, namespace=service.metadata.namespace)
+    is_meant = workload_of(pod).name == service.metadata.name and len(service.spec.ports) == 1
+    if socket.is_loopback or len(owners) > 1 or (_is_exposed(service, cluster) and not is_meant):
+        return ""
+    path = f"/spec/ports/{service.spec.ports.index(port)}"
+    if socket.protocol == port.protocol:
+        return json_patch(f"{path}/targetPort", socket.port)
+    return json_patch(f"{path}/protocol", socket.protocol) if socket.port == port.target_port else ""
+
+
+def check_host_ports(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if all host ports of a pod are closed. A single one may be optional."""
+    targets = host_port_targets(pod)
+    if targets and targets.isdisjoint(sockets := _sockets(pod, targets)):
+        message = f"Its host ports lead to {_listed(targets)}, but the pod listens on {_listed(sockets)}."
+        if not pod.spec.host_network:
+            yield Problem(subject=workload_of(pod), reason="HostPortClosed", message=message)
+        elif targets.isdisjoint(each._replace(is_loopback=False) for each in sockets):
+            message = (
+                f"The pod uses the host network and declares {_listed(targets)}, but nothing listens there."
+            )
+            yield Problem(subject=workload_of(pod), reason="DeclaredPortClosed", message=message)
 
 
 def check_load_balancer(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:

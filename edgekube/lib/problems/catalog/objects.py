@@ -3,6 +3,7 @@
 from edgekube.lib.problems.entry import Entry, Fix
 
 _EDIT = "kubectl -n {namespace} edit {kind}/{name}"
+_EDIT_POLICY = "kubectl -n {namespace} edit networkpolicy/{policy}"
 _DESCRIBE = "kubectl -n {namespace} describe {kind}/{name}"
 _PATCH = "kubectl -n {namespace} patch {kind}/{name} --type=json -p {patch}"
 _REMOVE_ANNOTATION = "kubectl -n {namespace} annotate {kind}/{name} {annotation}-"
@@ -31,13 +32,20 @@ ENTRIES = {
         remedy="For a backend outside the cluster, create an EndpointSlice. Otherwise, add spec.selector:",
         command=_EDIT,
         docs=_SERVICE,
+        variants={"PortName": Fix("Use the same port name in the Service and its endpoints:", _EDIT)},
     ),
     "ServiceTargetPortWrong": Entry(
         summary="leads to a closed port",
-        remedy="Unless the app is still starting, set targetPort to the port on which it listens:",
+        remedy="If this is the right pod and it has started, set targetPort to the port of its app:",
         command=_EDIT,
         docs=_SERVICE,
-        variants={"Known": Fix("Use the port and the protocol on which the app listens:", _PATCH)},
+        variants={
+            "Known": Fix("Use the port and the protocol on which the app listens:", _PATCH),
+            "NoSocket": Fix(
+                "The app has stopped or is still starting. Add a liveness probe, and read the log:",
+                "kubectl -n {namespace} logs {pod}",
+            ),
+        },
     ),
     "ServiceTargetOnLoopback": Entry(
         summary="leads to an app that accepts only local connections",
@@ -46,8 +54,95 @@ ENTRIES = {
     ),
     "ServiceBlockedByPolicy": Entry(
         summary="is blocked by a NetworkPolicy",
-        remedy="Add an ingress rule with an ipBlock for your clients. To open the port to all clients, run:",
-        command="kubectl -n {namespace} patch networkpolicy/{policy} --type=json -p {patch}",
+        remedy="Add an ingress rule for the pod's port, with an ipBlock for your clients:",
+        command=_EDIT_POLICY,
+        docs=_SERVICE,
+        variants={
+            "NoRule": Fix(
+                "Add a rule with an ipBlock for your clients. To open this port on all pods of the policy "
+                "to all clients instead, run:",
+                "kubectl -n {namespace} patch networkpolicy/{policy} --type=json -p {patch}",
+            )
+        },
+    ),
+    "ServiceSelectsOtherPods": Entry(
+        summary="also selects pods that do not serve its port",
+        remedy="Add a label to the selector that only the right pods have:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "ServiceSelectsSeveralApps": Entry(
+        severity="Warning",
+        summary="selects different apps",
+        remedy="Add a label to the selector that only the right pods have:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "ServicePortClosed": Entry(
+        severity="Warning",
+        summary="has an additional port that is closed",
+        remedy="Correct its targetPort, or remove the port:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "HostPortClosed": Entry(
+        summary="has a hostPort that leads to a closed port",
+        remedy="Make the app listen on 0.0.0.0, and set containerPort to its port:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "DeclaredPortClosed": Entry(
+        severity="Warning",
+        summary="does not listen on its port",
+        remedy="Set the port in the app's own configuration, or correct containerPort:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "ExternalNameWrong": Entry(
+        summary="is an alias of a missing Service",
+        remedy="Correct externalName:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "PodNameNotResolved": Entry(
+        severity="Warning",
+        summary="has pods without DNS names",
+        remedy="Create a headless Service of that name, or recreate the workload with the right name.",
+        docs=_SERVICE,
+    ),
+    "ServiceNameNotResolved": Entry(
+        severity="Warning",
+        summary="uses a name that it cannot resolve",
+        remedy="Correct the name or dnsPolicy:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "SelectorMatchesNothing": Entry(
+        severity="Warning",
+        summary="has a selector that matches nothing",
+        remedy="Correct or remove the selector:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "SourceRangesExcludeLan": Entry(
+        severity="Warning",
+        summary="does not admit the LAN",
+        remedy="If your clients are in that network, correct the CIDRs:",
+        command=_EDIT,
+        docs=_SERVICE,
+    ),
+    "ServiceMayBeBlocked": Entry(
+        severity="Warning",
+        summary="may be blocked by a NetworkPolicy",
+        remedy="Check that a rule names your clients and the pod's port (not the Service's port):",
+        command=_EDIT_POLICY,
+        docs=_SERVICE,
+    ),
+    "PolicyOmitsDns": Entry(
+        severity="Warning",
+        summary="allows some networks, but not DNS",
+        remedy="If the app connects to host names, allow the cluster DNS:",
+        command=_PATCH,
         docs=_SERVICE,
     ),
     "PolicyBlocksDns": Entry(
@@ -94,6 +189,7 @@ ENTRIES = {
         remedy="The server must be a node, with HAProxy and with free ports 80 and 443. Show the events:",
         command=_DESCRIBE,
         docs=_INGRESS,
+        variants={"All": Fix("The server must be a node, with HAProxy and with free ports 80 and 443.")},
     ),
     "BadBackend": Entry(
         summary="has a backend that cannot be used",

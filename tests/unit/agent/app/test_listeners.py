@@ -49,3 +49,6 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
             sockets.append(Listener(port, "TCP"))
             await asyncio.sleep(40)
             assert reports[-1] == expected
+        sockets.clear()
+        await asyncio.sleep(50)
+        assert reports[-1] == "", "an app that has listened before gets no startup time"

@@ -45,6 +45,23 @@ def pod(listens=None, **meta):
     )
 
 
+def pod_with(listens=None, name="web", **spec):
+    tree = pod(listens, name=name)
+    return {**tree, "spec": {**tree["spec"], **spec}}
+
+
+def alias(name):
+    return service(meta={"name": "alias"}, type="ExternalName", externalName=f"{name}.svc.cluster.local")
+
+
+def admit(*peers, port=80):
+    return policy("Ingress", ingress=[{"from": peers, "ports": [{"port": port}]}])
+
+
+def block(cidr):
+    return {"ipBlock": {"cidr": cidr}}
+
+
 def service(*targets, meta=None, **spec):
     ports = [{"name": f"p{n}", "port": 80 + n, "targetPort": each} for n, each in enumerate(targets or [80])]
     return obj("Service", meta, spec={"selector": WEB, "ports": ports, **spec})
@@ -130,14 +147,62 @@ TLS = [{"secretName": "web"}]
 HELM = {"labels": {"app.kubernetes.io/managed-by": "Helm"}}
 MIDDLEWARE = "traefik.ingress.kubernetes.io/router.middlewares"
 FAILED = {"ports": [{"port": 80, "protocol": "TCP", "error": "NotServed"}]}
+EXPOSED = (pod(), service(type="NodePort"))
+TYPO = {"matchLabels": {"app": "wbe"}}
+HOST_PORT = [{"name": "c", "image": "other", "ports": [{"containerPort": 80, "hostPort": 81}]}]
 CASES = {
+    "broad": ("ServiceSelectsOtherPods", "Pod db", *APP, pod("5432/TCP", name="db")),
+    "two-apps": ("ServiceSelectsSeveralApps", "Pod db", *APP, pod_with(name="db", containers=HOST_PORT)),
+    "only-database": ("ServiceTargetPortWrong", "edit", pod("5432/TCP", name="db"), EXPOSED[1]),
+    "no-socket": ("ServiceTargetPortWrong", "logs", pod(""), service()),
+    "second-name": ("ServiceTargetPortWrong", "htpp", pod(), service(80, "htpp", meta=HELM)),
+    "second-number": ("ServicePortClosed", "9001", pod("80/TCP, 9000/TCP"), service(80, 9001)),
+    "headless": ("ServiceTargetOnLoopback", "", pod("127.0.0.1:80/TCP"), service(clusterIP="None")),
+    "metrics": ("", "", pod("80/TCP"), service(), service(9090, meta={"name": "metrics", **HELM})),
+    "chart-typo": ("ServiceSelectsNoPod", "app=web", pod(), service(meta=HELM, selector={"app": "wbe"})),
+    "host-port": ("HostPortClosed", "90/TCP", pod_with("90/TCP", containers=HOST_PORT)),
+    "alias": ("", "", *APP, alias("web.alias")),
+    "alias-typo": ("ExternalNameWrong", "did you mean web.alias", alias("wbe.alias")),
+    "subdomain": ("PodNameNotResolved", "wbe", pod_with(subdomain="wbe"), service(clusterIP="None")),
+    "node-dns": (
+        "ServiceNameNotResolved",
+        "dnsPolicy",
+        pod_with(dnsPolicy="Default", containers=[{**CONTAINERS[0], "args": ["web.alias.svc"]}]),
+    ),
+    "only-pods": ("ServiceBlockedByPolicy", "edit", *EXPOSED, admit({"namespaceSelector": {}})),
+    "lan": ("", "", *EXPOSED, admit(block("192.0.2.77/32"), port="http")),
+    "old-lan": ("ServiceMayBeBlocked", "192.0.2.2", *EXPOSED, admit(block("198.51.100.0/24"))),
+    "old-range": (
+        "SourceRangesExcludeLan",
+        "",
+        pod(),
+        {
+            **load_balancer("192.0.2.51"),
+            "spec": {**load_balancer("")["spec"], "loadBalancerSourceRanges": ["198.51.100.0/24"]},
+        },
+    ),
+    "policy-port": ("ServiceMayBeBlocked", "8080", pod(), service(8080), admit()),
+    "peer": ("SelectorMatchesNothing", "wbe", *APP, admit({"podSelector": TYPO})),
+    "policy-typo": ("SelectorMatchesNothing", "wbe", pod(), policy("Ingress", podSelector=TYPO)),
+    "budget-typo": (
+        "SelectorMatchesNothing",
+        "wbe",
+        pod(),
+        obj("PodDisruptionBudget", spec={"selector": TYPO}),
+    ),
+    "one-address": (
+        "",
+        "",
+        pod(),
+        policy("Egress", egress=[{"to": [block("192.0.2.9/32")], "ports": [{"port": 1883}]}]),
+    ),
     "working": ("", "", *APP, secret(*GOOD), ingress("a", tls=TLS), waves("canary"), budget(2)),
     "scaled-to-zero": ("", "", deployment(), service(), autoscaler("ScalingDisabled")),
     "suspended": ("", "", cron_job(suspend=True), service(), claim("local-path")),
     "external": ("", "", service(type="ExternalName", externalName="example.com"), ingress("b")),
     "chart": ("", "", service(meta=HELM)),
     "undeclared-port": ("", "", pod(), service(8080)),
-    "optional-port": ("", "", pod("80/TCP, 9000/TCP"), service("http", 443, "metrics")),
+    "optional-port": ("", "", pod("80/TCP, 9000/TCP"), service("http", 443, "metrics", meta=HELM)),
     "isolated": ("", "", *APP, policy("Egress")),
     "ingress-on-own-node": ("", "", *APP, policy("Ingress"), ingress("c", entry={"ip": "192.0.2.2"})),
     "typo": (
@@ -271,8 +336,15 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
             )
             patched.add(namespace)
     await cluster.client.delete(*cluster.locate("Service", "lb-address"))
-    assert patched == {"typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
+    assert patched == {"typo", "chart-typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
     assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
+
+
+async def test_ingresses_without_a_proxy_have_one_cause(cluster):
+    await cluster.create(
+        *APP, *({**ingress(name, entry=FAILED), "metadata": {"name": name}} for name in "ab")
+    )
+    assert [each.subject.kind for each in await cluster.problems() if not each.caused_by] == ["IngressClass"]
 
 
 async def test_leftovers_of_an_add_on_are_problems_until_it_runs(cluster):

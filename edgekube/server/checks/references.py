@@ -1,0 +1,101 @@
+"""Finds DNS names and label selectors that refer to nothing. The functions in this module do no I/O."""
+
+import re
+from collections.abc import Iterator
+from itertools import chain
+
+from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_POD_LABEL
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.selectors import is_empty, matches
+from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICES
+from edgekube.api.resource import Key, Object
+from edgekube.api.types import core_v1, networking_v1, policy_v1
+from edgekube.client.control.events import subject_of
+from edgekube.lib.errors import suggestion
+from edgekube.lib.problems import Problem
+from edgekube.protocol.network_policy import PeerQuery, peer_queries
+from edgekube.server.checks.cluster import Cluster
+from edgekube.server.checks.intent import is_generated, is_typo, nearly_has_labels
+from edgekube.server.health.pod_failures import workload_of
+
+_SERVICE_NAME = (
+    r"(?<![\w)}-])([a-z][a-z0-9-]{0,62})\.([a-z0-9-]{1,63})\.svc(?:\.cluster\.local)?\.?(?![\w.-])"
+)
+
+
+def check_external_name(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a Service is an alias of a Service that does not exist."""
+    for name, namespace in re.findall(_SERVICE_NAME, service.spec.external_name):
+        if service.spec.type == "ExternalName" and not cluster.of(SERVICES).get(Key(namespace, name)):
+            known = [each.metadata.name for each in cluster.within(SERVICES, namespace)]
+            hint = suggestion(
+                f"{name}.{namespace}", [f"{each}.{namespace}" for each in known if is_typo(name, each)]
+            )
+            message = f"Service {namespace}/{name} does not exist{hint}"
+            yield Problem(subject=subject_of(service), reason="ExternalNameWrong", message=message)
+
+
+def check_pod_names(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
+    """Yield the problems of a pod's own DNS name, and of the Service names in its arguments and variables."""
+    spec = pod.spec
+    if pod.status.phase in TERMINAL_PHASES:
+        return
+    if spec.subdomain and (meant := _misspelled(Key(pod.metadata.namespace, spec.subdomain), cluster)):
+        message = f"Its serviceName or subdomain is {spec.subdomain}, but the Service is named {meant}."
+        yield Problem(subject=workload_of(pod), reason="PodNameNotResolved", message=message)
+    texts = (
+        text
+        for each in spec.containers
+        for text in (*each.command, *each.args, *(variable.value for variable in each.env))
+    )
+    for name, namespace in re.findall(_SERVICE_NAME, " ".join(text for text in texts if ".svc" in text))[:10]:
+        if spec.dns_policy == "Default" or (spec.host_network and spec.dns_policy == "ClusterFirst"):
+            cause = "it uses the node's DNS servers. It needs dnsPolicy: ClusterFirstWithHostNet"
+        elif meant := _misspelled(Key(namespace, name), cluster):
+            cause = f"the Service is named {meant}"
+        else:
+            continue
+        message = f"The pod refers to {name}.{namespace}.svc, but {cause}."
+        yield Problem(subject=workload_of(pod), reason="ServiceNameNotResolved", message=message)
+
+
+def _misspelled(key: Key, cluster: Cluster) -> str:
+    """Return the name of the Service that was probably meant, or "" if there is none or `key` exists."""
+    others = () if cluster.of(SERVICES).get(key) else cluster.within(SERVICES, key.namespace)
+    return next((each.metadata.name for each in others if is_typo(key.name, each.metadata.name)), "")
+
+
+def check_policy_selectors(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem for each selector of a policy that matches nothing."""
+    own = PeerQuery(namespace=policy.metadata.namespace, pods=policy.spec.pod_selector)
+    for query in (own, *peer_queries(policy).values()):
+        yield from _unmatched(policy, query, cluster=cluster)
+
+
+def check_budget_selector(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a budget protects nothing."""
+    query = PeerQuery(namespace=budget.metadata.namespace, pods=budget.spec.selector)
+    return _unmatched(budget, query, cluster=cluster)
+
+
+def _unmatched(obj: Object, query: PeerQuery, *, cluster: Cluster) -> Iterator[Problem]:
+    namespaces = {each.metadata.name: each.metadata.labels for each in cluster.of(NAMESPACES)}
+    selected = [
+        name
+        for name, labels in namespaces.items()
+        if name == query.namespace or matches(query.namespaces, labels)
+    ]
+    selector = query.pods if selected else query.namespaces
+    if selector is None or is_empty(selector):
+        return
+    pods = (labels for name in selected for _, labels in cluster.pod_labels(name))
+    # The cluster DNS has no pods, but policies select it by this label.
+    dns = [dict([DNS_POD_LABEL])] if DNS_NAMESPACE in selected else []
+    is_mistake = not is_generated(obj)
+    for labels in chain(dns, pods) if selected else namespaces.values():
+        if matches(selector, labels):
+            return
+        is_mistake = is_mistake or nearly_has_labels(selector.match_labels, labels)
+    if is_mistake:
+        message = f"No {'pod or workload' if selected else 'namespace'} matches the selector for {query}."
+        yield Problem(subject=subject_of(obj), reason="SelectorMatchesNothing", message=message)
