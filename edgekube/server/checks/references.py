@@ -8,7 +8,7 @@ from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_POD_LABEL
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import is_empty, matches
 from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICES
-from edgekube.api.resource import Key, Object
+from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, networking_v1, policy_v1
 from edgekube.client.control.events import subject_of
 from edgekube.lib.errors import suggestion
@@ -78,7 +78,9 @@ def check_budget_selector(budget: policy_v1.PodDisruptionBudget, cluster: Cluste
     return _unmatched(budget, query, cluster=cluster)
 
 
-def _unmatched(obj: Object, query: PeerQuery, *, cluster: Cluster) -> Iterator[Problem]:
+def _unmatched(
+    obj: networking_v1.NetworkPolicy | policy_v1.PodDisruptionBudget, query: PeerQuery, *, cluster: Cluster
+) -> Iterator[Problem]:
     namespaces = {each.metadata.name: each.metadata.labels for each in cluster.of(NAMESPACES)}
     selected = [
         name
