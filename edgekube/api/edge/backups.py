@@ -89,7 +89,7 @@ class BackupConfiguration(_Value, frozen=True, kw_only=True):
 
     A request needs a key only to take over the backups of another cluster.
     """
-    schedule: str = "0 */6 * * *"
+    schedule: str = "0 3 * * *"
     """The cron schedule of backups and local snapshots, in UTC."""
     verify_schedule: str = "0 5 * * 0"
     """The cron schedule, in UTC, on which the server reads all data and then applies the retention."""

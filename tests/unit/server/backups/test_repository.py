@@ -162,5 +162,5 @@ async def test_outage_ends_restic_and_is_not_mistaken_for_damage(disk, repositor
 async def test_stale_lock_blocks_neither_a_backup_of_the_server_nor_a_repair(disk):
     disk.add("server/locks", b"stale")
     disk.files[f"server/index/{'0' * 64}"] = b"half"
-    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b""), export_key=bytes))
+    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b""), key=str))
     assert disk.log[:3] == ["unlock", "unlock", "rebuild-index --read-all-packs"]

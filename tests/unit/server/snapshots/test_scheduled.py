@@ -108,7 +108,7 @@ async def test_running_server_takes_a_snapshot_for_its_first_node_and_then_on_sc
         await asyncio.sleep(120)
         assert server.numbers == [1, 2]
         server.time = 0
-        await asyncio.sleep(6 * HOUR)
+        await asyncio.sleep(24 * HOUR)
         assert server.numbers == [2, 3]
 
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.backups import service, transfer
+from edgekube.agent.kubelet.local_volumes.backups import sandbox, service, transfer
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
 from edgekube.agent.kubelet.local_volumes.backups.restic import ResticFailed
@@ -187,6 +187,6 @@ async def test_device_files_are_removed_from_restored_data(node, tmp_path, monke
             (root / name).touch()
             yield Found(None, root / name, Mock(st_rdev=device))
 
-    monkeypatch.setattr(transfer, "walk_beneath", walk)
+    monkeypatch.setattr(sandbox, "walk_beneath", walk)
     node.runs = ["quiet"]
     assert [each.name for each in (await node.service.restore(node, tmp_path)).iterdir()] == ["file"]
