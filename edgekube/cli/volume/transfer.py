@@ -198,8 +198,10 @@ def _receive(stream: CommandStream, changed: threading.Event, *, progress: Progr
 def _save(blocks: Iterator[bytes], path: Path) -> None:
     """Write an archive or a directory, which gets its name only when it is complete."""
     is_archive = path.name.endswith((".tar", ".tar.gz", ".tgz"))
-    if not path.absolute().parent.is_dir() or (path.exists() and not is_archive):
-        raise UsageError(f"{path} must be a new directory or a .tar file, inside an existing directory")
+    if not is_archive and path.suffix in {".zip", ".7z", ".gz", ".bz2", ".xz", ".zst"}:
+        raise UsageError(f"the format of {path} is not supported. Use .tar, .tar.gz or .tgz")
+    if not path.absolute().parent.is_dir() or path.exists():
+        raise UsageError(f"{path} must be a new directory or a new .tar file, inside an existing directory")
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=f".{path.name}.") as folder:
         unfinished = Path(folder, path.name)
         if is_archive:

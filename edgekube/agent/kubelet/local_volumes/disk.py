@@ -69,6 +69,7 @@ class DiskState:
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
     set_aside_path: str = ""
+    """All data that was set aside. Several directories are written as in a shell: `set-aside/{1,2}`."""
     unmounted: Path | None = None
     """The mount point of the volume's disk, if that disk is not mounted."""
 
@@ -105,7 +106,8 @@ class VolumeDisk:
         inodes = self._inodes() if identity and has_directory else recorded
         moved_to = identity.moved_to if identity and not has_directory else ""
         incoming = identity.incoming if identity and has_directory else ""
-        newest = self._newest_set_aside()
+        numbers = ",".join(map(str, self._set_aside_numbers()))
+        pattern = f"{{{numbers}}}" if "," in numbers else numbers
         return DiskState(
             identity=identity,
             is_identity_damaged=file.was_damaged,
@@ -116,7 +118,7 @@ class VolumeDisk:
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
             has_copy=bool(self._store.copies()),
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
-            set_aside_path=str(self._set_aside / str(newest)) if newest else "",
+            set_aside_path=str(self._set_aside / pattern) if numbers else "",
             unmounted=missing_mount(self.directory),
         )
 
@@ -211,13 +213,13 @@ class VolumeDisk:
     def _inodes(self) -> tuple[str, str]:
         return _inode(self.directory), _inode(self.private_dir)
 
-    def _newest_set_aside(self) -> int:
-        return max((int(each.name) for each in self._set_aside.glob("*") if each.name.isdecimal()), default=0)
+    def _set_aside_numbers(self) -> list[int]:
+        return sorted(int(each.name) for each in self._set_aside.glob("*") if each.name.isdecimal())
 
     def _next_set_aside(self) -> Path:
         self._set_aside.mkdir(exist_ok=True)
         sync_folder(self.private_dir)
-        return self._set_aside / str(self._newest_set_aside() + 1)
+        return self._set_aside / str(max(self._set_aside_numbers(), default=0) + 1)
 
 
 def _inode(folder: Path) -> str:

@@ -51,7 +51,7 @@ def test_repeated_installation_keeps_every_version_once(disk):
         disk.finish_install(identity)
     versions = {file.parent.name: file.read_text() for file in disk.directory.parent.rglob("rows")}
     assert versions == {"1": "1", "2": "2", "pv": "3"}
-    assert disk.inspect().set_aside_path.endswith("set-aside/2")
+    assert disk.inspect().set_aside_path.endswith("set-aside/{1,2}")
 
 
 def test_canceled_installation_gives_the_old_data_its_own_epoch_again(disk):
