@@ -4,22 +4,16 @@ Stand-in images serve the same ports and paths as the real ones, and run as the 
 """
 
 import shlex
-import shutil
-from pathlib import Path
 
 import pytest
 import yaml
 
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
-from edgekube.host.runtime.image_archive import write_archive
-from edgekube.lab import demo
-from edgekube.lib.architecture import goarch
-from tests.support.paths import REPO_ROOT
+from tests.support.e2e.examples import EXAMPLES, containers, place_images
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
-EXAMPLES = REPO_ROOT / "examples"
 EXAMPLE_URLS = {
     "home-assistant": "127.0.0.1:8123/manifest.json",
     "mosquitto": "NODE:31883/",
@@ -28,49 +22,6 @@ EXAMPLE_URLS = {
     "monitoring": "NODE:31300/api/health",
 }
 """The URL of each example according to its README. The stand-in for the MQTT broker also serves HTTP."""
-
-
-def containers(documents):
-    """Yield each container with its pod's spec."""
-    for document in documents:
-        if document["kind"] == "Deployment":
-            pod = document["spec"]["template"]["spec"]
-            yield from ((container, pod) for container in pod["containers"])
-
-
-def paths_of(container):
-    """Return the HTTP paths of the container's probes."""
-    probes = (container.get(f"{name}Probe", {}) for name in ("startup", "readiness", "liveness"))
-    return sorted({probe["httpGet"]["path"] for probe in probes if "httpGet" in probe})
-
-
-def script_of(container):
-    """Return a shell script that serves the ports and probe paths that the manifest declares."""
-    lines = ["set -e", "mkdir -p /tmp/www"]
-    for path in paths_of(container):
-        file = f"/tmp/www{path}index.html" if path.endswith("/") else f"/tmp/www{path}"
-        lines += [f"mkdir -p $(dirname {file})", f"echo {container['name']} > {file}"]
-    claims = [mount["mountPath"] for mount in container["volumeMounts"] if "subPath" not in mount]
-    lines += [f"[ ! -w {mount_path} ] || date > {mount_path}/started" for mount_path in claims]
-    lines += ["echo ready > /tmp/www/index.html"]
-    ports = [port["containerPort"] for port in container["ports"] if port.get("protocol", "TCP") == "TCP"]
-    lines += [f"httpd -p {port} -h /tmp/www" for port in ports]
-    return "\n".join([*lines, "trap 'exit 0' TERM", "while :; do sleep 1 & wait $!; done"])
-
-
-def place_images(folder, documents):
-    """Write a stand-in archive for every image into the agent's import directory."""
-    for container, pod in containers(documents):
-        user = str(pod.get("securityContext", {}).get("fsGroup", ""))
-        write_archive(
-            folder / f"example-{container['name']}.tar",
-            container["image"],
-            binary=Path(shutil.which("busybox") or "/bin/busybox"),
-            applets=[*demo.APPLETS.split(), "dirname"],
-            entrypoint=("sh", "-c", script_of(container), "stand-in"),
-            user=user,
-            architecture=goarch(),
-        )
 
 
 def test_every_example_manifest_has_an_end_to_end_test():

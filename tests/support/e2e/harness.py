@@ -10,6 +10,7 @@ import resource
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +36,9 @@ from tests.support.waiting import eventually
 
 IMAGE = demo.IMAGE
 BIN = Path(sys.executable).parent
+ALL_CLEAR = "Everything is all right."
+ALL_CLEAR_SECONDS = 130
+"""A little more than the two minutes within which `edgekube status` lists a lasting problem."""
 
 
 class Tools:
@@ -150,6 +154,23 @@ class Tools:
             return all(status.get(count) == desired for count in counts)
 
         eventually(is_complete, f"{name} is rolled out", seconds=120)
+
+    def wait_for_all_clear(self) -> None:
+        """Wait until `edgekube status` lists no problem, not even a warning."""
+        for _ in range(ALL_CLEAR_SECONDS // 2):
+            result = self.edgekube("status")
+            if ALL_CLEAR in result.stdout:
+                return
+            time.sleep(2)
+        pytest.fail(result.stdout + result.stderr)
+
+    def assert_no_false_alarm(self) -> None:
+        """Wait for the all-clear, and check that it outlasts the grace time of every check."""
+        self.wait_for_all_clear()
+        for _ in range(ALL_CLEAR_SECONDS // 10):
+            time.sleep(10)
+            result = self.edgekube("status")
+            assert ALL_CLEAR in result.stdout, result.stdout + result.stderr
 
     def logs(self) -> str:
         text = ""

@@ -88,6 +88,10 @@ def test_self_hosted_app_responds_through_ingress_and_fluent_bit_collects_its_lo
     eventually(lambda: re.search(line, cluster.kubectl(*collected, check=False)), "its log is collected")
 
 
+def test_status_reports_no_problem(cluster):
+    cluster.assert_no_false_alarm()
+
+
 def test_ingress_websocket_stays_open_while_other_applications_change(cluster):
     machine = sandbox.find(cluster.options.run_dir, cluster.options.name)
     fetch_app_id(cluster, "home-assistant")

@@ -118,6 +118,10 @@ class Usage:
         expression = f"{series} > 0 and timestamp({series}) > {class_started_at}"
         wait_for_series(prometheus, expression, label=label, expected=expected)
 
+    @pytest.mark.usefixtures("browser")
+    def test_status_reports_no_problem(self, cluster):
+        cluster.assert_no_false_alarm()
+
     def test_pods_are_ready_and_did_not_crash(self, cluster):
         wait(
             lambda: all(is_condition_true(pod, "Ready") for pod in application_pods(cluster)),

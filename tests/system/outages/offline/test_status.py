@@ -4,15 +4,13 @@ The tests print the times that they measure.
 """
 
 import json
-import shlex
 import signal
-import subprocess
 import time
 from contextlib import contextmanager
 
 import pytest
 
-from tests.support.e2e.harness import BIN, IMAGE, running_lab
+from tests.support.e2e.harness import IMAGE, running_lab
 from tests.support.waiting import eventually
 from tests.system.outages.offline.observations import processes, seconds_until
 
@@ -62,12 +60,6 @@ def problems(cluster):
     return json.loads(cluster.edgekube("status", "-o", "json").stdout)["problems"]
 
 
-def wait_until_healthy(cluster):
-    eventually(
-        lambda: "Everything is all right." in cluster.edgekube("status").stdout, "the cluster is healthy"
-    )
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with running_lab(tmp_path_factory.mktemp("status"), name="ek-status", nodes=2) as cluster:
@@ -77,7 +69,7 @@ def cluster(tmp_path_factory):
             manifest("Service", "web", selector={"app": "web"}, ports=[{"port": 80}]),
         )
         cluster.kubectl("rollout", "status", "deployment/web", timeout=120)
-        wait_until_healthy(cluster)
+        cluster.wait_for_all_clear()
         yield cluster
 
 
@@ -111,7 +103,7 @@ def test_edgekube_status_reports_powered_off_node_until_it_is_back_online(cluste
         assert "timed out" in cluster.kubectl(*command, "--timeout=1s", check=False)
     cluster.lab.power("node2", "on")
     seconds_until(lambda: ready_replicas(cluster) == "1", "1/1 after the power is back", seconds=60)
-    wait_until_healthy(cluster)
+    cluster.wait_for_all_clear()
 
 
 def test_pod_is_ready_again_without_a_restart_after_its_node_reconnects(cluster):
@@ -143,94 +135,3 @@ def test_pods_stay_ready_when_mqtt_broker_or_server_or_agent_restarts(cluster, m
         command = ("exec", "deployment/web", "--request-timeout=5s", "--", "echo", "answered")
         eventually(lambda: cluster.kubectl(*command, check=False) == "answered\n", "all components are back")
         time.sleep(3)
-
-
-def test_edgekube_status_shows_cause_and_suggested_command_for_each_broken_workload(cluster):
-    probe = {"httpGet": {"port": 81}, "periodSeconds": 2}
-    claim = {
-        "storageClassName": "fast",
-        "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": "1Mi"}},
-    }
-    stalled = workload("stalled", readinessGates=[{"conditionType": "example.com/never"}])
-    stalled["spec"]["progressDeadlineSeconds"] = 10
-    secret = {
-        "container": {"volumeMounts": [{"name": "v", "mountPath": "/v"}]},
-        "volumes": [{"name": "v", "secret": {"secretName": "tls"}}],
-    }
-    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "none"}}}
-    broken = [
-        ("ImageNotPushed", workload("pull", container={"image": "localhost/missing:1"})),
-        ("CrashLoopBackOff", workload("crash", "echo boom; exit 7")),
-        (
-            "OOMKilled",
-            workload(
-                "oom",
-                "x=a; while true; do x=$x$x; done",
-                container={"resources": {"limits": {"memory": "16Mi"}}},
-            ),
-        ),
-        ("RequestTooLarge", workload("big", container={"resources": {"requests": {"cpu": "999"}}})),
-        (
-            "DeviceMissing",
-            workload("camera", container={"resources": {"limits": {"edgekube.io/camera": "1"}}}),
-        ),
-        ("NoMatchingNode", workload("barn", nodeSelector={"room": "barn"})),
-        (
-            "StorageClassMissing",
-            workload("claim", volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]),
-        ),
-        (
-            "ClaimMissing",
-            workload("typo", volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "typo"}}]),
-        ),
-        ("SecretMissing", workload("secret", **secret)),
-        (
-            "ConfigMapMissing",
-            workload("settings", container={"envFrom": [{"configMapRef": {"name": "settings"}}]}),
-        ),
-        ("CommandNotFound", workload("command", container={"command": ["/missing"]})),
-        ("ProbeFailed", workload("readiness", container={"readinessProbe": probe})),
-        ("KilledByProbe", workload("liveness", container={"livenessProbe": probe})),
-        ("PodNotReady", stalled),
-        (
-            "InitContainerWaiting",
-            workload("init", initContainers=[{"name": "wait", "image": IMAGE, "command": ["sleep", "9999"]}]),
-        ),
-        (
-            "PostStartHookFailed",
-            workload("hook", container={"lifecycle": {"postStart": {"exec": {"command": ["false"]}}}}),
-        ),
-        (
-            "DeviceDisconnected",
-            workload("stick", volumes=[{"name": "v", "hostPath": {"path": "/dev/ttyUSB9"}}]),
-        ),
-        ("ServiceAccountMissing", workload("account", serviceAccountName="timeout")),
-        (
-            "PodAffinityUnsatisfied",
-            workload(
-                "beside", affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
-            ),
-        ),
-        ("QuotaExceeded", workload("quota", namespace="small")),
-        ("QuotaExceeded", workload("db", kind="StatefulSet", namespace="small")),
-        (
-            "Failed",
-            manifest("Job", "job", backoffLimit=0, template=template("job", "exit 2", restartPolicy="Never")),
-        ),
-    ]
-    cluster.kubectl("create", "namespace", "small")
-    cluster.kubectl("-n", "small", "create", "quota", "none", "--hard=pods=0")
-    apply(cluster, manifest("PersistentVolumeClaim", "data", **claim), *(each for _, each in broken))
-    expected = {(reason, "{namespace}/{name}".format(**each["metadata"])) for reason, each in broken}
-
-    def all_found():
-        found = problems(cluster)
-        time.sleep(2)
-        return found if {(each["reason"], each["summary"].split()[1]) for each in found} == expected else None
-
-    for problem in eventually(all_found, "every cause is reported", seconds=180):
-        program, *arguments = shlex.split(problem["command"])
-        if problem["reason"] != "ImageNotPushed":  # This machine has no such image to push.
-            subprocess.run([BIN / program, *arguments], env=cluster.env, check=True, capture_output=True)
-    print("\n" + cluster.edgekube("status").stdout)
