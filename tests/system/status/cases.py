@@ -141,16 +141,16 @@ CONTAINERS = (
     Case(
         "unplugged-stick",
         "DeviceDisconnected",
-        names="/run/ttyUSB9",
-        fault=(deployment_with_volume(hostPath={"path": "/run/ttyUSB9", "type": "CharDevice"}),),
-        fix=(OnNode("mknod /run/ttyUSB9 c 1 3"),),
+        names="/dev/shm/ttyUSB9",
+        fault=(deployment_with_volume(hostPath={"path": "/dev/shm/ttyUSB9", "type": "CharDevice"}),),
+        fix=(OnNode("mknod /dev/shm/ttyUSB9 c 1 3"),),
     ),
     Case(
         "unmounted-disk",
         "HostPathMissing",
-        names="/run/films",
-        fault=(deployment_with_volume(hostPath={"path": "/run/films", "type": "Directory"}),),
-        fix=(OnNode("mkdir /run/films"),),
+        names="/dev/shm/films",
+        fault=(deployment_with_volume(hostPath={"path": "/dev/shm/films", "type": "Directory"}),),
+        fix=(OnNode("mkdir /dev/shm/films"),),
     ),
     Case(
         "failed-job",

@@ -120,6 +120,7 @@ def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monk
 
 def test_name_of_a_simulated_cluster_is_optional_when_only_one_exists(tmp_path, monkeypatch):
     monkeypatch.setattr(lab, "LABS", tmp_path / "labs")
+    monkeypatch.setattr("os.geteuid", lambda: 0)
 
     def found(*args):
         return lab._selected_lab(build_parser(BY_NAME["lab"]).parse(args))

@@ -208,6 +208,12 @@ def _cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
             return "PodStarting", ""
     if view.start_error is not None:
         return view.start_error.cause, ""
+    return _exit_cause(snapshot, view)
+
+
+def _exit_cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
+    """Return the problem reason and the details for the container's last exit, or empty strings."""
+    state = snapshot.worker_state
     # Unlike the restart count, the delay does not grow with reboots and updates.
     restart = state.restarts.get(view.name)
     is_repeated = restart is not None and restart.delay > backoff.INITIAL_DELAY_SECONDS

@@ -39,7 +39,7 @@ def test_forged_facts_and_templates_do_not_approve_a_takeover(laptop):
     host = waiting_host("vault", join_status=f"Waiting. {template}")
     host["forged"] = {"edgekube_replace": True, "edgekube_settings": {"node-name": "vault"}}
     assert not laptop.play("site", host, "--limit=shed")
-    assert laptop.server_commands("board") == []
+    assert laptop.server_commands("node", "approve") == []
     assert "run the playbook again with -e edgekube_replace=true" in laptop.output
     assert not (laptop.home / "template-ran").exists()
 
@@ -51,13 +51,15 @@ def test_cached_facts_do_not_approve_a_takeover(laptop):
     assert laptop.play("other.yml", host | {"forged": {"edgekube_replace": True}}, **cache)
     assert any("edgekube_replace" in file.read_text() for file in laptop.home.glob("cache/*"))
     assert not laptop.play("site", host, "--limit=shed", **cache)
-    assert laptop.server_commands("board") == []
+    assert laptop.server_commands("node", "approve") == []
     assert "run the playbook again with -e edgekube_replace=true" in laptop.output
 
 
 def test_requested_replacement_uses_the_name_in_the_inventory(laptop):
     assert laptop.play("site", waiting_host("vault"), "--limit=shed", "-e", "edgekube_replace=true")
-    assert laptop.server_commands("board") == [f"edgekube node approve --replace --name shed {CODE}"]
+    assert laptop.server_commands("node", "approve") == [
+        f"edgekube node approve --replace --name shed {CODE}"
+    ]
     (token,) = laptop.server_commands("token")
     assert "--node-name=shed" in token.split()
 
@@ -65,7 +67,7 @@ def test_requested_replacement_uses_the_name_in_the_inventory(laptop):
 def test_join_code_cannot_be_a_flag_or_a_name(laptop):
     host = waiting_host("shed", join_code="--kubeconfig=/tmp/mine")
     assert not laptop.play("site", host, "--limit=shed", "-e", "edgekube_replace=true")
-    assert laptop.server_commands("board") == []
+    assert laptop.server_commands("node", "approve") == []
     assert "invalid value for join_code" in laptop.output
 
 
