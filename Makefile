@@ -149,7 +149,7 @@ ifneq ($(filter deb bundle,$(FORMAT)),)
 	$(BUILD_PYTHON) -m tools.deb $(ARCHS:%=--arch %)
 endif
 ifneq ($(filter bundle,$(FORMAT)),)
-	$(BUILD_PYTHON) -m edgekube.cli.main bundle $(FLAGS) \
+	$(BUILD_PYTHON) -m edgekube.cli.main admin bundle $(FLAGS) \
 		$$(printf -- '--package %s ' $(ARCHS:%=dist/edgekube_*_%.deb))
 endif
 ifneq ($(filter wheel image,$(FORMAT)),)

@@ -23,6 +23,7 @@ SKIPPED = re.compile(r"__pycache__|^tests/unit/(cli|tooling)/")
 COMMAND = re.compile(r"edgekube(?<![\w.-]edgekube) ([a-z](?:(?![.,:] |edgekube )[^\n`\"'|&;<>()#\\])*)")
 MARKER = re.compile(r"(`|sudo |\$ |[$C]\(|(run|with): |command=f?\"|bin/|<code>)$", re.IGNORECASE)
 CONTINUED_LINE = re.compile(r"\"\n *f?\"|\\\n")
+OTHER_NAMES = re.compile(r"(-m edgekube\.cli\.main|\$\(EDGEKUBE\)) ")
 ARGUMENT_LIST = re.compile(
     r"""(?:\[['"]?edgekube['"]?,|(?:/ |run\()"edgekube",|cli\.main",|\.edgekube\(|command_line\()"""
     r"""(?:\s*"server\d",)?((?:\s*(?:"[\w=.-]+"|'[\w=.-]+'),?)+)"""
@@ -36,6 +37,7 @@ parser_of = functools.cache(build_parser)
 def command_lines(text: str) -> Iterator[tuple[str, bool]]:
     """Yield the words after each `edgekube` in a text, and whether they are certainly a command line."""
     text = CONTINUED_LINE.sub("", text)
+    text = OTHER_NAMES.sub("bin/edgekube ", text)
     for match in COMMAND.finditer(text):
         yield match[1].rstrip(".,: "), bool(MARKER.search(text[max(match.start() - 12, 0) : match.start()]))
     for arguments in (*ARGUMENT_LIST.findall(text), *PLAYBOOK_LIST.findall(text)):

@@ -11,6 +11,7 @@ from tools.stale_commands import find_mistakes
         ("edgekube runs `edgekube {} list`.", "token", "ticket"),
         ('"Run: edgekube token "\n    f"{} {{name}}"', "remove", "drop"),
         ("edgekube token add --{}=1h > token", "ttl", "life"),
+        ("$(PYTHON) -m edgekube.cli.main {} $(FLAGS)", "admin bundle", "bundle"),
         ("argv: [edgekube, admin, etcd, {}]", "list", "members"),
         ('cluster.edgekube("token", "{}", name)', "remove", "drop"),
     ],
