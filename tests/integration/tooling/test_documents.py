@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from edgekube.api.edge.problems import LABELS
 from edgekube.cli.commands import BY_NAME, build_parser, resolve
 from edgekube.cli.kubectl.program import arguments_for
 from edgekube.cli.parsing import split_command_name
+from edgekube.lib.problems.catalog import CATALOG
 from tests.support.paths import REPO_ROOT
 
 DOCUMENTS = [
@@ -144,3 +146,15 @@ def test_unit_test_folders_mirror_the_package():
     assert {folder for folder in folders if not (REPO_ROOT / "edgekube" / folder).is_dir()} == {
         Path("tooling")
     }
+
+
+def test_quoted_problems_have_the_label_and_the_summary_of_the_catalog():
+    text = "".join(page.read_text() for page in REPO_ROOT.glob("docs/**/*.md"))
+    quoted = re.findall(r"^ *(FAIL|WARN|INFO) (\w+): (.*)", text, re.MULTILINE)
+    stale = [
+        f"{label} {reason}: {summary}"
+        for label, reason, summary in quoted
+        if label != LABELS[CATALOG[reason].severity] or CATALOG[reason].summary not in summary
+    ]
+    assert quoted
+    assert stale == []
