@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import resource
+import shlex
 import signal
 import subprocess
 import sys
@@ -39,6 +40,12 @@ BIN = Path(sys.executable).parent
 ALL_CLEAR = "Everything is all right."
 ALL_CLEAR_SECONDS = 130
 """A little more than the two minutes within which `edgekube status` lists a lasting problem."""
+BIND_UDP_PORT = """
+import signal, socket, sys
+listener = socket.socket(type=socket.SOCK_DGRAM)
+listener.bind(("", int(sys.argv[1])))
+signal.pause()
+"""
 
 
 class Tools:
@@ -255,6 +262,14 @@ class Cluster(Tools):
         return subprocess.run(
             sandbox.enter(handle, command), capture_output=True, text=True, timeout=timeout, check=False
         )
+
+    def open_udp_port(self, deployment: str, port: int) -> None:
+        """Bind a UDP port in a stand-in's pod until the cluster stops, because BusyBox cannot do that."""
+        self.kubectl("rollout", "status", f"deployment/{deployment}")
+        pods = (pod["metadata"] for pod in self.api.json("GET", "/api/v1/namespaces/default/pods")["items"])
+        (uid,) = (pod["uid"] for pod in pods if pod["name"].startswith(f"{deployment}-"))
+        command = ("nsenter", f"--net=/run/netns/ek-{uid}", sys.executable, "-c", BIND_UDP_PORT, str(port))
+        self.inside("sh", "-c", f"{shlex.join(command)} >/dev/null 2>&1 &")
 
     def pid_of(self, pattern: str) -> int:
         """Return the host PID of the oldest sandbox process whose command line contains `pattern`.

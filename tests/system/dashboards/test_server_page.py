@@ -20,7 +20,7 @@ from tests.system.dashboards.browser import check_accessibility, chromium, confi
 pytestmark = pytest.mark.timeout(600)
 MARKUP = "<img src=x onerror=console.log(1)>"
 COUNTER_SCRIPT = "n=0; until rm /tmp/end 2>/dev/null; do n=$((n+1)); echo line $n; sleep 0.2; done"
-HEALTHY_HEADLINE = re.compile(r"Everything is (all right|running)\.")
+HEALTHY_HEADLINE = re.compile(r"Everything is all right\.|problems? needs? attention\.")
 """The headlines of a working cluster. Lab nodes use the host's clock and disk, which may cause warnings."""
 
 

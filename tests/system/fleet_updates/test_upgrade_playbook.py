@@ -131,7 +131,7 @@ def test_node_behind_nat_is_reachable_only_through_the_tunnel(remote_laptop):
     [
         ("91", CRASH, 300, "The new version did not start"),
         ("92", HANG, 5, "The time limit has expired"),
-        ("93", WRONG_BROKER, 40, "FAIL Offline"),
+        ("93", WRONG_BROKER, 40, "FAIL ServerUnreachable"),
         ("94", NO_SSH, 60, "could not log in"),
     ],
     ids=["crashes", "hangs", "cannot connect", "breaks SSH"],

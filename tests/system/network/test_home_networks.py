@@ -4,11 +4,10 @@ The VPN is simulated with the routing rules and the table that a Tailscale exit 
 """
 
 import json
-import re
 
 import pytest
 
-from tests.support.e2e.harness import running_lab
+from tests.support.e2e.harness import BIN, running_lab
 from tests.support.e2e.manifests import IMAGE
 from tests.support.waiting import eventually
 
@@ -94,8 +93,9 @@ def test_nftables_firewall_causes_a_condition_until_its_command_is_pasted(cluste
         message = condition(cluster, "node1")
         assert "UDP port 8473 from other nodes" in message
         assert not pod_reaches_web(cluster)
-        log = (cluster.lab.log_dir("node1") / "agent.log").read_text()
-        shell(cluster, "node1", re.findall("sudo nft .*", log)[-1].replace("sudo ", ""))
+        status = cluster.lab.run("node1", [str(BIN / "edgekube"), "status", "--local", "--output=json"])
+        commands = {each["reason"]: each["command"] for each in json.loads(status.stdout)["problems"]}
+        shell(cluster, "node1", commands["FirewallBlocksPods"].replace("sudo ", ""))
         eventually(lambda: not condition(cluster, "node1"), "the condition is gone")
         eventually(lambda: pod_reaches_web(cluster), "the client reaches the Service")
     finally:

@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 
+from edgekube.api.edge.backups import CONFIGURATION_PATH, KEY_PATH, SERVER_BACKUP_PATH
 from tests.support.waiting import eventually
 from tests.system.security.attack_helpers import assert_broker_refuses, server_memory
 
@@ -68,7 +69,10 @@ def test_anonymous_client_cannot_read_secrets_snapshots_or_metrics(cluster, vict
     for path in (
         "/api/v1/secrets",
         "/api/v1/namespaces/shop/secrets/db",
-        "/edgekube/v1/snapshot",
+        SERVER_BACKUP_PATH,
+        KEY_PATH,
+        CONFIGURATION_PATH,
+        "/apis/edgekube.io/v1/problems",
         "/metrics",
         "/debug/pprof",
     ):

@@ -89,6 +89,8 @@ def test_self_hosted_app_responds_through_ingress_and_fluent_bit_collects_its_lo
 
 
 def test_status_reports_no_problem(cluster):
+    cluster.open_udp_port("unifi", 3478)
+    cluster.open_udp_port("wg-easy", 51820)
     cluster.assert_no_false_alarm()
 
 

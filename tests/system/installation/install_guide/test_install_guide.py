@@ -171,7 +171,7 @@ def test_hardware_tests_use_sudo_password_without_printing_it(home):
     laptop.run(f"chown -R {USER}: {HOME}")
 
     def report(flags):
-        command = f"/opt/pytest/bin/pytest hw_tests -k board_check --board {USER}@{board.address} {flags}"
+        command = f"/opt/pytest/bin/pytest hw_tests -k local_status --board {USER}@{board.address} {flags}"
         screen = laptop.attempt_in_terminal(f"cd {clone}; {command}").stdout
         assert PASSWORD not in screen
         return screen

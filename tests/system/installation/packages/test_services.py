@@ -328,12 +328,15 @@ def test_missing_memory_cgroup_is_reported_until_the_cmdline_txt_fix_takes_effec
     assert "rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
     apply(machine, demo.deployment())
     machine.wait_until("edgekube get pods,events -o yaml | grep 'had no memory cgroup'")
-    print(machine.wait_until("edgekube get events -A | grep 'Warning.*MemoryCgroupMissing.*cmdline.txt'"))
+    machine.wait_until("edgekube get problems -A -o yaml | grep 'reason: MemoryCgroupMissing'")
+    listed = json.loads(machine.run("edgekube get problems -A -o json"))["items"]
+    (problem,) = (each for each in listed if each["reason"] == "MemoryCgroupMissing")
+    assert "cmdline.txt" in problem["message"]
     assert "WARN MemoryCgroupMissing" in machine.attempt("edgekube status").stdout
     assert "not been rebooted" in machine.run("edgekube status --fix")
     machine.reboot()
     assert "did not receive it" in machine.attempt("edgekube status --local").stdout
-    machine.wait_until("edgekube get nodes,events -o yaml | grep BootFileNotRead")
+    machine.wait_until("edgekube get nodes -o yaml | grep BootFileNotRead")
     machine.run("edgekube status --undo")
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 

@@ -30,6 +30,7 @@ def cluster(tmp_path_factory):
     subprocess.run(["mount", "-o", "loop,errors=remount-ro", image, mount], check=True)
     try:
         with running_cluster(folder, name="health", offline=True) as running:
+            eventually(lambda: "ChecksPending" not in run(running, "status"), "all checks have run")
             yield running
     finally:
         subprocess.run(["umount", "-l", mount], check=True)

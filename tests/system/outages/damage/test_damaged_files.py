@@ -80,11 +80,12 @@ def data_files(root):
 
 
 def failures(cluster):
-    """Return the failures that `edgekube status` reports."""
+    """Return the failures that `edgekube status` reports, followed by the notice of pending checks."""
     result = cluster.edgekube("status", f"--data-dir={cluster.options.data_dir}", "--output=json")
     assert "Traceback" not in result.stderr, result.stderr
-    found = [each for each in json.loads(result.stdout)["problems"] if each["severity"] == "Critical"]
-    assert bool(found) == bool(result.returncode) or "ChecksPending" in result.stdout, result.stdout
+    problems = json.loads(result.stdout)["problems"]
+    found = [each for each in problems if each["severity"] == "Critical" or each["reason"] == "ChecksPending"]
+    assert bool(found) == bool(result.returncode), result.stdout
     return found
 
 

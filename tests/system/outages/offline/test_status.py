@@ -65,7 +65,7 @@ def cluster(tmp_path_factory):
     with running_lab(tmp_path_factory.mktemp("status"), name="ek-status", nodes=2) as cluster:
         apply(
             cluster,
-            workload("web", nodeSelector={"kubernetes.io/hostname": "node2"}),
+            workload("web", "exec httpd -f", nodeSelector={"kubernetes.io/hostname": "node2"}),
             manifest("Service", "web", selector={"app": "web"}, ports=[{"port": 80}]),
         )
         cluster.kubectl("rollout", "status", "deployment/web", timeout=120)
