@@ -10,6 +10,7 @@ from pathlib import Path
 from edgekube.host.runtime.image_archive import write_archive
 from edgekube.lab import demo
 from tests.support.machines.images import Image, cached, remove, run
+from tests.support.machines.nspawn import LAPTOP
 from tools.deb.runtime import LIBRARIES
 
 PACKAGES = (
@@ -64,6 +65,7 @@ FILES = {
     "etc/fstab": "/dev/vdb /boot/firmware vfat defaults,x-systemd.device-timeout=0 0 0\n",
     "etc/hostname": "raspberrypi\n",
     "etc/hosts": "127.0.0.1 localhost\n127.0.1.1 raspberrypi\n",
+    "etc/resolv.conf": f"nameserver {LAPTOP}\n",
     "etc/systemd/system.conf.d/slow.conf": "[Manager]\nDefaultTimeoutStartSec=600\n",
     "etc/systemd/system/systemd-udev-trigger.service.d/disks.conf": (
         "[Service]\nExecStart=\nExecStart=udevadm trigger --action=add --subsystem-match=block\n"

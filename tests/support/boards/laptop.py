@@ -1,10 +1,12 @@
-"""A laptop on an isolated LAN. It runs the edgekube server and prepares SD cards."""
+"""A laptop on an isolated LAN. It runs the edgekube server and a name server, and prepares SD cards."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.support.e2e.harness import BIN
 from tests.support.machines.nspawn import LAPTOP, Lan
+from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 
 
@@ -14,11 +16,16 @@ class Laptop:
         self.kubeconfig = lan.directory / "server/admin.kubeconfig"
 
     def __enter__(self):
+        args = [sys.executable, REPO_ROOT / "tests/support/name_server.py", LAPTOP]
+        command = self.lan.command(["setpriv", "--pdeathsig", "TERM", *args])
+        self._name_server = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         self.start_server()
         return self
 
     def __exit__(self, *_):
         self.stop_server()
+        self._name_server.terminate()
+        self._name_server.wait()
 
     def start_server(self) -> None:
         args = [BIN / "edgekube", "server", "--data-dir", self.kubeconfig.parent, "--advertise", LAPTOP]

@@ -1,7 +1,7 @@
 """Tests upgrades of edgekube on two booted machines: a server, and a node behind a NAT router.
 
-The tests run in order. The cluster starts with the baseline's packages, which have no SSH tunnel, so Ansible
-first reaches the node through a port forwarding. The later tests remove that forwarding.
+The tests run in order. The cluster starts with the baseline's packages, which Ansible installs on the node
+through a port forwarding. The later tests remove that forwarding.
 """
 
 import json
