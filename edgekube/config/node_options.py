@@ -164,17 +164,6 @@ def log_size(text: str) -> int:
     return size
 
 
-def log_files(text: str) -> int:
-    """Parse the maximum number of log files per container.
-
-    Raises:
-        ValueError: The text is not an integer of at least 2.
-    """
-    if int(text) < 2:
-        raise ValueError("the number of log files must be at least 2 per container")
-    return int(text)
-
-
 def system_pods(text: str) -> tuple[str, ...]:
     """Parse the list of built-in agent components that are shown as pods, such as `kube-dns`.
 
@@ -283,6 +272,7 @@ def _parse_pairs(text: str, separator: str) -> dict[str, str]:
 
 def _validate_quantity(text: str) -> None:
     try:
-        quantity.parse(text)
+        if quantity.parse(text) < 0:
+            raise ValueError(f"{text} must not be negative")
     except quantity.InvalidQuantity as error:
         raise ValueError(str(error)) from error

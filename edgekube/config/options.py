@@ -194,6 +194,8 @@ class ServerOptions:
             raise ValueError(
                 f"{ipv6}: the prefix length of an IPv6 Service CIDR must be at least {SERVICE_PREFIX6}"
             )
+        if self._service_network.num_addresses < 16:
+            raise ValueError(f"{self._service_network}: the Service CIDR must have at least 16 addresses")
         first = self.cluster_cidr.partition(",")[0]
         if (":" in first) != (":" in self.service_cidr.partition(",")[0]):
             raise ValueError(

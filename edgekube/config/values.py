@@ -2,9 +2,11 @@
 
 import re
 from ipaddress import ip_address, ip_network
+from urllib.parse import urlsplit
 
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
+DOMAIN = r"(?a)(?![0-9.]+$)\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?"
 
 
 def ip_address_text(text: str) -> str:
@@ -20,12 +22,24 @@ def ip_address_text(text: str) -> str:
     return str(address)
 
 
-def integer(text: str) -> int:
-    """Parse a whole number."""
+def host(text: str) -> str:
+    """Validate an IP address or a host name. An empty string is accepted."""
     try:
-        return int(text)
+        if text and not re.fullmatch(DOMAIN, text):
+            ip_address(text)
     except ValueError as error:
-        raise ValueError(f"invalid int value: {text!r}") from error
+        raise ValueError(
+            f"{text!r} is not an IP address or a host name without a scheme and a port"
+        ) from error
+    return text
+
+
+def server_url(text: str) -> str:
+    """Validate the URL of a server. An empty string is accepted."""
+    parts = urlsplit(text)
+    if text and not (text.startswith("https://") and host(parts.hostname or "") and parts.port != 0):
+        raise ValueError(f"{text!r} must be https://HOST:6443")
+    return text
 
 
 def port_number(text: str) -> int:

@@ -1,5 +1,6 @@
 """Declare the settings of the agent. Most have the names of the kubelet's flags, with aliases from k3s."""
 
+import os
 import socket
 from collections.abc import Mapping
 from dataclasses import replace
@@ -7,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from edgekube.api.quantity import format_binary
+from edgekube.api.quantity import format_binary, parse_size
 from edgekube.config import node_options, values
 from edgekube.config.eviction_settings import BadThreshold
 from edgekube.config.kubelet import KubeletConfig
@@ -15,19 +16,18 @@ from edgekube.config.options import AUTO, AgentOptions
 from edgekube.config.profiles import HARDENED, with_agent_profile
 from edgekube.config.settings.shared import NETWORK, PROFILE, VERBOSE
 from edgekube.config.settings.table import (
-    ADDRESS,
     DIR,
     DURATION,
     FILE,
-    NAME,
-    NUMBER,
+    IP_ADDRESS,
     PORT_OR_ZERO,
     SWITCH,
-    URL,
     InvalidSettings,
     Setting,
     Syntax,
     Table,
+    matching,
+    number,
 )
 
 
@@ -36,7 +36,7 @@ def _join(amounts: Mapping[str, str], separator: str) -> str:
 
 
 _ABSOLUTE_DIR = Syntax("DIR", lambda text: Path(text).absolute())
-_PERCENT = Syntax("PERCENT", values.integer)
+_PERCENT = number(0, 100, placeholder="PERCENT")
 _RESOURCES = Syntax("RESOURCE=AMOUNT,...", node_options.resources)
 _THRESHOLDS = Syntax("SIGNAL<SIZE,...", node_options.thresholds, partial(_join, separator="<"))
 _KUBELET = KubeletConfig(node_name="", node_ip="", data_dir=Path())
@@ -50,7 +50,7 @@ _GROUPS = {
     "Joining": (
         Setting(
             "server",
-            URL,
+            Syntax("URL", lambda text: text if text == AUTO else values.server_url(text)),
             help="the server to join, as https://HOST:6443",
             default="auto, which searches the LAN",
         ),
@@ -81,13 +81,13 @@ _GROUPS = {
     "Network": (
         Setting(
             "node-ip",
-            ADDRESS,
+            IP_ADDRESS,
             help="the node's IP address",
             default="the current address of the interface that has the default route",
         ),
         Setting(
             "node-interface",
-            NAME,
+            matching("NAME", r"(\w[^\s/]{0,14})?", example="eth0"),
             help="the network interface that has the node's IP address",
             default="the interface that has the default route",
         ),
@@ -96,14 +96,18 @@ _GROUPS = {
     "Container runtime": (
         Setting(
             "runtime",
-            URL,
+            matching("URL", r"(docker:.*|podman:///.+)?", example="docker://"),
             help=(
                 "the container runtime, as `docker://[/path/to/docker.sock]` or "
                 "`podman:///path/to/podman.sock`"
             ),
             default="edgekube starts its own podman",
         ),
-        Setting("cgroup-root", Syntax("PATH"), help="the parent cgroup of all pods"),
+        Setting(
+            "cgroup-root",
+            matching("PATH", r"([/\w]\S*)?", example="/edgekube"),
+            help="the parent cgroup of all pods",
+        ),
     ),
     "Labels and taints": (
         Setting(
@@ -143,11 +147,11 @@ _GROUPS = {
         ),
         Setting(
             "oom-score-adj",
-            NUMBER,
+            number(-1000, 1000),
             help="the agent's OOM score adjustment, from -1000 to 1000",
             field="node.oom_score_adj",
         ),
-        Setting("max-pods", NUMBER, help="the maximum number of pods on this node", field="node.max_pods"),
+        Setting("max-pods", number(1), help="the maximum number of pods on this node", field="node.max_pods"),
     ),
     "Eviction": (
         Setting(
@@ -223,7 +227,7 @@ _GROUPS = {
         ),
         Setting(
             "localhost-registry-fallback",
-            Syntax("ADDRESS", values.ip_address_text),
+            IP_ADDRESS,
             help=(
                 "pull images from this address when a registry on localhost refuses the connection. "
                 "`edgekube up` sets this flag to the host's address"
@@ -232,7 +236,7 @@ _GROUPS = {
         ),
         Setting(
             "pin-image",
-            NAME,
+            matching("NAME", r"[^\s-]\S*", example="nginx:*"),
             help="an image that garbage collection never removes. `*` is a wildcard",
             field="node.image_gc.pinned",
             is_repeatable=True,
@@ -248,7 +252,7 @@ _GROUPS = {
         ),
         Setting(
             "container-log-max-files",
-            Syntax("NUMBER", node_options.log_files),
+            number(2),
             help="the maximum number of log files for each container",
             field="node.kubelet.log_max_files",
             default=str(_KUBELET.log_max_files),
@@ -296,7 +300,7 @@ _GROUPS = {
         ),
         Setting(
             "pod-max-pids",
-            NUMBER,
+            number(-1, 1 << 22),
             help="the maximum number of processes and threads in each pod, or -1 for no limit",
             field="node.kubelet.pod_max_pids",
             default="-1, or 4096 with the hardened profile",
@@ -392,22 +396,28 @@ def options_of(parsed: Mapping[str, Any]) -> AgentOptions:
     name = options.node_name or socket.gethostname().lower()
     if values.NODE_NAME.fullmatch(name) is None:
         raise InvalidSettings(f"the host name {name!r} is not a valid node name. Choose one with --node-name")
-    if options.server not in {"", AUTO} and not options.server.startswith("https://"):
-        raise InvalidSettings(f"--server {options.server}: the value must be https://HOST:6443 or {AUTO}")
     if options.insecure_join and options.profile == HARDENED:
         raise InvalidSettings(
             "--insecure-join cannot be used with --profile hardened. Join with --token-file"
         )
     node = options.node
-    if not 0 <= node.image_gc.low < node.image_gc.high <= 100:
-        raise InvalidSettings(
-            "--image-gc-low-threshold must be below --image-gc-high-threshold, and both must be "
-            "between 0 and 100"
-        )
+    if node.image_gc.low >= node.image_gc.high:
+        raise InvalidSettings("--image-gc-low-threshold must be below --image-gc-high-threshold")
     try:
-        node.eviction.thresholds()
+        _check_memory(node)
     except BadThreshold as error:
         raise InvalidSettings(str(error)) from error
     if node.shutdown_grace_critical > node.shutdown_grace:
         raise InvalidSettings("--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period")
     return with_agent_profile(replace(options, node_name=name))
+
+
+def _check_memory(node: node_options.NodeOptions) -> None:
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    reserved = sum(parse_size(each.get("memory", "0")) for each in (node.kube_reserved, node.system_reserved))
+    free = (each.amount.of(total) for each in node.eviction.thresholds() if each.resource == "memory")
+    if reserved + max(free, default=0) >= total:
+        raise InvalidSettings(
+            "--kube-reserved, --system-reserved and the eviction thresholds leave no memory for pods. "
+            f"This machine has {total >> 20}Mi"
+        )

@@ -15,16 +15,16 @@ from edgekube.config.settings.table import (
     ADDRESS,
     DIR,
     FILE,
-    NAME,
-    NUMBER,
+    IP_ADDRESS,
     PORT,
     PORT_OR_ZERO,
     SWITCH,
-    URL,
     InvalidSettings,
     Setting,
     Syntax,
     Table,
+    matching,
+    number,
 )
 from edgekube.host.network.own_address import own_address
 from edgekube.lib.net.hosts import local_address
@@ -33,13 +33,25 @@ TOKEN_WITHOUT_SERVER = (
     "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - not a secret
     "Without --server, this machine would ignore the token and create a separate cluster"
 )
+
+
+def _backend_url(group: str, text: str) -> str:
+    """Validate that the scheme of a URL is an entry point of `group`. An empty string is accepted."""
+    from importlib.metadata import entry_points  # noqa: PLC0415 - the agent does not need it
+
+    schemes = sorted(entry_points(group=group).names)
+    if text and text.partition(":")[0] not in schemes:
+        raise ValueError(f"the URL must have one of the schemes {', '.join(schemes)}")
+    return text
+
+
 _GROUPS = {
     "General": (
         Setting("data-dir", DIR, help="the directory for the server's persistent data"),
         Setting("cluster", Syntax("NAME", values.dns_label), help="the cluster's name"),
         Setting(
             "store",
-            URL,
+            Syntax("URL", partial(_backend_url, "edgekube.store")),
             help="an external etcd, as `etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE`",
             default="an embedded store in `--data-dir`",
             default_in_file="an embedded store in `DATA_DIR/server`",
@@ -58,7 +70,7 @@ _GROUPS = {
             is_repeatable=True,
         ),
         Setting("port", PORT, help="the API server's HTTPS port"),
-        Setting("listen-fd", NUMBER, is_flag_only=True),
+        Setting("listen-fd", number(-1), is_flag_only=True),
         Setting(
             "advertise",
             ADDRESS,
@@ -73,7 +85,7 @@ _GROUPS = {
         ),
         Setting(
             "published-address",
-            Syntax("ADDRESS", values.ip_address_text),
+            IP_ADDRESS,
             help=(
                 "the address of a proxy that forwards ports to the nodes. It is reported as the external "
                 "address of nodes, load balancers and Ingresses"
@@ -134,7 +146,11 @@ _GROUPS = {
                 "the connections to that address on every node"
             ),
         ),
-        Setting("cluster-domain", Syntax("DOMAIN"), help="the cluster's DNS domain"),
+        Setting(
+            "cluster-domain",
+            matching("DOMAIN", values.DOMAIN, example="cluster.local"),
+            help="the cluster's DNS domain",
+        ),
         NETWORK,
     ),
     "Components": (
@@ -158,7 +174,7 @@ _GROUPS = {
         Setting("scheduler-config", FILE, help="a KubeSchedulerConfiguration file with scheduler profiles"),
         Setting(
             "cloud",
-            URL,
+            Syntax("URL", partial(_backend_url, "edgekube.cloud")),
             help=(
                 'the cloud provider, such as `libcloud://ec2?region=eu-west-1`, or "" for none. The built-in '
                 "provider `edge://` needs no cloud, and gives load balancers addresses on your LAN"
@@ -214,7 +230,7 @@ _GROUPS = {
             Syntax("SIZE", partial(parse_size, plain_unit="Mi"), format_binary),
             help="the size at which the audit log is rotated. As in kube-apiserver, a plain number means MiB",
         ),
-        Setting("audit-log-maxbackup", NUMBER, help="the number of rotated audit logs to keep"),
+        Setting("audit-log-maxbackup", number(0), help="the number of rotated audit logs to keep"),
     ),
     "Several servers": (
         Setting(
@@ -225,7 +241,11 @@ _GROUPS = {
                 "join"
             ),
         ),
-        Setting("server", URL, help="an existing server to join, as https://HOST:6443"),
+        Setting(
+            "server",
+            Syntax("URL", values.server_url),
+            help="an existing server to join, as https://HOST:6443",
+        ),
         Setting(
             "token-file",
             FILE,
@@ -239,7 +259,7 @@ _GROUPS = {
         ),
         Setting(
             "virtual-ip",
-            ADDRESS,
+            IP_ADDRESS,
             help=(
                 "an unused IP address on the servers' LAN at which clients reach the control plane. The "
                 "currently elected leader among the servers assigns this address to itself"
@@ -247,7 +267,7 @@ _GROUPS = {
         ),
         Setting(
             "tls-san",
-            NAME,
+            Syntax("NAME", lambda text: values.host(text.removeprefix("*.")) and text),
             help="an additional name or address for the API server's certificate",
             is_repeatable=True,
         ),
@@ -292,6 +312,7 @@ def options_of(parsed: Mapping[str, Any]) -> ServerOptions:
 
 def _check(options: ServerOptions) -> None:
     is_shared = options.store.startswith("etcd:")
+    ports = (options.port, options.broker_port, options.dashboard_port, options.dashboard_broker_port)
     problems = {
         "--cluster-init creates a cluster and --server joins one. Use only one of them": options.cluster_init
         and options.server,
@@ -301,8 +322,8 @@ def _check(options: ServerOptions) -> None:
         "--server: servers can share a --store only if it is an etcd:// URL": options.server
         and options.store
         and not is_shared,
-        f"--server {options.server}: the URL must be https://HOST:6443": options.server
-        and not options.server.startswith("https://"),
+        "--port, --broker-port, --dashboard-port and --dashboard-broker-port must differ": len(set(ports))
+        < len(ports),
         "--virtual-ip is this server's own address. Choose one that no machine uses": options.virtual_ip
         == options.advertise,
     }
@@ -311,7 +332,6 @@ def _check(options: ServerOptions) -> None:
             raise InvalidSettings(message)
     has_peers = options.cluster_init or options.server
     checks: dict[str, Callable[[], object]] = {
-        "--virtual-ip": lambda: options.virtual_ip and ipaddress.ip_address(options.virtual_ip),
         "--advertise": lambda: has_peers and ipaddress.ip_address(options.advertise),
         "--cluster-cidr": lambda: options.cluster_cidrs,
         "--service-cidr": lambda: options.service_cidrs,

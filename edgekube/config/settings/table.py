@@ -1,5 +1,6 @@
 """Define how a setting is declared, how its value is parsed, and how it reaches a service's options."""
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
@@ -22,13 +23,33 @@ class Syntax(NamedTuple):
     format: Callable[[Any], str] = str
 
 
+def number(low: int, high: int = 2**31 - 1, *, placeholder: str = "NUMBER") -> Syntax:
+    """Return the syntax of a whole number from `low` to `high`."""
+
+    def parse(text: str) -> int:
+        if not (re.fullmatch(r"-?[0-9]+", text) and low <= int(text) <= high):
+            raise ValueError(f"{text!r} is not a whole number of at least {low} and at most {high}")
+        return int(text)
+
+    return Syntax(placeholder, parse)
+
+
+def matching(placeholder: str, pattern: str, *, example: str) -> Syntax:
+    """Return the syntax of a text that matches a regular expression."""
+
+    def parse(text: str) -> str:
+        if not re.fullmatch(pattern, text):
+            raise ValueError(f"{text!r} is not valid. Use a value such as {example}")
+        return text
+
+    return Syntax(placeholder, parse)
+
+
 SWITCH = Syntax("")
-ADDRESS = Syntax("ADDRESS")
-NAME = Syntax("NAME")
-URL = Syntax("URL")
+ADDRESS = Syntax("ADDRESS", values.host)
+IP_ADDRESS = Syntax("ADDRESS", lambda text: text and values.ip_address_text(text))
 DIR = Syntax("DIR", Path)
 FILE = Syntax("FILE", Path)
-NUMBER = Syntax("NUMBER", values.integer)
 PORT = Syntax("PORT", values.port_number)
 PORT_OR_ZERO = Syntax("PORT", lambda text: 0 if text == "0" else values.port_number(text))
 DURATION = Syntax("DURATION", parse_option_duration, format_short_duration)

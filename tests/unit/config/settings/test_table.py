@@ -7,6 +7,7 @@ import pytest
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.settings import agent, server
 from edgekube.install import fixed_settings
+from edgekube.lib.errors import EdgekubeError
 from tests.support.service_options import agent_options
 
 
@@ -42,3 +43,42 @@ def test_each_setting_changes_its_own_field(table):
 
 def test_fixed_settings_are_declared():
     assert set(fixed_settings.KEYS) <= {*server.TABLE.by_key(), *agent.TABLE.by_key()}
+
+
+def options_with(service, key, value):
+    parsed = service.TABLE.by_key()[key].parse(value)
+    return service.options_of({"node-name": "a", "advertise": "127.0.0.1", key: parsed})
+
+
+@pytest.mark.parametrize("service", [server, agent])
+def test_no_setting_accepts_any_text_or_any_number(service):
+    for key, setting in service.TABLE.by_key().items():
+        if setting.syntax.placeholder not in {"FILE", "DIR"}:
+            for value in ("a b", -5000):
+                with pytest.raises((ValueError, EdgekubeError)):
+                    options_with(service, key, value)
+
+
+@pytest.mark.parametrize(
+    ("service", "key", "good", "bad"),
+    [
+        (agent, "max-pods", 1, 0),
+        (agent, "pod-max-pids", -1, -2),
+        (agent, "oom-score-adj", 1000, 1001),
+        (agent, "node-ip", "fd00::1", "pi"),
+        (agent, "runtime", "docker://", "containerd://"),
+        (agent, "server", "https://[::1]:6443", "https://pi:66443"),
+        (agent, "kube-reserved", "cpu=1", "cpu=-1"),
+        (agent, "system-reserved", "memory=100Mi", "memory=500Ti"),
+        (agent, "eviction-hard", "memory.available<10%", "memory.available<500Ti"),
+        (server, "tls-san", "*.pi.test", "https://pi.test:6443"),
+        (server, "advertise", "192.0.2.1", "192.0.2.300"),
+        (server, "port", 6444, 8883),
+        (server, "cloud", "edge://", "egde://"),
+        (server, "service-cidr", "10.96.0.0/24", "10.96.0.0/30"),
+    ],
+)
+def test_value_that_cannot_work_is_refused(service, key, good, bad):
+    options_with(service, key, good)
+    with pytest.raises((ValueError, EdgekubeError)):
+        options_with(service, key, bad)
