@@ -11,6 +11,7 @@ import sys
 from urllib.parse import urlsplit
 
 from edgekube.cli.hints import ssh_tunnel_advice
+from edgekube.cli.names import require_namespace
 from edgekube.cli.parsing import UsageError, add_namespace, describe
 from edgekube.cli.session import Session
 from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH
@@ -66,6 +67,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
     # This also tests the connection, so that a kubeconfig error appears here and not in the browser.
     is_whole_cluster = not options.namespace and _may_list(session, group="edgekube.io", resource="boards")
     namespace = "" if is_whole_cluster else session.namespace
+    if namespace:
+        require_namespace(session, namespace)
     if options.phone:
         _print_link(session, namespace)
         return

@@ -7,7 +7,7 @@ from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
     Command("add", "send alerts or heartbeats to a URL", "alert.destinations"),
-    Command("list", "list the destinations of alerts", "alert.destinations"),
+    Command("list", "list the destinations of alerts, and the silences", "alert.destinations"),
     Command("remove", "stop sending to a destination", "alert.destinations"),
     Command("test", "make the server send a test message", "alert.destinations"),
     Command("silence", "stop reporting a known problem", "alert.silence"),

@@ -7,8 +7,9 @@ import secrets
 import sys
 
 from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE
+from edgekube.cli.alert.silence import read_silences
 from edgekube.cli.names import parse_name, select
-from edgekube.cli.output import add_output, print_records
+from edgekube.cli.output import add_output, print_data, print_records
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
@@ -126,7 +127,7 @@ def run_add(session: Session, options: argparse.Namespace) -> int:
 
 
 def run_list(session: Session, options: argparse.Namespace) -> None:
-    """List the destinations."""
+    """List the destinations and the silences."""
     items = [
         {
             "name": each.name,
@@ -136,7 +137,12 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
         }
         for each in _destinations(session).values()
     ]
-    print_records(options, items, empty=NO_DESTINATIONS)
+    silences = [{"silence": key, "until": end or None} for key, end in read_silences(session).items()]
+    if not print_data(options, {"items": items, "silences": silences}):
+        print_records(options, items, empty=NO_DESTINATIONS)
+        if silences:
+            print()
+            print_records(options, silences, empty="")
 
 
 def run_remove(session: Session, options: argparse.Namespace) -> None:

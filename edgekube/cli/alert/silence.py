@@ -7,14 +7,19 @@ import argparse
 import time
 from collections.abc import Collection, Mapping
 
-from edgekube.api.edge.problems import INCOMPLETE, SILENCES
+from edgekube.api.edge.problems import INCOMPLETE, SILENCES, problem_id
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
-from edgekube.cli.names import not_found
+from edgekube.cli.names import get_object, not_found, parse_name, select
 from edgekube.cli.parsing import add_namespace, describe, duration
+from edgekube.cli.problem_list import read_problems
 from edgekube.cli.session import Session
-from edgekube.cli.status.cluster import read_problems
-from edgekube.lib.clock import format_time
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.problems.catalog import CATALOG
+
+STAND_INS = {"Volume": "persistentvolumeclaims", "Server": "nodes"}
+"""The resources that have the names of the subjects that are not API objects."""
 
 
 def add_silence(parser: argparse.ArgumentParser) -> None:
@@ -28,6 +33,9 @@ def add_silence(parser: argparse.ArgumentParser) -> None:
         examples="""
         # Accept the weak Wi-Fi signal of one node
         edgekube alert silence WeakWifi node/pi2
+
+        # Prepare for the maintenance of a node that is still online
+        edgekube alert silence Stopped node/pi2 --for 2h
 
         # Silence all nodes that are offline now, for two days
         edgekube alert silence Offline --for 48h
@@ -68,27 +76,55 @@ def _add_selection(parser: argparse.ArgumentParser) -> None:
 
 
 def run_silence(session: Session, options: argparse.Namespace) -> None:
-    """Silence the selected current problems."""
+    """Silence the selected current problems, or a future problem of one object."""
     end = "" if options.seconds is None else format_time(time.time() + options.seconds)
     listed, _ = read_problems(session, options.namespace)
     problems = {each.id: each for each in listed.items if each.reason not in INCOMPLETE}
-    selected = _select("problem", problems, options=options)
+    selected = _matching(problems, options) or _of_object(session, options)
+    if not selected:
+        raise not_found("problem", " ".join((options.reason, *options.subject)), problems)
     # The members of a group are silenced one by one, so that a node that fails later is reported.
-    groups = {key for key in selected if problems[key].members}
+    groups = {key for key in selected if key in problems and problems[key].members}
     members = {key for key, each in problems.items() if each.folded_into in groups}
     _write(session, dict.fromkeys((selected | members) - groups, end))
 
 
 def run_unsilence(session: Session, options: argparse.Namespace) -> None:
     """Remove the selected silences."""
-    selector = f"metadata.name={SILENCES}"
-    found = session.get_permitted(CONFIG_MAPS.path, options.namespace, fieldSelector=selector)["items"]
-    ids = [f"{each['metadata']['namespace']}/{name}" for each in found for name in each.get("data", ())]
-    _write(session, dict.fromkeys(_select("silence", ids, options=options)))
+    ids = read_silences(session, options.namespace)
+    selected = _matching(ids, options) or _of_object(session, options).intersection(ids)
+    if not selected:
+        raise not_found("silence", " ".join((options.reason, *options.subject)), ids)
+    _write(session, dict.fromkeys(selected))
 
 
-def _select(what: str, ids: Collection[str], *, options: argparse.Namespace) -> set[str]:
-    """Return the IDs that the arguments name, or raise UsageError. An ID is NAMESPACE/KIND.NAME.REASON."""
+def read_silences(session: Session, namespace: str = "") -> dict[str, str]:
+    """Return the end of each silence that has not expired, or "" if it has no end, by the problem's ID."""
+    found = session.get_permitted(CONFIG_MAPS.path, namespace, fieldSelector=f"metadata.name={SILENCES}")
+    return {
+        f"{each['metadata']['namespace']}/{name}": end
+        for each in found["items"]
+        for name, end in each.get("data", {}).items()
+        if not end or parse_time(end) > time.time()
+    }
+
+
+def _of_object(session: Session, options: argparse.Namespace) -> set[str]:
+    """Return the ID of a problem of an existing object such as `svc/web`, or none if no kind is given."""
+    word, _, rest = "/".join(" ".join(options.subject).split()).partition("/")
+    if not rest:
+        return set()
+    stand_in = STAND_INS.get(word.title())
+    resource = session.discovery.resolve(stand_in or word)
+    kind = word.title() if stand_in else resource.kind
+    _, namespace, name = parse_name(rest, namespace=session.namespace if resource.namespaced else "")
+    get_object(session, resource.path(namespace), what=kind, name=name)
+    reason = select("reason", options.reason, CATALOG.keys() - INCOMPLETE)
+    return {problem_id(Problem(reason=reason, message="", subject=Subject(kind, namespace, name)))}
+
+
+def _matching(ids: Collection[str], options: argparse.Namespace) -> set[str]:
+    """Return the IDs that the arguments name. An ID is NAMESPACE/KIND.NAME.REASON."""
     subject = " ".join(options.subject)
     selected = set()
     for key in ids:
@@ -99,8 +135,6 @@ def _select(what: str, ids: Collection[str], *, options: argparse.Namespace) -> 
             forms = {"", name, f"{kind}/{name}", f"{namespace}/{name}", f"{kind}/{namespace}/{name}"}
             if "/".join(subject.lower().split()) in forms:
                 selected.add(key)
-    if not selected:
-        raise not_found(what, f"{options.reason} {subject}".strip(), ids)
     return selected
 
 

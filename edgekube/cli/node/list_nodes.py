@@ -12,6 +12,7 @@ from edgekube.cli.node.join_requests import Application, list_applications
 from edgekube.cli.node.stranded_volumes import find_stranded
 from edgekube.cli.output import add_output, format_cell, print_data, print_table
 from edgekube.cli.parsing import describe
+from edgekube.cli.problem_list import drop_silenced
 from edgekube.cli.session import Session
 
 BOARDS = "/apis/edgekube.io/v1/boards"
@@ -74,6 +75,7 @@ def run(session: Session, options: argparse.Namespace) -> None:
         known = [f"{key}={value}" for each in labels for key, value in each.items()]
         raise not_found("node with the label", options.selector, known)
     waiting = _waiting_boards(session, options)
+    drop_silenced(session, items)
     joined = [_joined_board_entry(item) for item in items]
     if options.names:
         for name in options.names:

@@ -6,27 +6,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.problems import ListedProblem, ProblemList, shortened
+from edgekube.api.edge.problems import ProblemList, shortened
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
-from edgekube.api.kinds.edgekube_v1 import BOARDS, PROBLEMS, Board, VolumeSummary
+from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, VolumeSummary
+from edgekube.cli.names import require_namespace
+from edgekube.cli.problem_list import read_problems
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, StatusReport
 from edgekube.cli.volume.manage import list_summaries
 from edgekube.lib.problems import Subject
-
-
-def read_problems(session: Session, namespace: str) -> tuple[ProblemList, str]:
-    """Return the list of problems, and the namespace that it covers, which is "" for the whole cluster.
-
-    A user who may not read all namespaces gets the list of their own. This works if the store has failed.
-    """
-    try:
-        items = session.get(PROBLEMS.path(namespace), folded="true")["items"]
-    except Forbidden:
-        namespace = session.namespace
-        items = session.get(PROBLEMS.path(namespace), folded="true")["items"]
-    return ProblemList(msgspec.convert(items, list[ListedProblem])), namespace
 
 
 def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> None:
@@ -38,6 +27,8 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
     """
     listed, namespace = read_problems(session, namespace)
     add_problems(report, listed)
+    if namespace:
+        require_namespace(session, namespace)
     try:
         _add_nodes(report, msgspec.convert(session.get(BOARDS.path())["items"], list[Board]))
     except Forbidden:

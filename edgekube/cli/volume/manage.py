@@ -8,8 +8,9 @@ import msgspec
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import require_namespace
-from edgekube.cli.output import TABLE, add_output, print_listing, table_rows
+from edgekube.cli.output import TABLE, add_output, format_cell, print_listing, table_rows
 from edgekube.cli.parsing import add_namespace, describe
+from edgekube.cli.problem_list import drop_silenced
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.requests import (
@@ -108,6 +109,9 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
         require_namespace(session, options.namespace)
     items = [row["object"] for row in table["rows"]]
     header, rows = table_rows(table, wide=options.output == "wide", namespace=True)
+    drop_silenced(session, items)
+    for item, cells in zip(items, rows, strict=True):
+        cells[header.index("PROBLEMS")] = format_cell([each["reason"] for each in item.get("problems", ())])
     print_listing(options, items, header, rows, empty="No selected claim has a local-path volume.")
     if options.output not in {"json", "yaml"}:
         for summary in msgspec.convert(items, list[VolumeSummary]):

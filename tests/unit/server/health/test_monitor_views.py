@@ -37,9 +37,15 @@ async def test_all_views_show_one_list_before_and_after_a_silence(fleet, served,
     await assert_shown("EtcdDiverged", "Offline")
 
     await grant_view(fleet.client, "joe", namespace="default")
-    for argument in ("--token=joe-token", "node/d"):
+    for command in (
+        "alert silence Offline --token=joe-token",
+        "alert silence Offline node/d",
+        "alert silence Ofline node/a",
+        "status -n nope",
+        "dashboard --phone -n nope",
+    ):
         with pytest.raises(UsageError, match="not found"):
-            await served.edgekube("alert", "silence", "Offline", argument)
+            await served.edgekube(*command.split())
 
     assert await served.edgekube("alert", "silence", "Offline", "--for=1h") == 0
     assert await served.edgekube("alert", "silence", "EtcdDiverged", "Server", "pi0") == 0
@@ -49,3 +55,16 @@ async def test_all_views_show_one_list_before_and_after_a_silence(fleet, served,
 
     assert await served.edgekube("alert", "unsilence", "Offline", "node/b") == 0
     await assert_shown("Offline")
+    await served.edgekube("node", "list", "-o", "json")
+    assert [each["problems"] for each in json.loads(capsys.readouterr().out)["items"]] == [
+        [],
+        ["Offline"],
+        [],
+    ]
+
+    await fleet.deploy("web", replicas=0)
+    await served.edgekube("alert", "silence", "CrashLoop", "deploy/web")
+    capsys.readouterr()
+    await served.edgekube("alert", "list")
+    assert "default/deployment.web.crashloop" in capsys.readouterr().out
+    assert await served.edgekube("alert", "unsilence", "CrashLoop", "deploy/web") == 0

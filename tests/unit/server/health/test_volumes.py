@@ -41,6 +41,13 @@ async def test_list_and_status_show_protection_and_problems(client, fleet, serve
     assert "barn reports: It is gone. [2J" in text
     assert "stolen" not in text
 
+    for command, count in (("silence", 1), ("unsilence", 0)):
+        await served.edgekube("alert", command, "DataMissing", "volume/logs")
+        await until(lambda count=count: len(fleet.monitor.update().silenced) == count)
+        await served.edgekube("volume", "list")
+        text = printed(capsys)
+        assert ("DataMissing" in text) == ("It is gone" in text) == (not count)
+
     assert await served.edgekube("status") == 3
     text = printed(capsys)
     assert "Volumes: 1 of 2 ready, 1 with a standby copy, 1 with a backup" in text

@@ -1,6 +1,6 @@
 // Functions that convert API objects into the data that the pages display.
 
-import { groupBy, idOf } from "./tasks.js";
+import { LEVELS, groupBy, idOf, worst } from "./tasks.js";
 
 const LEVEL_OF = { Critical: "critical", Warning: "warning", Autonomous: "autonomous", Healthy: "healthy" };
 export const ORDER = new Intl.Collator("en", { numeric: true });
@@ -86,11 +86,14 @@ function workloadsOf(sources, boards, problems) {
   return [...found.values()].sort((a, b) => !a.problem - !b.problem || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
 
-/* Add the text from the list to a Board's problems. An unchanged result keeps its identity, so that it is not drawn again. */
+/* Add the text from the list to a Board's problems, and omit the silenced ones. A silenced outage counts as expected.
+   An unchanged result keeps its identity, so that it is not drawn again. */
 const described = new WeakMap();
 function withText(board, listed) {
-  const problems = board.problems.map((p) => listed.find(({ type }) => type === p.type) || p);
-  if (JSON.stringify(problems) !== JSON.stringify(described.get(board)?.problems)) described.set(board, { ...board, problems });
+  const all = board.problems.map((p) => listed.find(({ type }) => type === p.type) || p);
+  const problems = all.flatMap((p) => (!p.isSilenced ? p : board.status === "Ready" ? [] : { ...p, level: "autonomous" }));
+  const level = all.some((p) => p.isSilenced) ? LEVELS[worst(problems)] : board.level;
+  if (JSON.stringify(problems) !== JSON.stringify(described.get(board)?.problems)) described.set(board, { ...board, problems, level });
   return described.get(board);
 }
 
@@ -99,13 +102,13 @@ export function fleetOf(sources, namespace) {
   const bySubject = groupBy(problems, ({ id }) => id), problemsOf = (kind, { namespace = "", name }) => bySubject.get(idOf({ namespace, kind, name })) || [];
   const boards = sources.boards.all.map((b) => (b.problems.length ? withText(b, problemsOf("Node", b)) : b));
   // The page of a workload already shows which of its nodes are offline.
-  const shown = problems.filter((p) => p.isWorkload && !(p.foldedInto && p.type === "NodeNotReady"));
+  const shown = problems.filter((p) => p.isWorkload && !p.isSilenced && !(p.foldedInto && p.type === "NodeNotReady"));
   const workloads = workloadsOf(sources, namespace ? boardsOfPods(sources.pods.all, problems) : boards, shown);
   const byNamespace = (items) => { const groups = groupBy(items, (item) => item.namespace); return (name) => groups.get(name) || []; };
   return {
     workloadsIn: byNamespace(workloads), servicesIn: byNamespace(sources.services.all), ingressesIn: byNamespace(sources.ingresses.all),
     boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: causes.filter((p) => !p.isSilenced), silenced: causes.filter((p) => p.isSilenced).length,
-    volumesIn: byNamespace(sources.volumes.all.map((volume) => ({ ...volume, tasks: problemsOf("Volume", volume) }))),
+    volumesIn: byNamespace(sources.volumes.all.map((volume) => ({ ...volume, tasks: problemsOf("Volume", volume).filter((p) => !p.isSilenced) }))),
     waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
   };
 }
