@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from edgekube.agent.kubelet.pod.worker import PodWorker
-from edgekube.api.edge.listeners import Listener, host_port_targets, target_of
+from edgekube.api.edge.listeners import IPV4_ONLY, Listener, host_port_targets, target_of
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
 
@@ -28,13 +28,16 @@ _LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
 """Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
 
 
-def read_listeners(folder: Path) -> Iterator[Listener]:
+def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
     """Yield the listening sockets of the network namespace that a folder such as /proc/1/net describes.
 
     Raises:
         OSError: The process has exited, or has too many sockets.
     """
-    for name in ("tcp", "udp", *(("tcp6", "udp6") if (folder / "tcp6").exists() else ())):
+    for name in (
+        *(("tcp", "udp") if ipv4 else ()),
+        *(("tcp6", "udp6") if (folder / "tcp6").exists() else ()),
+    ):
         with (folder / name).open(encoding="ascii") as table:
             for count, line in enumerate(itertools.islice(table, 1, None)):
                 _, local, _, state, _ = line.split(maxsplit=4)
@@ -46,20 +49,23 @@ def read_listeners(folder: Path) -> Iterator[Listener]:
                 yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
 
 
-def describe(targets: set[Listener | None], sockets: set[Listener]) -> str | None:
+def describe(
+    targets: set[Listener | None], sockets: set[Listener], *, ipv4_only: set[Listener]
+) -> str | None:
     """Return the message of the pod's condition, or None if all targets of its Services are open."""
     sockets = sockets | {each for each in targets if each and each.protocol == "SCTP"}  # They are not read.
-    if targets <= sockets:
+    if targets <= sockets and not ipv4_only:
         return None
     # The sockets of UDP clients come and go, and each change of the message costs a write.
     others = (
         each for each in sockets - targets if each.protocol == "TCP" or each.port < FIRST_EPHEMERAL_PORT
     )
-    return ", ".join(map(str, [*sorted(sockets & targets), *sorted(others)[:MAX_UNLISTED]]))
+    listed = [*sorted(sockets & targets), *sorted(others)[:MAX_UNLISTED]]
+    return ", ".join(f"{each}{IPV4_ONLY if each in ipv4_only else ''}" for each in listed)
 
 
 def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Listener | None]:
-    return host_port_targets(pod) | {
+    return {
         target_of(port, pod)
         for service in services
         if service.metadata.namespace == pod.metadata.namespace
@@ -69,14 +75,17 @@ def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Liste
     }
 
 
-def _examine(worker: PodWorker, targets: set[Listener | None]) -> str | None:
+def _examine(worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None]) -> str | None:
     pod = worker.pod
     attachment = worker.state.attachment
     # The runtime of a RuntimeClass may have its own network stack.
     for pid in worker.pids if targets and worker.ready and not pod.spec.runtime_class_name else ():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/ns/net").samefile(attachment.netns if attachment else "/proc/self/ns/net"):
-                return describe(targets, set(read_listeners(Path(f"/proc/{pid}/net"))))
+                folder = Path(f"/proc/{pid}/net")
+                sockets = set(read_listeners(folder))
+                ipv4_only = (sockets & ipv6).difference(read_listeners(folder, ipv4=False) if ipv6 else ())
+                return describe(targets, sockets, ipv4_only=ipv4_only)
     return None
 
 
@@ -94,8 +103,9 @@ async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterab
             if is_settled and number % RECHECK_ROUNDS:
                 closed_rounds[uid] = previous[uid]
                 continue
-            targets = _targets(worker.pod, services)
-            message = _examine(worker, targets)
+            targets = _targets(worker.pod, services) | host_port_targets(worker.pod)
+            ipv6 = _targets(worker.pod, (each for each in services if each.spec.ip_families == ("IPv6",)))
+            message = _examine(worker, targets, ipv6=ipv6)
             rounds = 0 if message is None else previous.get(uid, 0) + 1
             if worker.ready:
                 closed_rounds[uid] = rounds

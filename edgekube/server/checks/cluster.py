@@ -13,7 +13,7 @@ from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
 from edgekube.api.resource import Object, Resource
 from edgekube.api.types import core_v1
 from edgekube.client.control.events import subject_of
-from edgekube.client.control.index import namespace_of
+from edgekube.client.control.index import namespace_of, node_of
 from edgekube.client.control.informer import Informers
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
@@ -44,6 +44,7 @@ class Cluster:
         self._warnings = informers.of(EVENTS, fields="type=Warning")
         # An index subscribes to its cache, which a running loop must not do.
         self._pods_with = informers.index(PODS, indexed_labels)
+        self.pods_on = informers.index(PODS, node_of).of
         indexed: tuple[Resource[Any], ...] = (
             *WORKLOADS,
             PODS,

@@ -2,11 +2,12 @@
 
 import re
 from collections.abc import Iterator
+from ipaddress import ip_address
 from itertools import chain
 
 from edgekube.api.edge.dns import DNS_NAMESPACE, DNS_POD_LABEL
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
-from edgekube.api.helpers.selectors import is_empty, matches
+from edgekube.api.helpers.selectors import has_labels, is_empty, matches
 from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, networking_v1, policy_v1
@@ -21,6 +22,10 @@ from edgekube.server.health.pod_failures import workload_of
 _SERVICE_NAME = (
     r"(?<![\w)}-])([a-z][a-z0-9-]{0,62})\.([a-z0-9-]{1,63})\.svc(?:\.cluster\.local)?\.?(?![\w.-])"
 )
+_SHORT_NAME = (
+    r"(?:(?<![^\s=@,])|(?<=://))([a-z][a-z0-9-]{0,62})(?:\.([a-z0-9-]{1,63}))?:([0-9]{2,5})(?![^\s/,])"
+)
+"""NAME:PORT or NAME.NAMESPACE:PORT, which can also be a host on the LAN."""
 
 
 def check_external_name(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
@@ -43,20 +48,56 @@ def check_pod_names(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
     if spec.subdomain and (meant := _misspelled(Key(pod.metadata.namespace, spec.subdomain), cluster)):
         message = f"Its serviceName or subdomain is {spec.subdomain}, but the Service is named {meant}."
         yield Problem(subject=workload_of(pod), reason="PodNameNotResolved", message=message)
-    texts = (
-        text
-        for each in spec.containers
-        for text in (*each.command, *each.args, *(variable.value for variable in each.env))
-    )
-    for name, namespace in re.findall(_SERVICE_NAME, " ".join(text for text in texts if ".svc" in text))[:10]:
-        if spec.dns_policy == "Default" or (spec.host_network and spec.dns_policy == "ClusterFirst"):
-            cause = "it uses the node's DNS servers. It needs dnsPolicy: ClusterFirstWithHostNet"
-        elif meant := _misspelled(Key(namespace, name), cluster):
+    for key in _used_services(pod, cluster):
+        service = cluster.of(SERVICES).get(key)
+        if service and _is_only_elsewhere(service, spec.node_name, cluster=cluster):
+            message = f"Service {key} has internalTrafficPolicy: Local, and no pod on {spec.node_name}."
+            yield Problem(subject=workload_of(pod), reason="ServiceNotOnNode", message=message)
+        if _lacks_cluster_dns(spec):
+            cause = "it does not use the cluster DNS. It needs dnsPolicy: ClusterFirstWithHostNet"
+        elif meant := _misspelled(key, cluster):
             cause = f"the Service is named {meant}"
         else:
             continue
-        message = f"The pod refers to {name}.{namespace}.svc, but {cause}."
+        message = f"The pod refers to {key.name}.{key.namespace}.svc, but {cause}."
         yield Problem(subject=workload_of(pod), reason="ServiceNameNotResolved", message=message)
+
+
+def _used_services(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Key]:
+    """Yield the Services in a pod's arguments and variables. A short name needs a matching port."""
+    text = " ".join(
+        word
+        for each in pod.spec.containers
+        for word in (*each.command, *each.args, *(variable.value for variable in each.env))
+        if ".svc" in word or ":" in word
+    )
+    yield from (Key(namespace, name) for name, namespace in re.findall(_SERVICE_NAME, text)[:10])
+    for name, namespace, port in re.findall(_SHORT_NAME, text)[:10]:
+        key = Key(namespace or pod.metadata.namespace, name)
+        service = cluster.of(SERVICES).get(key)
+        if service and service.spec.selector and any(each.port == int(port) for each in service.spec.ports):
+            yield key
+
+
+def _lacks_cluster_dns(spec: core_v1.PodSpec) -> bool:
+    """Return whether a pod cannot resolve Services. A private name server may forward to the cluster DNS."""
+    servers = spec.dns_config.nameservers if spec.dns_config else ()
+    if spec.host_aliases or not all(ip_address(each).is_global for each in servers):
+        return False
+    return spec.dns_policy in {"Default", "None"} or bool(
+        spec.host_network and spec.dns_policy == "ClusterFirst"
+    )
+
+
+def _is_only_elsewhere(service: core_v1.Service, node: str, *, cluster: Cluster) -> bool:
+    """Return whether a Service has pods, but its traffic policy keeps the clients on a node from them."""
+    spec = service.spec
+    if spec.internal_traffic_policy != "Local" or spec.cluster_ip == "None" or not node:
+        return False
+    near = (each for each in cluster.pods_on(node) if each.metadata.namespace == service.metadata.namespace)
+    return not any(has_labels(spec.selector, each.metadata.labels) for each in near) and any(
+        cluster.pods_of(service)
+    )
 
 
 def _misspelled(key: Key, cluster: Cluster) -> str:

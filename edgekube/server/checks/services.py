@@ -9,7 +9,14 @@ from itertools import islice
 from msgspec.structs import replace
 
 from edgekube.api.edge.dns import DNS_NAMESPACE
-from edgekube.api.edge.listeners import PORT_CLOSED, Listener, host_port_targets, parse_listeners, target_of
+from edgekube.api.edge.listeners import (
+    IPV4_ONLY,
+    PORT_CLOSED,
+    Listener,
+    host_port_targets,
+    parse_listeners,
+    target_of,
+)
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.helpers.selectors import has_labels
@@ -57,6 +64,8 @@ def check_service(service: core_v1.Service, cluster: Cluster) -> Iterator[Proble
     routed = [port for _, port in routes_to(service, cluster)]
     if pods := ready_pods(service, cluster):
         found = [*_port_problems(service, cluster, pods=pods, routed=routed), *_mixed_apps(service, pods)]
+        if service.spec.ip_families == ("IPv6",) and not may_be_unused(service, cluster):
+            found += _family_problems(service, pods[0], ports=routed or service.spec.ports[:1])
         yield from sorted(found, key=lambda each: each.severity != "Critical")[:1]
     elif service.spec.selector:
         yield from _selector_problems(service, cluster)
@@ -94,6 +103,16 @@ def _slice_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[Prob
         yield Problem(
             subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message, variant="PortName"
         )
+
+
+def _family_problems(
+    service: core_v1.Service, pod: core_v1.Pod, *, ports: Sequence[core_v1.ServicePort]
+) -> Iterator[Problem]:
+    report = find_condition(pod.status.conditions, PORT_CLOSED)
+    for target in (target_of(port, pod) for port in ports):
+        if report and f"{target}{IPV4_ONLY}" in report.message.split(", "):
+            message = f"Pod {pod.metadata.name} listens on {target} only with IPv4."
+            yield Problem(subject=subject_of(service), reason="ServiceFamilyWrong", message=message)
 
 
 def _mixed_apps(service: core_v1.Service, pods: Sequence[core_v1.Pod]) -> Iterator[Problem]:

@@ -52,6 +52,17 @@ ENTRIES = {
         remedy="Set the listen address in the app's own configuration to 0.0.0.0.",
         docs=_SERVICE,
     ),
+    "ServiceFamilyWrong": Entry(
+        summary="has only IPv6, which its app does not accept",
+        remedy="Set the listen address in the app's own configuration to [::].",
+        docs=_SERVICE,
+    ),
+    "ServiceNotOnNode": Entry(
+        severity="Warning",
+        summary="uses a Service that its node cannot reach",
+        remedy="Run a pod of the Service on that node, or set its internalTrafficPolicy to Cluster.",
+        docs=_SERVICE,
+    ),
     "ServiceBlockedByPolicy": Entry(
         summary="is blocked by a NetworkPolicy",
         remedy="Add an ingress rule for the pod's port, with an ipBlock for your clients:",

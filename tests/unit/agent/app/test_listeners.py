@@ -5,6 +5,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.agent.app.listeners import read_listeners, report_closed_ports
 from edgekube.api.edge.listeners import Listener
@@ -23,12 +24,15 @@ def test_loopback_sockets_are_marked_and_connections_are_skipped(tmp_path):
         (tmp_path / name).write_text("header\n" + "".join(f" 0: {row} rest\n" for row in rows))
     found = " ".join(map(str, sorted(read_listeners(tmp_path))))
     assert found == "53/UDP 127.0.0.1:54/UDP 80/TCP 127.0.0.1:81/TCP 83/TCP 127.0.0.1:84/TCP"
+    assert {each.port for each in read_listeners(tmp_path, ipv4=False)} == {54, 83, 84}
 
 
 @pytest.mark.looptime
 async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens(monkeypatch):
     sockets = []
-    monkeypatch.setattr("edgekube.agent.app.listeners.read_listeners", lambda _folder: sockets)
+    monkeypatch.setattr(
+        "edgekube.agent.app.listeners.read_listeners", lambda _folder, ipv4=True: sockets if ipv4 else ()
+    )
     reports = [None]
     worker = SimpleNamespace(
         pod=core_v1.Pod(
@@ -40,7 +44,8 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
         set_listeners=reports.append,
     )
     spec = core_v1.ServiceSpec(selector={"app": "web"}, ports=(core_v1.ServicePort(port=80),))
-    async with tasks_of(report_closed_ports({"uid": worker}, [core_v1.Service(spec=spec)])):
+    services = [core_v1.Service(spec=spec)]
+    async with tasks_of(report_closed_ports({"uid": worker}, services)):
         await asyncio.sleep(65)
         assert set(reports) == {None}
         await asyncio.sleep(20)
@@ -52,3 +57,8 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
         sockets.clear()
         await asyncio.sleep(50)
         assert reports[-1] == "", "an app that has listened before gets no startup time"
+        sockets.append(Listener(80, "TCP"))
+        for families, expected in ((("IPv6", "IPv4"), None), (("IPv6",), "80/TCP (IPv4 only)")):
+            services[0] = core_v1.Service(spec=replace(spec, ip_families=families))
+            await asyncio.sleep(50)
+            assert reports[-1] == expected

@@ -5,14 +5,18 @@ import json
 import time
 from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
 from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informers
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.checks.all_checks import ObjectChecks
+from edgekube.server.checks.services import check_service
 from edgekube.server.cloud.edge import EdgeCloud
 from edgekube.server.controllers.cloud import load_balancers
 from edgekube.server.controllers.context import ControllerContext, ControllerOptions
@@ -48,6 +52,11 @@ def pod(listens=None, **meta):
 def pod_with(listens=None, name="web", **spec):
     tree = pod(listens, name=name)
     return {**tree, "spec": {**tree["spec"], **spec}}
+
+
+def caller(argument, **spec):
+    tree = pod_with(containers=[{"name": "c", "image": "i", "args": [argument]}], **spec)
+    return {**tree, "metadata": {"name": "caller"}}
 
 
 def alias(name):
@@ -150,7 +159,18 @@ FAILED = {"ports": [{"port": 80, "protocol": "TCP", "error": "NotServed"}]}
 EXPOSED = (pod(), service(type="NodePort"))
 TYPO = {"matchLabels": {"app": "wbe"}}
 HOST_PORT = [{"name": "c", "image": "other", "ports": [{"containerPort": 80, "hostPort": 81}]}]
+LOCAL = (pod(), service(internalTrafficPolicy="Local"))
 CASES = {
+    "local-near": ("", "", *LOCAL, caller("web:80")),
+    "local-far": ("ServiceNotOnNode", "pi2", *LOCAL, caller("http://web:80/", nodeName="pi2")),
+    "host-dns": ("ServiceNameNotResolved", "WithHostNet", *APP, caller("web:80", hostNetwork=True)),
+    "lan-host": ("", "", *APP, caller("web:81 my.web:80", hostNetwork=True)),
+    "public-dns": (
+        "ServiceNameNotResolved",
+        "",
+        caller("a.b.svc", dnsPolicy="None", dnsConfig={"nameservers": ["1.1.1.1"]}),
+    ),
+    "own-dns": ("", "", caller("a.b.svc", dnsPolicy="None", dnsConfig={"nameservers": ["10.96.0.10"]})),
     "broad": ("ServiceSelectsOtherPods", "Pod db", *APP, pod("5432/TCP", name="db")),
     "two-apps": ("ServiceSelectsSeveralApps", "Pod db", *APP, pod_with(name="db", containers=HOST_PORT)),
     "only-database": ("ServiceTargetPortWrong", "edit", pod("5432/TCP", name="db"), EXPOSED[1]),
@@ -397,3 +417,11 @@ async def test_leftovers_of_an_add_on_are_problems_until_it_runs(cluster):
     assert await cluster.reasons() == ["AddOnMissing", "IngressClassNotServed"]
     await cluster.create(pod(name="traefik"))
     assert await cluster.reasons() == []
+
+
+@pytest.mark.parametrize(("family", "expected"), [("IPv4", []), ("IPv6", ["ServiceFamilyWrong"])])
+def test_app_without_ipv6_fails_only_an_ipv6_service(family, expected):
+    pods = [msgspec.convert(pod("80/TCP (IPv4 only)"), core_v1.Pod)]
+    cluster = SimpleNamespace(pods_of=lambda _: pods, within=lambda *_: ())
+    found = check_service(msgspec.convert(service(ipFamilies=[family]), core_v1.Service), cluster)
+    assert [each.reason for each in found] == expected
