@@ -45,6 +45,7 @@ async def keep_reporting(
             found = [((each.reason, each.subject), each) for each in result]
             now = asyncio.get_running_loop().time()
             since = {key: since.get(key, now) for key, _ in found}
+            problems.delayed.update(reason for reason, _ in since if grace_seconds)
             problems.update(source, (each for key, each in found if now - since[key] >= grace_seconds))
             await asyncio.sleep(interval_seconds)
     finally:

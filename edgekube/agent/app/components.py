@@ -120,7 +120,9 @@ class Agent:
         yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))
         yield Component("kubelet", kubelet.run, after=self._wait_for_podman)
         yield Component("local-api", self.local_api)
-        yield Component("problems", partial(health.publish, self.problems, kubelet))
+        yield Component(
+            "problems", partial(health.publish, self.problems, kubelet, data_dir=self.options.data_dir)
+        )
         yield Component(
             "machine", partial(health.check_machine, self.options, self.config, problems=self.problems)
         )

@@ -20,6 +20,7 @@ from edgekube.host.service.full_disks import find_full_disks
 from edgekube.host.service.health_socket import COMPANIONS, HealthFiles, find_companion_problems
 from edgekube.host.service.upgrade_status import find_rollbacks
 from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.health_checks import keep_reporting, keep_reporting_from_thread
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import HealthCheck, Problem, Problems
@@ -30,6 +31,10 @@ from edgekube.protocol.mqtt import MqttTransport
 CONNECT_SECONDS = 3.0
 WAIT_SECONDS = 10.0
 """The time that a check waits for a component, which may be starting or reconnecting."""
+RECHECK_SECONDS = 100.0
+"""The time that the checks need to confirm a fault after a start."""
+SAVE_SECONDS = 10.0
+"""The time without a change after which problems are saved. A stopping agent clears them without a fix."""
 DNS_RETRY_SECONDS = 0.5
 CONNTRACK_FULL = "ConnectionTableFull"
 CONNTRACK_FULL_RATIO = 0.95
@@ -43,16 +48,34 @@ RUNTIME_FAILING = Problem(reason="RuntimeFailing", message="The container runtim
 DNS_FAILING = Problem(reason="DnsFailing", message="The cluster DNS does not work on this node.")
 
 
-async def publish(problems: Problems, kubelet: Kubelet) -> None:
-    """Pass the agent's problems and repairs to the kubelet, which reports them, until canceled."""
+async def publish(problems: Problems, kubelet: Kubelet, *, data_dir: Path) -> None:
+    """Pass the agent's problems and repairs to the kubelet, which reports them, until canceled.
+
+    The delayed problems of the previous run are included at first, so that they do not look resolved.
+    """
+    file = StateFile(data_dir / "problems", list[Problem])
+    saved = file.load() or []
+    earlier = saved
+    now = asyncio.get_running_loop().time
+    deadline = now() + RECHECK_SECONDS
     while True:
         current = problems.current
-        kubelet.set_problems(current)
+        earlier = [each for each in earlier if now() < deadline and not problems.has(each.reason)]
+        kubelet.set_problems((*current, *earlier))
         for repair in problems.take_repairs():
             kubelet.events.node_event(repair.reason, repair.message, warning=True)
-        await problems.changed.until_changed(
-            lambda: (problems.current, problems.has_repairs), (current, False)
-        )
+        delayed = earlier + [each for each in current if each.reason in problems.delayed]
+        try:
+            async with time_limit(SAVE_SECONDS if earlier or delayed != saved else None):
+                await problems.changed.until_changed(
+                    lambda: (problems.current, problems.has_repairs), (current, False)
+                )
+        except TimeoutError:
+            saved = delayed
+            # A disk that is full or hangs must not prevent the reports.
+            with suppress(OSError):
+                async with time_limit(WAIT_SECONDS):
+                    await asyncio.to_thread(file.save, saved)
 
 
 async def check_machine(options: AgentOptions, config: KubeletConfig, *, problems: Problems) -> None:

@@ -209,6 +209,8 @@ class Problems:
         self.name = ""
         """The name of the node or the server. It is empty until the process has started."""
         self.checks: tuple[HealthCheck, ...] = ()
+        self.delayed: set[str] = set()
+        """The reasons that are reported only after their fault has lasted for a while."""
         self._current: dict[tuple[str, str], Problem] = {}
         self._repairs: deque[Repair] = deque(maxlen=MAX_REPAIRS)
 

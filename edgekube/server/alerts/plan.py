@@ -28,7 +28,7 @@ BURST_MESSAGES = 10
 BURST_SECONDS = 3600.0
 THROTTLED_SECONDS = 600.0
 """The pause after a message that completes a burst. Services block a sender that exceeds their quota."""
-OFFLINE_REASONS = frozenset({"Offline", "ZoneOffline", "ExpectedOffline", "Stopped"})
+OFFLINE_REASONS = frozenset({"Offline", "ZoneOffline", "ExpectedOffline", "Stopped", "Rebooting"})
 MAX_RECORDS = 1500
 MAX_NAMESPACE_RECORDS = 100
 """Further problems wait for a free record. One namespace thus cannot displace the alerts of the others."""

@@ -18,11 +18,20 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.formats.decoding import MalformedData
 from edgekube.lib.problems import Problem
 from edgekube.server.health.check import Check
-from edgekube.server.health.plan import ZONE_LABEL, plan_board, went_offline_together, with_usage
+from edgekube.server.health.plan import (
+    ZONE_LABEL,
+    is_reboot_requested,
+    plan_board,
+    status_of,
+    went_offline_together,
+    with_usage,
+)
 from edgekube.server.health.usage import StatsSample, read_sample
 
 BATCH_SECONDS = 1.0
 """Changes to a node's pods and statistics within this time are combined into one Board update."""
+REBOOT_SECONDS = 110.0
+"""The time for which a node may be down after a requested reboot, before that is a failure."""
 BOARDS_PER_SECOND = 50
 """The maximum rate of Board updates from pod changes.
 
@@ -54,6 +63,7 @@ class BoardController:
         self._nodes_by_zone = informers.index(NODES, _zone_of)
         self._planned: set[str] = set()
         """The names of the Boards that are up to date except for their metrics."""
+        self._reboot_deadlines: dict[str, float] = {}
         self._offline_zones: set[str] = set()
         self._changed_zones: set[str] = set()
         self._controller: Controller[str] = Controller(self.name, self)
@@ -111,6 +121,7 @@ class BoardController:
         summary = self._summaries.pop(name, None)
         if before is not None and (node is None or node.metadata.uid != before.metadata.uid):
             self.samples.pop(name, None)
+            self._reboot_deadlines.pop(name, None)
             self.boards.delete(key)
             before = None
         if node is None:
@@ -125,16 +136,28 @@ class BoardController:
         if before is not None and name in self._planned and (sample := self.samples.get(name)):
             self.boards.set(with_usage(before, node, sample=sample))
             return
-        self._planned.add(name)
+        reboot_seconds = self._remaining_reboot_seconds(node)
+        if reboot_seconds > 0:
+            self._controller.queue.add_after(name, reboot_seconds)
+        else:
+            self._planned.add(name)
         board = plan_board(
             node,
             self._pods_on.of(name),
             sample=self.samples.get(name),
             before=before,
             is_zone_offline=is_zone_offline,
+            is_rebooting=reboot_seconds > 0,
         )
         if board != before:
             self.boards.set(board)
+
+    def _remaining_reboot_seconds(self, node: core_v1.Node) -> float:
+        if not is_reboot_requested(node) or status_of(node)[0] == "Ready":
+            self._reboot_deadlines.pop(node.metadata.name, None)
+            return 0.0
+        now = asyncio.get_running_loop().time()
+        return self._reboot_deadlines.setdefault(node.metadata.name, now + REBOOT_SECONDS) - now
 
     def _update_offline_zones(self) -> None:
         while self._changed_zones:

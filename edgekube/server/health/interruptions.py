@@ -228,7 +228,7 @@ class InterruptionLog:
 
     def _set_outcome(self, key: Key, *, has_rebooted: bool) -> None:
         if known := self.interruptions.get(key):
-            self._set_cause(key, OUTCOMES[known.type == "Stopped", has_rebooted])
+            self._set_cause(key, OUTCOMES[known.type in {"Stopped", "Rebooting"}, has_rebooted])
 
     def _set_cause(self, key: Key, cause: tuple[str, str]) -> None:
         if (known := self.interruptions.get(key)) and (known.type, known.summary) != cause:

@@ -87,6 +87,7 @@ def plan_board(
     sample: StatsSample | None,
     before: Board | None,
     is_zone_offline: bool,
+    is_rebooting: bool = False,
 ) -> Board:
     """Build a node's Board, the object that summarizes the node's health for dashboards.
 
@@ -96,6 +97,7 @@ def plan_board(
         sample: The node's latest statistics, or None if there are none.
         before: The node's previous Board, or None if there is none.
         is_zone_offline: Whether the node's zone has several nodes, and all of them went offline together.
+        is_rebooting: Whether the node has recently gone down for a requested reboot.
     """
     meta = node.metadata
     info = node.status.node_info
@@ -107,6 +109,9 @@ def plan_board(
     problems = sorted(_problems(node, status, since=since, is_zone_offline=is_zone_offline), key=_rank)[
         :MAX_PROBLEMS
     ]
+    if is_rebooting:
+        subject = Subject.node(meta.name)
+        problems = [Problem(reason="Rebooting", message="", subject=subject, since=since)]
     cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
     active = [pod for pod in pods if pod.status.phase not in TERMINAL_PHASES]
     # An offline node does not know that its pods were deleted, so it still runs them.
@@ -214,7 +219,7 @@ def _problems(
     yield from sorted(reported, key=lambda each: each not in causes)
     for kind, each in active.items():
         # A node must not imitate a state that only the server can determine.
-        if kind in {*OFFLINE_MESSAGES, "NotReady", "NoNodes", "OtherCondition"}:
+        if kind in {*OFFLINE_MESSAGES, "NotReady", "Rebooting", "NoNodes", "OtherCondition"}:
             continue
         if kind in NODE_ENTRIES:
             yield problem(kind, each.message, began=each.last_transition_time)
@@ -225,13 +230,17 @@ def _problems(
     yield from _failed_reboot(node, subject)
 
 
+def is_reboot_requested(node: core_v1.Node) -> bool:
+    """Return whether the owner has requested the end of a node's current boot."""
+    info = node.status.node_info
+    return info is not None and node.metadata.annotations.get(REBOOT_ANNOTATION) == info.boot_id
+
+
 def _failed_reboot(node: core_v1.Node, subject: Subject) -> Iterator[Problem]:
     """Yield a problem if the last request to end the node's current boot has failed."""
     annotations = node.metadata.annotations
     requested_at, _, message = annotations.get(REBOOT_FAILURE_ANNOTATION, "").partition(" ")
-    info = node.status.node_info
-    is_requested = info and annotations.get(REBOOT_ANNOTATION) == info.boot_id
-    if message and is_requested and annotations.get(REBOOT_TIME_ANNOTATION, "") == requested_at:
+    if message and is_reboot_requested(node) and annotations.get(REBOOT_TIME_ANNOTATION, "") == requested_at:
         yield Problem(reason="RebootFailed", message=printable(message, MAX_MESSAGE), subject=subject)
 
 

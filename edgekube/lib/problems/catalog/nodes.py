@@ -43,6 +43,9 @@ ENTRIES = {
             "ShutDown": Fix("Wait if the board is rebooting. Otherwise, turn it on again."),
         },
     ),
+    "Rebooting": Entry(
+        severity="Info", summary="is rebooting as requested", docs="nodes.md#a-node-was-stopped"
+    ),
     "NotReady": Entry(
         title="Not ready",
         summary="cannot run pods",

@@ -1,6 +1,7 @@
 """Tests the agent's health checks, and how its problems become Node conditions."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -10,11 +11,13 @@ from edgekube.agent.kubelet.status.node_status import problem_verdicts
 from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.host.network.base import ConntrackUsage
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.supervisor import Supervisor
 from edgekube.server.hub.uplink.node_reports import node_status_patch
 from edgekube.testing.network import MemoryServiceRules
 from tests.support.ports import free_port
+from tests.support.served_api import tasks_of
 from tests.support.tasks import running
 
 
@@ -70,3 +73,22 @@ async def test_runtime_that_keeps_failing_for_one_pod_is_reported():
         worker.runtime_error = ""
         await asyncio.sleep(15)
         assert not problems.current
+
+
+@pytest.mark.looptime
+async def test_polled_problem_outlasts_a_restart_until_its_check_has_had_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(asyncio, "to_thread", lambda function, value: asyncio.sleep(0, function(value)))
+
+    async def reports_of_run(*found):
+        problems = Problems()
+        reports = []
+        kubelet = SimpleNamespace(set_problems=lambda current: reports.append(len(current)))
+        publisher = health.publish(problems, kubelet, data_dir=tmp_path)
+        async with tasks_of(publisher), tasks_of(keep_reporting(lambda: found, problems)):
+            await asyncio.sleep(150)
+            return list(dict.fromkeys(reports))
+
+    assert await reports_of_run(health.DNS_FAILING) == [0, 1]
+    assert await reports_of_run(health.DNS_FAILING) == [1]
+    assert await reports_of_run() == [1, 0]
+    assert await reports_of_run() == [0]

@@ -258,3 +258,15 @@ async def test_problem_of_an_agent_is_critical_and_the_node_cannot_choose_the_co
     assert [each.reason for each in board.problems] == ["DnsFailing", "AgentProblem", "AgentProblem"]
     assert {each.command for each in board.problems} == {"sudo edgekube status --local"}
     assert not any("curl" in each.remedy + each.summary for each in board.problems)
+
+
+async def test_requested_reboot_is_expected_for_two_minutes(fleet):
+    stopped = {"type": "Ready", "status": "False", "reason": "KubeletStopped"}
+    for name, boot_id in (("pi", "this"), ("rebooted-before", "earlier")):
+        await fleet.add(name, annotations={"edgekube.io/reboot": boot_id})
+        await asyncio.sleep(1)
+        status = {"conditions": [stopped], "nodeInfo": {"bootID": "this"}}
+        await fleet.client.patch(NODES, Key("", name), {"status": status}, subresource="status")
+    for expected in (["Stopped", "Rebooting"], ["Stopped", "Stopped"]):
+        await asyncio.sleep(60)
+        assert [each.reason for each in fleet.monitor.update().shown] == expected
