@@ -82,7 +82,7 @@ class ObjectChecks:
     def checks(self) -> Iterator[Check]:
         """Yield the checks for the server's list of problems."""
         each = self._check_each
-        yield each(SERVICES, services.check_service, PODS, ENDPOINT_SLICES, INGRESSES, *WORKLOADS)
+        yield each(SERVICES, services.check_service, PODS, NODES, ENDPOINT_SLICES, INGRESSES, *WORKLOADS)
         yield each(
             SERVICES, network_policies.check_exposure, PODS, NETWORK_POLICIES, INGRESSES, INGRESS_CLASSES
         )

@@ -20,7 +20,8 @@ from edgekube.api.edge.listeners import (
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.helpers.selectors import has_labels
-from edgekube.api.kinds.core_v1 import SERVICES
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS
+from edgekube.api.kinds.core_v1 import NODES, SERVICES
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.resource import Key, key_of
@@ -30,6 +31,7 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.intent import is_generated, is_typo, nearly_has_labels
 from edgekube.server.health.pod_failures import workload_of
+from edgekube.server.health.scheduling_failures import selection_failure
 from edgekube.server.ingress.plan import backends_of
 
 SAMPLE_SIZE = 20
@@ -63,10 +65,12 @@ def check_service(service: core_v1.Service, cluster: Cluster) -> Iterator[Proble
         return
     routed = [port for _, port in routes_to(service, cluster)]
     if pods := ready_pods(service, cluster):
-        found = [*_port_problems(service, cluster, pods=pods, routed=routed), *_mixed_apps(service, pods)]
+        found = list(_port_problems(service, cluster, pods=pods, routed=routed))
         if service.spec.ip_families == ("IPv6",) and not may_be_unused(service, cluster):
             found += _family_problems(service, pods[0], ports=routed or service.spec.ports[:1])
-        yield from sorted(found, key=lambda each: each.severity != "Critical")[:1]
+        yield from found
+        if all(each.reason != "ServiceSelectsOtherPods" for each in found):
+            yield from _mixed_apps(service, pods)
     elif service.spec.selector:
         yield from _selector_problems(service, cluster)
     elif not may_be_unused(service, cluster):
@@ -134,6 +138,8 @@ def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[P
     candidates: dict[str, Mapping[str, str]] = {}
     for owner, labels in cluster.pod_labels(namespace):
         if has_labels(required, labels):
+            if owner.kind == "DaemonSet" and not may_be_unused(service, cluster):
+                yield from _daemon_set_problems(service, cluster)
             return
         if labels and len(candidates) < MAX_COMPARED_WORKLOADS:
             same_keys = {key: labels[key] for key in selector if key in labels}
@@ -156,6 +162,18 @@ def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[P
         values = {"workload": nearest, "patch": json_patch("/spec/selector", labels)}
         problem = replace(problem, variant="NearMiss", values=values)
     yield problem
+
+
+def _daemon_set_problems(service: core_v1.Service, cluster: Cluster) -> list[Problem]:
+    """Return problems if a Service selects only DaemonSets that match no node."""
+    found = []
+    for subject in _workloads(service.spec.selector, cluster, namespace=service.metadata.namespace):
+        owner = cluster.of(DAEMON_SETS).get(Key(subject.namespace, subject.name))
+        failure = selection_failure(owner, list(cluster.of(NODES))) if owner else None
+        if failure is None or subject.kind != "DaemonSet":
+            return []
+        found.append(replace(failure, subject=subject, reason="ServiceWithoutNodes"))
+    return found
 
 
 def _workloads(selector: Mapping[str, str], cluster: Cluster, *, namespace: str) -> set[Subject]:

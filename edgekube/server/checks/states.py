@@ -20,10 +20,11 @@ from edgekube.client.control.events import subject_of
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
+from edgekube.server.health.cron_failures import MAX_OVERLAP_SECONDS
 from edgekube.server.health.pod_failures import workload_of
 
-MAX_OVERLAP_SECONDS = 3600.0
-"""The time for which a running Job may delay the next run of a CronJob with `concurrencyPolicy: Forbid`."""
+MAX_BLOCKED_RUNS = 10
+"""The number of runs that an active Job may prevent with `concurrencyPolicy: Forbid`."""
 
 
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
@@ -109,14 +110,16 @@ def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Proble
         return
     blocking = owner.status.active if spec.concurrency_policy == "Forbid" else ()
     # A run that is just starting must not count, or a frequent CronJob could be overdue at every check.
-    if due is None or cluster.now() - due < (MAX_OVERLAP_SECONDS if blocking else 5.0):
+    if due is None or cluster.now() - due < (
+        min(MAX_OVERLAP_SECONDS, MAX_BLOCKED_RUNS * (due - last)) if blocking else 5.0
+    ):
         return
     cause = (
         f"Job {blocking[0].name} is still active."
         if blocking
         else cluster.last_warning(owner, "FailedCreate")
     )
-    causes = [Subject(kind="Job", namespace=owner.metadata.namespace, name=each.name) for each in blocking]
+    causes = [subject_of(owner)] if blocking else []
     if spec.job_template.spec and (node := pinned_node(spec.job_template.spec.template.spec)):
         causes.append(Subject.node(node))
     yield Problem(

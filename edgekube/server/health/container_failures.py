@@ -41,12 +41,13 @@ class _Container(NamedTuple):
     """The cause and the details from the agent. Its reason is "" if there are none."""
 
 
-def running_failure(pod: core_v1.Pod, *, now: float) -> Problem | None:
-    """Return why a container cannot be created or keeps exiting. `now` is in Unix seconds."""
-    for container in _containers(pod):
-        if found := _waiting_failure(pod, container, now=now) or _crash_failure(pod, container, now=now):
-            return found
-    return None
+def running_failures(pod: core_v1.Pod, *, now: float) -> list[Problem]:
+    """Return why containers cannot be created or keep exiting. `now` is in Unix seconds."""
+    found = (
+        _waiting_failure(pod, each, now=now) or _crash_failure(pod, each, now=now)
+        for each in _containers(pod)
+    )
+    return list(filter(None, found))
 
 
 def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Problem | None:

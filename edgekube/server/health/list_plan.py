@@ -18,7 +18,13 @@ from edgekube.api.edge.problems import (
     shortened,
 )
 from edgekube.lib.problems import Problem, Subject, merged
-from edgekube.lib.problems.catalog.effects import ON_ANY_OBJECT, ON_SAME_MACHINE
+from edgekube.lib.problems.catalog.effects import (
+    NODE_OUTAGES,
+    NODE_TAINTS,
+    ON_ANY_OBJECT,
+    ON_SAME_MACHINE,
+    WITHOUT_EFFECTS,
+)
 from edgekube.server.health.pod_failures import printable
 
 MIN_GROUP_SIZE = 3
@@ -71,9 +77,9 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
     """Return the IDs of the direct causes of each problem. A warning is never a cause."""
     failures: dict[Subject, list[str]] = {}
     explained: dict[tuple[str, str], str] = {}
-    # A failure with an external cause, such as a port in use, rarely explains the state of a node's pods.
-    for key, each in sorted(problems.items(), key=lambda item: not item[1].fails_gate):
-        if each.severity != "Warning":
+    for key, each in problems.items():
+        # An object in a namespace can fail in many ways, so its problem is only a likely cause.
+        if each.severity != "Warning" and not (each.subject.namespace and key in silenced):
             failures.setdefault(each.subject, []).append(key)
         # The tables name only a likely cause, so its silence must not extend to the effects.
         if key not in silenced:
@@ -82,7 +88,14 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
     causes: dict[str, list[str]] = {key: [] for key in problems}
     for key, each in problems.items():
         named = (
-            next((other for other in failures.get(subject, ()) if other != key), "")
+            next(
+                (
+                    other
+                    for other in failures.get(subject, ())
+                    if other != key and _explains(problems[other], each)
+                ),
+                "",
+            )
             for subject in each.caused_by
         )
         for cause in (*named, explained.get((each.reason, _machine(each)))):
@@ -90,6 +103,14 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
             if cause and key not in _ancestors(cause, causes):
                 causes[key].append(cause)
     return causes
+
+
+def _explains(cause: Problem, effect: Problem) -> bool:
+    """Return whether a problem of a subject in `effect.caused_by` can have that effect."""
+    if cause.subject.kind != "Node":
+        return cause.reason not in WITHOUT_EFFECTS
+    is_unplaced = effect.reason in {"NodesUnavailable", "VolumeNodeUnavailable"}
+    return cause.reason in NODE_OUTAGES or (is_unplaced and cause.reason in NODE_TAINTS)
 
 
 def _machine(problem: Problem) -> str:
@@ -106,19 +127,24 @@ def _ancestors(key: str, causes: Mapping[str, Sequence[str]]) -> set[str]:
 
 
 def _folded(items: Mapping[str, ListedProblem], causes: Mapping[str, Sequence[str]]) -> list[ListedProblem]:
-    """Fold each effect into its cause. The effect of an expected state is expected too."""
+    """Fold each effect into its cause. It is expected or silenced if all its causes are."""
     affected: dict[str, set[Subject]] = {key: set() for key in items}
     expected = set()
+    silenced = set()
     for key, each in items.items():
         ancestors = _ancestors(key, causes)
         for cause in ancestors:
             affected[cause].add(each.subject)
-        if {items[cause].severity for cause in ancestors if not causes[cause]} == {"Info"}:
+        roots = [items[cause] for cause in ancestors if not causes[cause]]
+        if {root.severity for root in roots} == {"Info"}:
             expected.add(key)
+        elif roots and all(root.is_silenced or root.severity == "Info" for root in roots):
+            silenced.add(key)
     return [
         replace(
             each,
             severity="Info" if key in expected else each.severity,
+            is_silenced=each.is_silenced or key in silenced,
             affects=tuple(sorted(affected[key] - {each.subject})),
             folded_into=next(iter(causes[key]), ""),
         )

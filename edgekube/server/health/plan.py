@@ -38,6 +38,7 @@ from edgekube.lib.clock import parse_time
 from edgekube.lib.debian_packages import is_tested_podman
 from edgekube.lib.problems import Problem, Severity, Subject
 from edgekube.lib.problems.catalog import AGENT_REASONS
+from edgekube.lib.problems.catalog.effects import NOT_READY_CAUSES
 from edgekube.lib.problems.catalog.nodes import ENTRIES as NODE_ENTRIES
 from edgekube.server.health.pod_failures import (
     MAX_MESSAGE,
@@ -62,8 +63,6 @@ SUPPLIES = {
     "Raspberry Pi": "5.1 V and 2.5 A",
 }
 """The power supply ratings by model name prefix, from the Raspberry Pi documentation. The first one wins."""
-NOT_READY_CAUSES = frozenset({"RuntimeFailing", "PodmanNotStarting", "PodNetworkSetupFailed"})
-"""The problems of an agent that make its node NotReady."""
 OFFLINE_MESSAGES = {
     "Offline": "It stopped responding. It reported no problem before that.",
     "ExpectedOffline": (

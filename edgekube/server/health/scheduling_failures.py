@@ -27,7 +27,7 @@ from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.pod_resources import Amounts, of_pod
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1, storage_v1
+from edgekube.api.types import apps_v1, core_v1, storage_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import suggestion
@@ -156,13 +156,14 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Proble
     return _capacity_failure(pod, suitable, failure=failure)
 
 
-def selection_failure(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node], *, since: str) -> Problem | None:
-    """Return a failure if a DaemonSet with this pod spec would have no node even if all were healthy."""
+def selection_failure(owner: apps_v1.DaemonSet, nodes: Sequence[core_v1.Node]) -> Problem | None:
+    """Return a failure if a DaemonSet would have no node even if all were healthy."""
+    spec = owner.spec.template.spec
     selected = [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
     if not nodes or any(_unavailability(spec, node) != "UntoleratedTaint" for node in selected):
         return None
     message = _UNAVAILABLE_MESSAGES["UntoleratedTaint"] if selected else _mismatch(spec, nodes)
-    return Problem(reason="DaemonSetWithoutNodes", message=message, since=since)
+    return Problem(reason="DaemonSetWithoutNodes", message=message)
 
 
 def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
@@ -170,9 +171,10 @@ def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
     selector = [f"{key}={value}" for key, value in spec.node_selector.items()]
     labels = sorted({f"{key}={value}" for node in nodes for key, value in node.metadata.labels.items()})
     if missing := next((each for each in selector if each not in labels), ""):
-        return (
-            f"No node has the label {missing} of the pod's nodeSelector{suggestion(missing, labels) or '.'}"
-        )
+        key, _, value = missing.partition("=")
+        same_key = [each for each in labels if each.startswith(f"{key}=")]
+        hint = suggestion(missing, same_key or [each for each in labels if each.endswith(f"={value}")])
+        return f"No node has the label {missing} of the pod's nodeSelector{hint or '.'}"
     rule = f"the pod's nodeSelector ({', '.join(selector)})" if selector else "the pod's node affinity"
     has_both = selector and spec.affinity and spec.affinity.node_affinity
     return f"No node matches {rule}{' and its node affinity' if has_both else ''}."

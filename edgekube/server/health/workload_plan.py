@@ -1,9 +1,9 @@
-"""Decide whether a workload has a problem, and which cause to report if it has several.
+"""Find the problems of a workload. Independent ones are all reported, because each can be silenced.
 
 The functions in this module do no I/O.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -23,7 +23,8 @@ from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS, running_failure, slow_start
+from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS, running_failures, slow_start
+from edgekube.server.health.cron_failures import of_cron_job
 from edgekube.server.health.image_failures import image_subject, with_pushes
 from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import (
@@ -38,6 +39,10 @@ from edgekube.server.health.scheduling_failures import ObservedCluster, scheduli
 
 ReplicaSet = apps_v1.ReplicaSet | core_v1.ReplicationController
 Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job | ReplicaSet
+FAILED_ATTEMPTS = 3
+"""A Job is reported after this many failed pods in a row, because its backoffLimit can take ten minutes."""
+INTERRUPTED = 130
+"""The exit code after Ctrl+C."""
 MAX_NODES = 100
 MAX_MESSAGE = 600
 """The maximum length of a message, in characters. It can hold the errors of several attempts."""
@@ -73,6 +78,13 @@ class ObservedWorkload(ObservedCluster):
         """The active pods, except those whose status may be stale because their node is not Ready."""
         return [pod for pod in self.active_pods if not outage_of(self.node_of(pod))]
 
+    @property
+    def cron_job(self) -> batch_v1.CronJob | None:
+        """The CronJob of a Job, if it has one."""
+        owners = self.owner.metadata.owner_references if self.owner else ()
+        name = next((each.name for each in owners if each.kind == "CronJob"), "")
+        return self.cron_jobs.get(Key(self.key.namespace, name))
+
     def node_of(self, pod: core_v1.Pod) -> core_v1.Node | None:
         """Return the node that a pod is bound to, if any."""
         return self.nodes.get(Key("", pod.spec.node_name))
@@ -102,27 +114,46 @@ class ObservedWorkload(ObservedCluster):
         return ready, len(active) if owner is None else owner.spec.replicas or 0
 
 
-def plan_problem(workload: ObservedWorkload) -> Problem | None:
-    """Return the most specific problem of a workload.
+def plan_problems(workload: ObservedWorkload) -> list[Problem]:
+    """Return one problem for each reason. A workload that is healthy or may still be starting has none."""
+    groups: dict[str, list[Problem]] = {}
+    for each in filter(None, (*_findings(workload), _termination_problem(workload))):
+        groups.setdefault(each.reason, []).append(each)
+    problems = [_completed(workload, group) for group in groups.values()]
+    cron_job = workload.cron_job
+    return of_cron_job(cron_job, problems) if cron_job else problems
 
-    Return None if the workload is healthy or may still be starting.
-    """
+
+def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
     owner = workload.owner
     if owner is not None and owner.metadata.deletion_timestamp:
-        found = _termination_problem(workload)
-    elif isinstance(owner, batch_v1.Job) and (failed := _job_condition(owner, "Failed")):
-        found = _job_failure(workload, owner, condition=failed)
+        return
+    if isinstance(owner, batch_v1.Job):
+        yield _job_failure(workload, owner)
+        if _job_condition(owner, "Failed"):
+            return
+    found = [
+        *(each for pod in workload.reachable_pods for each in _pod_problems(workload, pod)),
+        _pod_failure(workload),
+        _creation_problem(workload) or _missing_pods(workload),
+        _rollout_problem(workload),
+        _node_problem(workload),
+    ]
+    if failures := [each for each in found if each and each.severity != "Info"]:
+        yield from failures
     else:
-        found = (
-            _pod_failure(workload)
-            or _container_problem(workload)
-            or _creation_problem(workload)
-            or _rollout_problem(workload)
-            or _node_problem(workload)
-            or _termination_problem(workload)
-            or _waiting_problem(workload)
-        )
-    return _completed(workload, found) if found else None
+        yield _stalled_rollout(workload) or next(filter(None, found), None)
+
+
+def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]:
+    """Return why a pod has no node, why its containers fail, or else what it is waiting for."""
+    unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
+    found = running_failures(pod, now=workload.now) or [unplaced or _delay(workload, pod)]
+    return [
+        replace(_with_stall_note(workload, pod, failure=each), nodes=(pod.spec.node_name,))
+        for each in found
+        if each
+    ]
 
 
 def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
@@ -136,25 +167,16 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     status = rollout.status
     is_current = status.workload_generation == workload.owner.metadata.generation
     is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
-    if not is_current or is_aborted or status.phase not in {"RolledBack", "Blocked"}:
+    is_blocked = status.phase == "Blocked" or status.reason == "PolicyNotFound"
+    if not is_current or is_aborted or not (is_blocked or status.phase == "RolledBack"):
         return None
     return Problem(
-        reason="RolloutBlocked" if status.phase == "Blocked" else "RolloutRolledBack",
+        reason="RolloutBlocked" if is_blocked else "RolloutRolledBack",
         message=status.message,
         since=status.started_at or rollout.metadata.creation_timestamp,
         values={"rollout": rollout_name(workload.key.kind, workload.key.name)},
         nodes=tuple(node.name for node in status.nodes if node.state == "Failed"),
     )
-
-
-def _container_problem(workload: ObservedWorkload) -> Problem | None:
-    """Return a workload problem if its containers cannot be created or keep exiting."""
-    failing = [found for pod in workload.reachable_pods if (found := running_failure(pod, now=workload.now))]
-    if not failing:
-        return None
-    pushed = (each for each in workload.images if each.metadata.namespace == workload.key.namespace)
-    failure = _with_stall_note(workload, with_pushes(failing[0], pushed))
-    return replace(failure, nodes=tuple(each.values["node"] for each in failing))
 
 
 def _termination_problem(workload: ObservedWorkload) -> Problem | None:
@@ -181,27 +203,20 @@ def _termination_problem(workload: ObservedWorkload) -> Problem | None:
     return None
 
 
-def _waiting_problem(workload: ObservedWorkload) -> Problem | None:
-    """Return a problem if pods cannot be scheduled, or take too long to become ready or to be changed."""
-    if failure := _scheduling_failure(workload) or _missing_pods(workload):
-        return _with_stall_note(workload, failure)
-    delays = [found for pod in workload.reachable_pods if (found := _delay(workload, pod))]
-    failures = (_with_stall_note(workload, each) for each in delays if each.severity != "Info")
-    failure = next(failures, None) or _stalled_rollout(workload) or next(iter(delays), None)
-    nodes = tuple(each.values.get("node", "") for each in delays)
-    return replace(failure, nodes=nodes) if failure else None
-
-
-def _completed(workload: ObservedWorkload, problem: Problem) -> Problem:
-    """Add the subject, the possible causes, and the values that all problems of workloads have."""
+def _completed(workload: ObservedWorkload, alike: Sequence[Problem]) -> Problem:
+    """Combine the problems with one reason. Add the subject, the possible causes and the common values."""
     key = workload.key
+    problem = with_pushes(
+        alike[0], (each for each in workload.images if each.metadata.namespace == key.namespace)
+    )
     ready, desired = workload.counts()
     values = {**problem.values, "ready": str(ready), "desired": str(desired)}
     pod = values.pop("pod", "")
     values["target"] = f"pod/{pod}" if pod else f"{key.kind.lower()}/{key.name}"
-    names = tuple(sorted(set(filter(None, problem.nodes)))[:MAX_NODES])
+    names = tuple(sorted({name for each in alike for name in each.nodes if name})[:MAX_NODES])
     host = Subject.node(values.get("node", ""))
     causes = {
+        "DaemonSetWithoutNodes": (key,),
         "NodesUnavailable": (host,),
         NODE_NOT_READY: tuple(map(Subject.node, names)),
         "VolumeNodeUnavailable": (host,),
@@ -230,22 +245,18 @@ def _job_condition(job: batch_v1.Job, kind: str) -> batch_v1.JobCondition | None
     return next((each for each in job.status.conditions if (each.type, each.status) == (kind, "True")), None)
 
 
-def _job_failure(
-    workload: ObservedWorkload, job: batch_v1.Job, *, condition: batch_v1.JobCondition
-) -> Problem | None:
-    """Return the failure of a Job, unless a later run of its CronJob has succeeded."""
-    since = condition.last_transition_time
-    for owner in job.metadata.owner_references:
-        cron_job = (
-            workload.cron_jobs.get(Key(workload.key.namespace, owner.name))
-            if owner.kind == "CronJob"
-            else None
-        )
-        if cron_job is not None and cron_job.status.last_successful_time >= since:
-            return None
-    message = f"{condition.message.rstrip('.')}."
-    if condition.reason == "DeadlineExceeded":
-        return Problem(reason="DeadlineExceeded", message=message, since=since)
+def _job_failure(workload: ObservedWorkload, job: batch_v1.Job) -> Problem | None:
+    """Return a problem if a Job has failed, or if its pods keep failing."""
+    if condition := _job_condition(job, "Failed"):
+        since = condition.last_transition_time
+        message = f"{condition.message.rstrip('.')}."
+        if condition.reason == "DeadlineExceeded":
+            return Problem(reason="DeadlineExceeded", message=message, since=since)
+    elif workload.counts()[1] and _keeps_failing(workload, FAILED_ATTEMPTS * (job.spec.parallelism or 1)):
+        since = job.metadata.creation_timestamp
+        message = f"The pods of Job {job.metadata.name} keep failing."
+    else:
+        return None
     for pod in reversed(workload.pods):
         if container := _container_with_log(workload, pod):
             return Problem(
@@ -257,10 +268,27 @@ def _job_failure(
     return Problem(reason="Terminated", message=message, since=since)
 
 
+def _keeps_failing(workload: ObservedWorkload, count: int) -> bool:
+    """Return whether the last `count` pods have failed, and no current one has lasted much longer."""
+    ended = sorted(filter(_has_ended, workload.pods), key=_created_at)[-count:]
+    if sum(pod.status.phase == "Failed" for pod in ended) < count:
+        return False
+    stable_seconds = STARTUP_GRACE_SECONDS + _created_at(ended[-1]) - _created_at(ended[0])
+    return all(workload.now - _created_at(pod) < stable_seconds for pod in workload.active_pods)
+
+
+def _created_at(pod: core_v1.Pod) -> float:
+    return parse_time(pod.metadata.creation_timestamp)
+
+
 def _pod_failure(workload: ObservedWorkload) -> Problem | None:
     """Return why a pod without a controller is in the Failed phase, or None for other workloads."""
     pod = next(iter(workload.pods), None) if workload.key.kind == "Pod" else None
     if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
+        return None
+    # The user of an interactive pod has seen its end. A shell exits with the code of its last command.
+    exits = (each.state.terminated for each in pod.status.container_statuses if each.state)
+    if pod.spec.containers[0].stdin or any(each and each.exit_code == INTERRUPTED for each in exits):
         return None
     container = "" if pod.status.reason else _container_with_log(workload, pod)
     cause = "Failed" if container else "Terminated"
@@ -344,15 +372,13 @@ def _node_problem(workload: ObservedWorkload) -> Problem | None:
     )
 
 
-def _scheduling_failure(workload: ObservedWorkload) -> Problem | None:
-    pending = (pod for pod in workload.active_pods if not pod.spec.node_name)
-    return next(filter(None, (scheduling_failure(pod, workload) for pod in pending)), None)
+def _stall(workload: ObservedWorkload) -> apps_v1.DeploymentCondition | None:
+    conditions = workload.owner.status.conditions if isinstance(workload.owner, apps_v1.Deployment) else ()
+    return next((each for each in conditions if each.reason == "ProgressDeadlineExceeded"), None)
 
 
 def _stalled_rollout(workload: ObservedWorkload) -> Problem | None:
-    conditions = workload.owner.status.conditions if isinstance(workload.owner, apps_v1.Deployment) else ()
-    stall = next((each for each in conditions if each.reason == "ProgressDeadlineExceeded"), None)
-    if stall is None:
+    if (stall := _stall(workload)) is None:
         return None
     pod = next((each.metadata.name for each in workload.active_pods if not_ready_since(each)), "")
     return Problem(
@@ -360,13 +386,12 @@ def _stalled_rollout(workload: ObservedWorkload) -> Problem | None:
     )
 
 
-def _with_stall_note(workload: ObservedWorkload, failure: Problem) -> Problem:
+def _with_stall_note(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Problem) -> Problem:
     """Add to the failure of a pod that it holds up an update."""
-    name = failure.values.get("pod")
-    if any(pod.metadata.name == name and _blocks_update(workload, pod) for pod in workload.pods):
-        message = f"Pod {name} still has an earlier template. {failure.message}"
-        return restated(failure, "UpdateBlockedByPod", message, image="")
-    if _stalled_rollout(workload) is None:
+    if failure.severity != "Info" and _blocks_update(workload, pod):
+        message = f"Pod {pod.metadata.name} still has an earlier template. {failure.message}"
+        return restated(failure, "UpdateBlockedByPod", message, image="", pod=pod.metadata.name)
+    if _stall(workload) is None:
         return failure
     return replace(failure, message=f"The rollout has stalled. {failure.message}")
 
@@ -415,6 +440,4 @@ def _missing_pods(workload: ObservedWorkload) -> Problem | None:
         return None
     if workload.counts()[1]:
         return Problem(reason="FailedCreate", message="No pod has been created.", since=since)
-    if isinstance(owner, apps_v1.DaemonSet):
-        return selection_failure(owner.spec.template.spec, list(workload.nodes), since=since)
-    return None
+    return selection_failure(owner, list(workload.nodes)) if isinstance(owner, apps_v1.DaemonSet) else None

@@ -29,9 +29,10 @@ from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.check import Check
+from edgekube.server.health.cron_failures import first_open_run, run_failures
 from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import workload_of
-from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
+from edgekube.server.health.workload_plan import ObservedWorkload, plan_problems
 
 BATCH_SECONDS = 1.0
 """All changes to a workload within this time are combined into one diagnosis."""
@@ -59,7 +60,7 @@ def _key_of(subject: Subject) -> Key:
 @dataclass(frozen=True, slots=True)
 class _Diagnosis:
     metadata: meta_v1.ObjectMeta
-    problem: Problem
+    problems: Sequence[Problem]
 
 
 class WorkloadController:
@@ -71,6 +72,7 @@ class WorkloadController:
         self._diagnoses: ObjectCache[_Diagnosis] = ObjectCache()
         self._unchecked: set[Subject] = set()
         """The workloads that existed at the start and have not been diagnosed yet."""
+        self._open_runs: dict[Subject, str] = {}
         self._is_loaded = False
         self._clock = clock
         self._owners: Mapping[str, Lister[Any]] = {
@@ -107,6 +109,7 @@ class WorkloadController:
         ]
         pods.subscribe(self._pod_changed)
         self._rollouts.subscribe(self._rollout_changed)
+        self._cron_jobs.subscribe(partial(self._owner_changed, "CronJob"))
         for kind, cache in self._owners.items():
             cache.subscribe(partial(self._owner_changed, kind))
 
@@ -115,13 +118,16 @@ class WorkloadController:
         return Check(name="workloads", find=self._find, inputs=(self._diagnoses, self._images))
 
     def _find(self) -> Iterable[Problem]:
-        problems = [each.problem for each in self._diagnoses]
+        # Several Jobs and their CronJob can report the same problem. Prefer the newest one with a log.
+        found = (problem for each in self._diagnoses for problem in each.problems)
+        ordered = sorted(found, key=lambda each: (each.variant, each.since))
+        problems = {(each.reason, each.subject): each for each in ordered}.values()
         return (*problems, *misplaced_images(problems, self._images))
 
     def problem_of(self, workload: Subject) -> Problem | None:
-        """Return the latest diagnosis of a workload, even if it is silenced."""
+        """Return the most specific problem of a workload, even if it is silenced."""
         found = self._diagnoses.get(_key_of(workload))
-        return found.problem if found else None
+        return found.problems[0] if found else None
 
     async def run(self) -> None:
         """Check workloads for problems, such as failing pods, until canceled."""
@@ -155,24 +161,29 @@ class WorkloadController:
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
         )
-        problem: Problem | None = Problem(
-            reason="ChecksFailing", message="Its diagnosis has failed.", subject=key
-        )
+        problems = [Problem(reason="ChecksFailing", message="Its diagnosis has failed.", subject=key)]
         try:
-            problem = plan_problem(workload)
+            problems = self._check_runs(key) if key.kind == "CronJob" else plan_problems(workload)
         finally:
             self._unchecked.discard(key)
-            self._record(key, problem)
-        return RECHECK_SECONDS if problem or not workload.is_settled() else None
+            self._record(key, problems)
+        return RECHECK_SECONDS if problems or not workload.is_settled() else None
 
-    def _record(self, subject: Subject, problem: Problem | None) -> None:
+    def _check_runs(self, key: Subject) -> list[Problem]:
+        owner = self._cron_jobs.get(Key(key.namespace, key.name))
+        previous = self._open_runs.pop(key, "")
+        if owner is None or not (run := first_open_run(owner, previous)):
+            return []
+        self._open_runs[key] = run
+        return run_failures(owner, run)
+
+    def _record(self, subject: Subject, problems: Sequence[Problem]) -> None:
         key = _key_of(subject)
-        if problem is None:
+        diagnosis = _Diagnosis(meta_v1.ObjectMeta(namespace=key.namespace, name=key.name), problems)
+        if not problems:
             self._diagnoses.delete(key)
-        elif problem != self.problem_of(subject):
-            self._diagnoses.set(
-                _Diagnosis(meta_v1.ObjectMeta(namespace=key.namespace, name=key.name), problem)
-            )
+        elif diagnosis != self._diagnoses.get(key):
+            self._diagnoses.set(diagnosis)
         if not self._unchecked:
             self._diagnoses.synced.set()
 

@@ -3,6 +3,20 @@
 These tables relate problems that are found independently. Code that knows the cause sets `Problem.caused_by`.
 """
 
+NOT_READY_CAUSES = frozenset({"RuntimeFailing", "PodmanNotStarting", "PodNetworkSetupFailed"})
+"""The problems of an agent that make its node NotReady."""
+NODE_OUTAGES = NOT_READY_CAUSES | {"Offline", "ExpectedOffline", "ZoneOffline", "Stopped", "NotReady"}
+NODE_TAINTS = {"DiskPressure", "MemoryPressure", "PIDPressure", "NetworkUnavailable", "ReadonlyFilesystem"}
+"""The problems that only keep new pods off a node."""
+WITHOUT_EFFECTS = {
+    "RolloutRolledBack",
+    "RolloutBlocked",
+    "UpdateNotApplied",
+    "UpdateDownloading",
+    "AnnotationIgnored",
+    "CronJobFailing",
+}
+"""The problems that leave the current pods of a workload running, and therefore explain nothing else."""
 _FAILED_WRITES = ("DiskNotWritable", "DesiredStateNotSaved", "CredentialsNotRestored", "ImageStoreFailing")
 ON_SAME_MACHINE = {
     "ServiceStopped": ("NotStarted", "ApiNotReady"),

@@ -1,8 +1,6 @@
 """The problems of workloads whose pods are rejected, do not start or do not keep running."""
 
-from edgekube.lib.problems.entry import (
-    Entry,
-)
+from edgekube.lib.problems.entry import Entry, Fix
 
 ENTRIES = {
     "SecretMissing": Entry(
@@ -223,6 +221,19 @@ ENTRIES = {
         "must still run. Read the log of the container that failed:",
         command="kubectl -n {namespace} logs {target} -c {container}",
         docs="pods.md#a-job-or-a-pod-has-failed",
+    ),
+    "CronJobFailing": Entry(
+        summary="does not complete its runs",
+        remedy="Find out why its Jobs fail or take too long. The next successful run ends the problem. Show "
+        "its events:",
+        command="kubectl -n {namespace} describe cronjob/{name}",
+        docs="pods.md#a-job-or-a-pod-has-failed",
+        variants={
+            "Log": Fix(
+                "Fix the error in the log. The next successful run ends the problem. Read the log:",
+                "kubectl -n {namespace} logs {target} -c {container}",
+            )
+        },
     ),
     "DeadlineExceeded": Entry(
         summary="ran longer than its deadline",

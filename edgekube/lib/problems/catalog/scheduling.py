@@ -43,6 +43,12 @@ ENTRIES = {
         command="kubectl get nodes --show-labels",
         docs="pods.md#a-workload-has-no-pods",
     ),
+    "ServiceWithoutNodes": Entry(
+        summary="runs on no node, so its Service is unreachable",
+        remedy="Correct its node selection or its tolerations, or add the label to a node. List the labels:",
+        command="kubectl get nodes --show-labels",
+        docs="pods.md#a-workload-has-no-pods",
+    ),
     "InsufficientCPU": Entry(
         summary="requests more CPU than any node has free",
         remedy="Lower the pod's CPU request, remove other pods, or add a node. Show what the pod requests:",

@@ -14,6 +14,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informers
+from edgekube.lib.clock import format_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.checks.services import check_service
@@ -80,6 +81,16 @@ def deployment(**meta):
     return obj(
         "Deployment", meta, spec={"replicas": 0, "selector": {"matchLabels": WEB}, "template": TEMPLATE}
     )
+
+
+def daemon_set(ring):
+    template = {**TEMPLATE, "spec": {"containers": CONTAINERS, "nodeSelector": {"ring": ring}}}
+    return obj("DaemonSet", spec={"selector": {"matchLabels": WEB}, "template": template})
+
+
+def busy_cron_job(seconds):
+    status = {"active": [{"name": "web-1"}], "lastScheduleTime": format_time(time.time() + 600 - seconds)}
+    return {**cron_job(concurrencyPolicy="Forbid"), "status": status}
 
 
 def paused(updated):
@@ -274,6 +285,9 @@ CASES = {
     "at-ingress-address": ("PortTaken", "192.0.2.1", pod(), load_balancer("192.0.2.1")),
     "at-own-address": ("", "", pod(), load_balancer("192.0.2.50")),
     "overdue": ("CronJobNotRunning", "has not started", cron_job()),
+    "no-node": ("ServiceWithoutNodes", "ring=canary?", daemon_set("canery"), service()),
+    "has-node": ("", "", daemon_set("canary"), service()),
+    "optional-daemon": ("", "", daemon_set("gpu"), service(meta=HELM)),
     "wave": ("WaveSelectsNoNode", "wave a", waves("canery")),
     "misspelled": (
         "AnnotationIgnored",
@@ -358,6 +372,17 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
     await cluster.client.delete(*cluster.locate("Service", "lb-address"))
     assert patched == {"typo", "chart-typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
     assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
+
+
+async def test_one_wrong_port_does_not_hide_another(cluster):
+    await cluster.create(pod(), service(80, "htpp", "metrics"))
+    assert await cluster.reasons() == ["ServicePortClosed", "ServiceTargetPortWrong"]
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(200, []), (900, ["CronJobNotRunning"])])
+async def test_job_may_block_only_ten_runs_of_its_cron_job(cluster, seconds, expected):
+    await cluster.create(busy_cron_job(seconds))
+    assert await cluster.reasons() == expected
 
 
 async def test_ingresses_without_a_proxy_have_one_cause(cluster):

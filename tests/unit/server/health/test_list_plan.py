@@ -1,7 +1,10 @@
 """Tests how findings are folded, grouped, limited and silenced."""
 
+import pytest
+
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.problems.catalog.effects import ON_ANY_OBJECT, ON_SAME_MACHINE
 from edgekube.server.health.list_plan import plan_list
 
 PI = Subject.node("pi")
@@ -42,6 +45,37 @@ def test_neither_a_warning_nor_a_cycle_hides_a_failure():
     assert len(plan_list([problem("A", WEB, SERVICE), problem("B", SERVICE, WEB)]).shown) == 1
 
 
+@pytest.mark.parametrize(
+    ("reason", "subject"),
+    [
+        ("PortNotPublished", PI),
+        ("MemoryPressure", PI),
+        ("RolloutRolledBack", WEB),
+        ("UpdateDownloading", WEB),
+    ],
+)
+def test_problem_that_stops_no_pod_hides_nothing(reason, subject):
+    assert len(plan_list([problem(reason, subject), problem("ObjectNotReady", SERVICE, subject)]).shown) == 2
+
+
+def test_only_failures_are_likely_causes():
+    assert not [each for each in ON_SAME_MACHINE | ON_ANY_OBJECT if problem(each, PI).severity != "Critical"]
+
+
+def test_silence_of_a_likely_cause_does_not_cover_the_effect():
+    found = [problem("Failed", WEB), problem("ObjectNotReady", SERVICE, WEB)]
+    assert shown(plan_list(found)) == [("Failed", (SERVICE,))]
+    assert shown(plan_list(found, {"shop/deployment.web.failed"})) == [("ObjectNotReady", ())]
+
+
+def test_effect_is_silenced_in_its_namespace_only_if_all_its_nodes_are():
+    other = Subject.node("b")
+    found = [problem("NodeNotReady", WEB, PI, other), problem("Offline", PI), problem("Offline", other)]
+    silences = ["kube-system/node.pi.offline", "kube-system/node.b.offline"]
+    assert is_healthy(plan_list(found, silences).within("shop"))
+    assert not is_healthy(plan_list(found, silences[:1]).within("shop"))
+
+
 def test_three_nodes_or_a_zone_form_one_entry_without_the_silenced_nodes():
     offline = [problem("Offline", Subject.node(name)) for name in "abc"]
     assert [each.summary for each in plan_list(offline).shown] == ["Each of 3 nodes is offline: a, b, c."]
@@ -80,5 +114,9 @@ def test_webhook_without_a_service_explains_the_workloads_that_it_blocks():
 
 
 def test_effect_is_not_attributed_to_an_unrelated_failure_of_its_node():
-    found = [problem("PortNotPublished", PI), problem("MemoryPressure", PI), EFFECTS[0]]
+    found = [
+        problem("PortNotPublished", PI),
+        problem("MemoryPressure", PI),
+        problem("NodesUnavailable", WEB, PI),
+    ]
     assert dict(shown(plan_list(found))) == {"PortNotPublished": (), "MemoryPressure": (WEB,)}

@@ -197,7 +197,9 @@ def test_every_filter_of_the_scheduler_has_a_case():
 
 def test_message_suggests_a_similar_label():
     failure = diagnose(
-        pod(nodeSelector={"room": "bran"}), [node("a", labels={"room": "barn"})], message="0/1"
+        pod(nodeSelector={"room": "bran"}),
+        [node("a", labels={"room": "barn", "roof": "bran"})],
+        message="0/1",
     )
     assert failure.message.endswith("did you mean room=barn?")
 

@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+from collections import defaultdict
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -11,17 +13,19 @@ import yaml
 from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.pushed_images import PushedImage, PushedImageSpec
 from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
 from edgekube.cli import main
+from edgekube.client.control.index import Index
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib import pki
 from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Subject
 from edgekube.server.health import boards, workloads
 from edgekube.server.health.image_failures import misplaced_images
-from edgekube.server.health.workload_plan import ObservedWorkload, plan_problem
+from edgekube.server.health.workload_plan import ObservedWorkload, plan_problems
 from tests.support.kubeconfig import write_kubeconfig
 from tests.support.pods import pod_manifest
 
@@ -116,7 +120,16 @@ def deployment(*conditions):
     return msgspec.convert(tree, apps_v1.Deployment)
 
 
-def diagnose(
+def diagnose(*pods, **options):
+    (problem,) = diagnose_all(*pods, **options) or [None]
+    return problem
+
+
+def reasons(*pods, **options):
+    return {each.reason for each in diagnose_all(*pods, **options)}
+
+
+def diagnose_all(
     *pods,
     owner=None,
     node_ready="True",
@@ -127,8 +140,10 @@ def diagnose(
     images=(),
     sets=(),
     cause="",
+    rollout=None,
+    is_bare=False,
 ):
-    owner = owner or deployment()
+    owner = None if is_bare else owner or deployment()
     node = {
         "metadata": {
             "name": "n1",
@@ -147,7 +162,8 @@ def diagnose(
         for reason, text in events
     ]
     seen = ObservedWorkload(
-        key=Subject(type(owner).__name__, "shop", "web"),
+        key=Subject("Pod" if is_bare else type(owner).__name__, "shop", "web"),
+        rollout=rollout,
         owner=owner,
         pods=msgspec.convert(pods, list[core_v1.Pod]),
         nodes=ObjectCache([msgspec.convert(node, core_v1.Node)]),
@@ -160,7 +176,7 @@ def diagnose(
         warnings=lambda _uid: warnings,
         now=NOW,
     )
-    return plan_problem(seen)
+    return plan_problems(seen)
 
 
 PROBE = {"tcpSocket": {"port": 81}}
@@ -390,6 +406,95 @@ def test_dashboard_reports_a_failed_job_until_a_later_run_of_its_cron_job_succee
         "status": {"lastSuccessfulTime": format_time(NOW - succeeded_ago)},
     }
     assert bool(diagnose(owner=msgspec.convert(job, batch_v1.Job), cron_jobs=[cron_job])) is is_reported
+
+
+def rollout(phase, reason=""):
+    owner = deployment()
+    owner = msgspec.structs.replace(
+        owner, metadata=msgspec.convert(META | {"generation": 1}, meta_v1.ObjectMeta)
+    )
+    status = {"phase": phase, "reason": reason, "revision": "2", "workloadGeneration": 1}
+    return {"owner": owner, "rollout": msgspec.convert({"metadata": META, "status": status}, StagedRollout)}
+
+
+def test_independent_problems_of_a_workload_are_all_reported():
+    unready = pod(ago=70, state=running(70), started=True, spec={"readinessProbe": PROBE})
+    assert reasons(unready, **rollout("RolledBack")) == {"ProbeFailed", "RolloutRolledBack"}
+    pods = [pod(state=waiting(each)) for each in ("ErrImagePull", "CrashLoopBackOff")]
+    both = {"ImagePullFailed", "CrashLoopBackOff"}
+    assert reasons(*pods, unready, unschedulable("0/1")) == {*both, "ProbeFailed", "Unschedulable"}
+    pods[0]["spec"]["containers"].append({"name": "side"})
+    pods[0]["status"]["containerStatuses"].append(
+        pods[1]["status"]["containerStatuses"][0] | {"name": "side"}
+    )
+    assert reasons(pods[0]) == both
+
+
+def test_missing_rollout_policy_is_reported_before_the_next_update():
+    assert reasons(pod(ready=True), **rollout("Complete", "PolicyNotFound")) == {"RolloutBlocked"}
+    assert not reasons(pod(ready=True), **rollout("Complete", "Paused"))
+
+
+def ended(phase="Failed", code=1, **options):
+    tree = pod(state=exited(code=code), containerID="1", **options)
+    tree["status"]["phase"] = phase
+    return tree
+
+
+def test_end_of_an_interactive_pod_is_no_failure():
+    assert reasons(ended(), is_bare=True) == {"Failed"}
+    assert not reasons(ended(spec={"stdin": True}), is_bare=True)
+    assert not reasons(ended(code=130), is_bare=True)
+
+
+def test_job_is_reported_after_three_failed_attempts_until_one_works():
+    job = workload(batch_v1.Job)
+    attempts = [ended(ago=ago) for ago in (300, 290, 270)]
+    assert reasons(*attempts, pod(ago=5, ready=True), owner=job) == {"Failed"}
+    assert not reasons(*attempts[1:], owner=job)
+    assert not reasons(*attempts, ended("Succeeded"), owner=job)
+    assert not reasons(*attempts, pod(ago=230, ready=True), owner=job)
+
+
+CRON_JOB = {"metadata": META, "spec": {"schedule": "* * * * *", "jobTemplate": {"spec": TEMPLATE}}}
+
+
+@pytest.mark.parametrize("pods", [[ended()] * 3, [pod(state=waiting("CrashLoopBackOff"))]])
+def test_cron_job_is_the_subject_of_a_failing_run(pods):
+    owners = [{"apiVersion": "batch/v1", "kind": "CronJob", "name": "web", "uid": "1"}]
+    job = msgspec.convert({"metadata": META | {"ownerReferences": owners}, "spec": TEMPLATE}, batch_v1.Job)
+    problem = diagnose(*pods, owner=job, cron_jobs=[CRON_JOB])
+    assert (problem.reason, problem.subject.kind) == ("CronJobFailing", "CronJob")
+    assert "logs pod/web-1" in problem.command
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param(
+            [(1, [1], 0, False), (1, [], 0, True), (2, [2], 0, True), (2, [], 2, False)], id="no-history"
+        ),
+        pytest.param([(1, [1], 0, False), (2, [2], 0, True), (3, [3], 2, False)], id="replaced"),
+        pytest.param([(1, [1], 0, False), (2, [1, 2], 0, False), (70, [1, 70], 0, True)], id="piling-up"),
+        pytest.param([(1, [], 1, False), (500, [500], 1, False)], id="resumed"),
+    ],
+)
+async def test_cron_job_fails_from_an_unsuccessful_run_until_the_next_success(steps):
+    caches = defaultdict(ObjectCache)
+    informers = SimpleNamespace(
+        of=lambda resource, **_: caches[resource.kind],
+        index=lambda resource, keys: Index(caches[resource.kind], keys),
+    )
+    controller = workloads.WorkloadController(informers, clock=lambda: NOW)
+    for minute, active, succeeded, is_failing in steps:
+        status = {
+            "lastScheduleTime": format_time(60 * minute),
+            "lastSuccessfulTime": format_time(60 * succeeded + 5),
+            "active": [{"name": f"web-{each}"} for each in active],
+        }
+        caches["CronJob"].set(msgspec.convert(CRON_JOB | {"status": status}, batch_v1.CronJob))
+        await controller.reconcile(Subject("CronJob", "shop", "web"))
+        assert [each.reason for each in controller.check().find()] == ["CronJobFailing"] * is_failing
 
 
 @pytest.fixture

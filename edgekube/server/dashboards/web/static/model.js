@@ -81,7 +81,8 @@ function workloadsOf(sources, boards, problems) {
   };
   for (const board of boards) for (const run of board.workloads) count(run, !run.unreadyPod && !board.isOffline).runs.push({ board, run });
   for (const pod of sources.pods.all.filter(({ spec }) => !spec.nodeName)) count(ownerOf(pod), false).pending.push(pod);
-  for (const problem of problems) (found.get(problem.id) || count(problem, false)).problem = problem;
+  const urgency = (p) => (p.isSilenced ? 0 : p.level === "critical" ? 2 : 1);
+  for (const problem of [...problems].sort((a, b) => urgency(a) - urgency(b))) (found.get(problem.id) || count(problem, false)).problem = problem;
   for (const w of found.values()) for (const { run } of w.runs) run.problem = w.problem;
   return [...found.values()].sort((a, b) => !a.problem - !b.problem || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
