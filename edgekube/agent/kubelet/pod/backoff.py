@@ -12,6 +12,7 @@ from edgekube.agent.kubelet.pod.state import Restart
 INITIAL_DELAY_SECONDS = 10.0
 MAX_DELAY_SECONDS = 300.0
 RESET_AFTER_SECONDS = 2 * MAX_DELAY_SECONDS
+FORGET_AFTER_SECONDS = 24 * 3600.0
 
 
 def retry_at(restart: Restart | None, exited_at: float) -> float:
@@ -28,6 +29,7 @@ def after_restart(restart: Restart | None, exited_at: float, *, now: float) -> R
         restart: The previous back-off state, or None before the first restart.
         exited_at: The time at which the container exited, in seconds on the same clock as `now`.
     """
-    if restart is None or exited_at - restart.since > RESET_AFTER_SECONDS:
+    if restart is None or exited_at - restart.since > FORGET_AFTER_SECONDS:
         return Restart(INITIAL_DELAY_SECONDS, now)
-    return Restart(min(restart.delay * 2, MAX_DELAY_SECONDS), now)
+    delay = restart.delay * 2 if retry_at(restart, exited_at) else INITIAL_DELAY_SECONDS
+    return Restart(min(delay, MAX_DELAY_SECONDS), now, restart.count + 1)

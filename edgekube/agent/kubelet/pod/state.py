@@ -36,10 +36,12 @@ class Restart:
     """A container's crash back-off state.
 
     `delay` is the time to wait after an exit, in seconds. `since` is the time at which the delay was set.
+    `count` is the number of restarts since the container last ran for a day.
     """
 
     delay: float
     since: float
+    count: int = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -218,6 +218,9 @@ def _exit_cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
     restart = state.restarts.get(view.name)
     is_repeated = restart is not None and restart.delay > backoff.INITIAL_DELAY_SECONDS
     last = view.current if view.exited else view.previous
+    # Rare crashes do not raise the delay. The first of the counted restarts can be due to a reboot.
+    if restart and restart.count >= 3 and last and (last.exit_code or last.id in state.exit_causes):
+        is_repeated = True
     if last is None or not (view.exited or is_repeated):
         return "", ""
     cause, message = state.exit_causes.get(last.id, ("", ""))

@@ -72,6 +72,15 @@ async def test_only_a_repeated_exit_is_reported_for_a_running_container(harness,
         harness.machine.end(harness.containers()[-1].id, 1)
 
 
+@pytest.mark.parametrize(("code", "last"), [(1, "CrashLoopBackOff"), (0, "")])
+async def test_third_crash_is_reported_although_the_back_off_was_reset(harness, pod_factory, code, last):
+    start(harness, pod_factory)
+    for expected in ("", "", "", last):
+        await asyncio.sleep(620)
+        assert cause(harness) == expected
+        harness.machine.end(harness.containers()[-1].id, code)
+
+
 async def test_slow_pull_is_reported_until_the_container_runs(harness, pod_factory, monkeypatch):
     async def pull(_self, image, _credentials, **_options):
         await asyncio.sleep(100)
