@@ -11,6 +11,7 @@ import msgspec
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
 from edgekube.api.helpers.rollouts import Workload, remaining_work, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
+from edgekube.api.types.apps_v1 import DaemonSetStatus
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
@@ -151,7 +152,9 @@ def state_of(target: workloads.Target) -> tuple[str, str]:
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."
     if not (remaining := remaining_work(workload)):
-        return "Complete", "The pods are updated and ready."
+        status = workload.status
+        ready = status.number_ready if isinstance(status, DaemonSetStatus) else status.ready_replicas
+        return "Complete", "The pods are updated and ready." if ready else "The workload has no pods."
     if any(each.reason == "ProgressDeadlineExceeded" for each in workload.status.conditions):
         return "Failed", f"The progress deadline has passed. {remaining} To see why, run: edgekube status"
     obstacle = rollout_obstacle(workload)
