@@ -277,3 +277,11 @@ def _cross_boundary(boundary: datetime, now: float, sign: int) -> float:
         # If a clock change skips midnight, the timestamp of that midnight is at or after the change.
         return instant if instant > now else now + MINUTE
     return min(instant, now) - MINUTE
+
+
+def job_name(cron_job: str, due: float) -> str:
+    """Return the name of the Job for the run that is scheduled at Unix time `due`.
+
+    The name depends only on the CronJob and that time, so no run can start twice.
+    """
+    return f"{cron_job}-{int(due // 60)}"

@@ -8,12 +8,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from edgekube.api.cron import job_name
 from edgekube.api.edge.offline_pods import pinned_node
 from edgekube.api.types import batch_v1
 from edgekube.client.control.events import subject_of
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.controllers.cronjob.plan import job_name
 
 MAX_OVERLAP_SECONDS = 3600.0
 """The longest time for which a Job may overlap or delay later runs of its CronJob."""
@@ -50,7 +50,7 @@ def run_failures(owner: batch_v1.CronJob, run: str) -> list[Problem]:
     # A Job without a time to live can be deleted before its success is recorded.
     if job is None or job.ttl_seconds_after_finished == 0:
         return []
-    name = job_name(owner, parse_time(run))
+    name = job_name(owner.metadata.name, parse_time(run))
     if all(each.name != name for each in owner.status.active):
         message = f"Job {name} has failed, or was replaced or deleted. No run has succeeded since."
     elif parse_time(owner.status.last_schedule_time) - parse_time(run) > MAX_OVERLAP_SECONDS:

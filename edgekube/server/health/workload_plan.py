@@ -148,7 +148,7 @@ def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
 def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]:
     """Return why a pod has no node, why its containers fail, or else what it is waiting for."""
     unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
-    found = running_failures(pod, now=workload.now) or [unplaced or _delay(workload, pod)]
+    found = running_failures(pod, now=workload.now) or (unplaced or _delay(workload, pod),)
     return [
         replace(_with_stall_note(workload, pod, failure=each), nodes=(pod.spec.node_name,))
         for each in found

@@ -21,7 +21,7 @@ from edgekube.server.controllers.controller_refs import (
     owner_keys,
     owner_or_namespace,
 )
-from edgekube.server.controllers.cronjob.plan import Plan, job_name, plan, with_started_job
+from edgekube.server.controllers.cronjob.plan import Plan, plan, with_started_job
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pod_creation import reporting_refusal
 
@@ -90,7 +90,7 @@ class CronJobReconciler:
                 self._events.normal(owner, "SuccessfulCreate", f"Created job: {job.metadata.name}")
             except AlreadyExists:
                 # Either the cache is stale, or a Job with a different owner has this name.
-                name = Key(owner.metadata.namespace, job_name(owner, planned.start))
+                name = Key(owner.metadata.namespace, cron.job_name(owner.metadata.name, planned.start))
                 existing = await self._job_writer.get_live(name)
                 if existing is None or not is_controlled_by(existing, owner):
                     raise
@@ -114,7 +114,7 @@ def _new_job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.
     when = datetime.fromtimestamp(due, zone).isoformat().replace("+00:00", "Z")
     return batch_v1.Job(
         metadata=meta_v1.ObjectMeta(
-            name=job_name(owner, due),
+            name=cron.job_name(owner.metadata.name, due),
             namespace=owner.metadata.namespace,
             labels=meta.labels,
             annotations={**meta.annotations, SCHEDULED_TIMESTAMP: when},

@@ -84,14 +84,6 @@ def finished_condition(job: batch_v1.Job) -> str:
     )
 
 
-def job_name(owner: batch_v1.CronJob, due: float) -> str:
-    """Return the name of the Job for the run that is scheduled at Unix time `due`.
-
-    The name depends only on the CronJob and that time, so no run can start twice.
-    """
-    return f"{owner.metadata.name}-{int(due // 60)}"
-
-
 def with_started_job(status: batch_v1.CronJobStatus, job: batch_v1.Job, due: float) -> batch_v1.CronJobStatus:
     """Return a CronJob's status updated for a Job that has just been created.
 
@@ -116,7 +108,9 @@ def _plan_run(
     deadline = owner.spec.starting_deadline_seconds
     policy = owner.spec.concurrency_policy
     running = [job for job in jobs if not finished_condition(job) and not job.metadata.deletion_timestamp]
-    existing = next((job for job in jobs if job.metadata.name == job_name(owner, due)), None)
+    existing = next(
+        (job for job in jobs if job.metadata.name == cron.job_name(owner.metadata.name, due)), None
+    )
     if existing is not None:
         # The server stopped after creating the Job and before writing the status.
         return replace(

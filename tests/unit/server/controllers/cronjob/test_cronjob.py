@@ -5,12 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.cron import job_name
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import batch_v1, core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.server.controllers.context import ControllerOptions
-from edgekube.server.controllers.cronjob.plan import job_name, plan, with_started_job
+from edgekube.server.controllers.cronjob.plan import plan, with_started_job
 
 NOW = parse_time("2026-11-23T10:30:20Z")
 HOURLY = "0 * * * *"
@@ -41,7 +42,7 @@ def cron_job(make, *, last=None, created=NOW - 86400, active=(), schedule=HOURLY
 def job(make, owner, due, *, condition_type="", ended=None):
     conditions = (batch_v1.JobCondition(type=condition_type, status="True"),) if condition_type else ()
     return batch_v1.Job(
-        metadata=make.meta(job_name(owner, due), owner=owner, created=due),
+        metadata=make.meta(job_name(owner.metadata.name, due), owner=owner, created=due),
         spec=owner.spec.job_template.spec,
         status=batch_v1.JobStatus(
             conditions=conditions,
