@@ -76,6 +76,7 @@ class Administration:
         """Test the destination, and return its master key. An empty one gets the current backup key."""
         stored = self._settings.stored()
         async with run_rclone(configuration.destination) as files:
+            await files.check_writable()
             is_in_use = stored.destination.url == files.url and await files.names(RECORDS)
             key = configuration.key or (stored.key if is_in_use else self._snapshots.key())
             key = await master_key(files, key)

@@ -8,7 +8,6 @@ Each snapshot is also encrypted with the backup key of its time, so an earlier k
 import asyncio
 import hmac
 import json
-import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
@@ -47,10 +46,7 @@ class Repositories:
         return Repository(self.files, volume, key=self._key, restic_slot=self._restic_slot)
 
     async def prepare(self) -> None:
-        """Check that the destination is writable and that the key fits, or start using an empty one."""
-        probe = f"write-test-{secrets.token_hex(4)}"
-        await self.files.write(probe, b"edgekube")
-        await self.files.delete(probe)
+        """Check that the key fits, or start using an empty destination."""
         try:
             await self.server.check_key()
         except ResticFailed:

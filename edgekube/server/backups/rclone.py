@@ -266,6 +266,12 @@ class Rclone:
         async with self.request("DELETE", path, missing_ok=missing_ok):
             pass
 
+    async def check_writable(self) -> None:
+        """Create and delete a file. Unlike a failed listing, a failed write always reveals its cause."""
+        probe = f"write-test-{secrets.token_hex(4)}"
+        await self.write(probe, b"edgekube")
+        await self.delete(probe)
+
     async def sync(self) -> None:
         """Flush a local destination to its disk, which rclone does not do."""
         if self.url.startswith("/"):
