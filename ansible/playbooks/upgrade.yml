@@ -32,7 +32,7 @@
 
     - name: Save a snapshot on each server
       edgekube.fleet.command:
-        argv: [edgekube, backup, export, before-upgrade.snapshot, --kubeconfig=admin.kubeconfig]
+        argv: [edgekube, backup, export, --yes, before-upgrade.snapshot, --kubeconfig=admin.kubeconfig]
         chdir: "{{ ansible_facts.edgekube.data_dir }}/server"
       when: ansible_facts.edgekube.server_is_running and ansible_facts.edgekube.version != edgekube_files.version
       changed_when: true

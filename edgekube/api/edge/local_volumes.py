@@ -14,6 +14,8 @@ import msgspec
 from edgekube.api.types import meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
+MAX_SET_ASIDE_PATHS = 20
+"""A node that has more such directories reports their parent, because the size of a report is limited."""
 ARCHIVE_SUBRESOURCE = "archive"
 """A WebSocket with the protocol of `kubectl exec`, whose standard output is a tar archive of the volume.
 
@@ -189,8 +191,8 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The reason why the node has not completed the work of its role."""
     used_bytes: int | None = None
     """The approximate size of the data."""
-    set_aside_path: str = ""
-    """The directory with data that the node has set aside, if there is any."""
+    set_aside_paths: tuple[str, ...] = ()
+    """The directories with data that the node has set aside, oldest first."""
     has_copy: bool = False
     """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
     handover: str = ""

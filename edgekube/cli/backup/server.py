@@ -25,6 +25,7 @@ from edgekube.cli.backup.catalog import (
 from edgekube.cli.backup.configure import KEY_REMINDER, read_configuration
 from edgekube.cli.backup.destination import add_destination_options, read_destination, read_secret
 from edgekube.cli.commands import BY_NAME, build_parser
+from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine.server_directory import add_server_directory, server_directory
 from edgekube.cli.parsing import UsageError, describe
@@ -53,6 +54,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
         """,
     )
     parser.add_argument("file", type=Path, help="the file to write, in an existing directory")
+    add_yes(parser)
 
 
 def add_sources(parser: argparse.ArgumentParser) -> None:
@@ -148,6 +150,8 @@ def run_export(options: argparse.Namespace) -> None:
         )
     if file.is_dir():
         raise UsageError(f"{file} is a folder. Specify a file name")
+    if file.exists():
+        confirm(options, f"The file {file} exists and will be replaced.")
     with open_backup_session(options) as session, Progress("Downloading the snapshot"):
         data = session.client.request("GET", SERVER_BACKUP_PATH)
     with Progress(f"Writing {file}"):

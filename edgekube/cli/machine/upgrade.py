@@ -122,7 +122,7 @@ def _save_snapshot() -> None:
     paths = ServerPaths(installed.data_dir / SERVER)
     file = paths.root / SNAPSHOT
     try:
-        output_of((*program(sudo=True), "backup", "export", file, f"--kubeconfig={paths.kubeconfig}"))
+        output_of((*program(sudo=True), "backup", "export", "-y", file, f"--kubeconfig={paths.kubeconfig}"))
     except ProvisionError as error:
         raise ProvisionError(f"{error}\nTo upgrade without a snapshot, add --no-snapshot") from error
     print(f"Saved the snapshot {file}.")

@@ -107,6 +107,8 @@ def pack(directory: Path, write: Write, *, owner: tuple[int, int] | None) -> Non
 
     def with_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid, member.gid = owner or (member.uid, member.gid)
+        if member.name == ".":
+            member.mode |= 0o777  # As in a new volume. An exported directory would lock the app out.
         return member
 
     pipe = cast("IO[bytes]", _Pipe(iter(()), write))

@@ -78,7 +78,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "path",
         metavar="PATH",
-        help="a `.tar`, `.tar.gz` or `.tgz` file, a new directory, or `-` for standard output",
+        help="a new `.tar`, `.tar.gz` or `.tgz` file, a new directory, or `-` for standard output",
     )
 
 
@@ -210,4 +210,5 @@ def _save(blocks: Iterator[bytes], path: Path) -> None:
                 archives.copy_archive(blocks, file.write)
         else:
             archives.unpack(blocks, unfinished)
+            unfinished.chmod(0o700)
         unfinished.replace(path)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from edgekube.api.edge.local_volumes import (
+    MAX_SET_ASIDE_PATHS,
     LocalVolume,
     StandbyCopy,
     VolumeBackupStatus,
@@ -63,9 +64,10 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         copies=tuple(_copies(volume, report, online=online)),
         backup_time=_valid_time(volume.status.backup.time) if volume.status.backup else "",
         set_aside=tuple(
-            f"{each.node}:{printable(each.set_aside_path, MAX_MESSAGE)}"
+            f"{each.node}:{printable(path, MAX_MESSAGE)}"
             for each in volume.status.nodes
-            if each.set_aside_path and each.node in online
+            if each.node in online
+            for path in each.set_aside_paths[:MAX_SET_ASIDE_PATHS]
         ),
     )
     messages = dict(_data_problems(volume, summary, report=report))

@@ -203,12 +203,12 @@ def test_fenced_pod_fails_over_and_the_returning_node_sets_its_data_aside(cluste
 
     def set_aside():
         reports = [
-            each for each in writer.reports() if "setAsidePath" in each and each.get("state") == "Ready"
+            each for each in writer.reports() if each.get("setAsidePaths") and each.get("state") == "Ready"
         ]
         return reports if len(reports) == len(CLAIMS) else None
 
     for report in writer.wait(set_aside, "the old node is the standby"):
-        assert Path(report["setAsidePath"], "lines").read_text().splitlines() == writer.old_lines(
+        assert Path(report["setAsidePaths"][-1], "lines").read_text().splitlines() == writer.old_lines(
             writer.written()
         )
     writer.assert_failover()

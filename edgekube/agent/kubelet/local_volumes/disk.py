@@ -20,6 +20,7 @@ import msgspec
 
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.agent.kubelet.volumes.base import private_dir_of
+from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import (
@@ -68,8 +69,7 @@ class DiskState:
     """Whether a complete standby copy exists."""
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
-    set_aside_path: str = ""
-    """All data that was set aside. Several directories are written as in a shell: `set-aside/{1,2}`."""
+    set_aside_paths: tuple[str, ...] = ()
     unmounted: Path | None = None
     """The mount point of the volume's disk, if that disk is not mounted."""
 
@@ -106,8 +106,7 @@ class VolumeDisk:
         inodes = self._inodes() if identity and has_directory else recorded
         moved_to = identity.moved_to if identity and not has_directory else ""
         incoming = identity.incoming if identity and has_directory else ""
-        numbers = ",".join(map(str, self._set_aside_numbers()))
-        pattern = f"{{{numbers}}}" if "," in numbers else numbers
+        paths = tuple(f"{self._set_aside}/{number}" for number in self._set_aside_numbers())
         return DiskState(
             identity=identity,
             is_identity_damaged=file.was_damaged,
@@ -118,7 +117,7 @@ class VolumeDisk:
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
             has_copy=bool(self._store.copies()),
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
-            set_aside_path=str(self._set_aside / pattern) if numbers else "",
+            set_aside_paths=paths if len(paths) <= MAX_SET_ASIDE_PATHS else (str(self._set_aside),),
             unmounted=missing_mount(self.directory),
         )
 

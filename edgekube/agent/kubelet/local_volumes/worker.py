@@ -269,7 +269,7 @@ class VolumeWorker:
         if outcome != self._outcome or not outcome.is_active:
             fields |= {"state": outcome.state, "message": outcome.message}
         if state is not None:
-            fields |= {"set_aside_path": state.set_aside_path, "has_copy": state.has_copy}
+            fields |= {"set_aside_paths": state.set_aside_paths, "has_copy": state.has_copy}
             if handle.placement.role == "Primary" or state.has_directory:
                 fields["epoch"] = max(handle.volume.spec.epoch, state.epoch)
         self._outcome = outcome

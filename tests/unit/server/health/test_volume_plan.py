@@ -87,9 +87,9 @@ def test_copy_is_not_current_while_it_cannot_be_checked(fault):
 
 def test_error_of_a_standby_and_its_set_aside_data_are_shown():
     tree = local_volume(copy={"time": RECENT})
-    tree["status"]["nodes"][1] |= {"message": "The disk is full.", "setAsidePath": "/aside"}
+    tree["status"]["nodes"][1] |= {"message": "The disk is full.", "setAsidePaths": ["/1", "/2"]}
     summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW)
     assert ([each.reason for each in summary.problems], summary.set_aside) == (
         ["CopyFailed"],
-        ("shed:/aside",),
+        ("shed:/1", "shed:/2"),
     )

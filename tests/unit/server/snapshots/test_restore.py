@@ -199,6 +199,12 @@ def test_snapshot_save_rejects_a_missing_folder_or_a_folder_as_the_target(tmp_pa
     assert list(tmp_path.iterdir()) == []
 
 
+def test_export_replaces_a_file_only_after_confirmation(tmp_path):
+    (tmp_path / "old").touch()
+    with pytest.raises(UsageError, match=r"will be replaced\. Add --yes"):
+        run(["backup", "export", str(tmp_path / "old"), f"--kubeconfig={tmp_path}/none"])
+
+
 def test_snapshot_is_decrypted_into_a_private_folder(tmp_path):
     paths = ServerPaths(tmp_path / "server")
     key = b"k" * 32

@@ -140,7 +140,7 @@ def _deleted_spec(state: VolumeState) -> LocalVolumeSpec:
 
 def _has_only_redundant_data(state: VolumeState, node: str) -> bool:
     report = state.report(node)
-    has_own_data = report is None or bool(report.set_aside_path) or state.has_newer_data(node)
+    has_own_data = report is None or bool(report.set_aside_paths) or state.has_newer_data(node)
     return state.is_primary_healthy and not has_own_data
 
 

@@ -149,6 +149,6 @@ def _surplus_role(state: VolumeState, placement: VolumePlacement) -> VolumeRole:
     An offline node stays Retired. By the time it returns, its copy may be the last one.
     """
     report = state.report(placement.node)
-    has_only_copies = report is not None and report.state == "SetAside" and not report.set_aside_path
+    has_only_copies = report is not None and report.state == "SetAside" and not report.set_aside_paths
     is_deletable = placement.role == "Deleted" or (placement.role == "Retired" and has_only_copies)
     return "Deleted" if is_deletable and state.is_online(placement.node) else "Retired"

@@ -84,10 +84,10 @@ def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_
         message = f"Node {target} has no complete copy of the volume."
         if report.message:
             message += f" It reports: {report.message}."
-        elif report.set_aside_path:
+        elif report.set_aside_paths:
             message += (
-                f" It has set data aside in {report.set_aside_path}. To use the data that it last had as the "
-                f"primary, repeat the command with --to {target}."
+                f" It has set data aside in {report.set_aside_paths[-1]}. To use the data that it last had "
+                f"as the primary, repeat the command with --to {target}."
             )
         return _refuse(state, transition.id, message=message)
     text = f"The volume returns to the data that {target} had as the primary. All later changes are lost."

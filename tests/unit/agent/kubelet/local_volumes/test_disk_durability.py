@@ -51,7 +51,10 @@ def test_repeated_installation_keeps_every_version_once(disk):
         disk.finish_install(identity)
     versions = {file.parent.name: file.read_text() for file in disk.directory.parent.rglob("rows")}
     assert versions == {"1": "1", "2": "2", "pv": "3"}
-    assert disk.inspect().set_aside_path.endswith("set-aside/{1,2}")
+    assert disk.inspect().set_aside_paths == tuple(f"{disk.private_dir}/set-aside/{each}" for each in "12")
+    for number in range(3, 22):
+        (disk.private_dir / f"set-aside/{number}").mkdir()
+    assert disk.inspect().set_aside_paths == (f"{disk.private_dir}/set-aside",)
 
 
 def test_canceled_installation_gives_the_old_data_its_own_epoch_again(disk):

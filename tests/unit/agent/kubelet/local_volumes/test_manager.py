@@ -184,7 +184,7 @@ async def test_failed_restore_keeps_the_data_and_a_successful_one_sets_it_aside(
     await node.assign(epoch=4, source="Backup")
     await node.harness.until(node.running)
     assert node.file.read_text() == "restored"
-    assert node.report["setAsidePath"] == str(node.private / "set-aside/1")
+    assert list(node.report["setAsidePaths"]) == [str(node.private / "set-aside/1")]
     assert (node.private / "set-aside/1/rows").read_text() == "original"
 
 
@@ -224,7 +224,7 @@ async def test_handed_over_data_becomes_a_copy_and_is_taken_back_if_the_move_fai
     node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
     await node.assign("Standby", other="Primary", epoch=2)
     assert list(node.disk.rglob("rows")) == [node.private / "copies/complete-1-epoch-1/rows"]
-    assert (node.report["hasCopy"], node.report.get("setAsidePath")) == (True, None)
+    assert (node.report["hasCopy"], bool(node.report.get("setAsidePaths"))) == (True, False)
     await node.assign(epoch=3, source="Existing")
     await node.harness.until(node.running)
     assert list(node.disk.rglob("rows")) == [node.file]

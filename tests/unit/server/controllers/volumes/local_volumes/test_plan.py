@@ -221,8 +221,8 @@ class Cluster:
             disk.demoted = disk.data
             disk.data = None
         state = "SetAside" if role == "Retired" else "Ready" if disk.copy_epoch == epoch else "Pending"
-        path = "/aside" if disk.set_aside else ""
-        return self.report(node, index, state=state, set_aside_path=path, has_copy=disk.copy is not None)
+        paths = ("/aside",) if disk.set_aside else ()
+        return self.report(node, index, state=state, set_aside_paths=paths, has_copy=disk.copy is not None)
 
     def run_primary(self, node, index):
         disk = self.disk(node, index)

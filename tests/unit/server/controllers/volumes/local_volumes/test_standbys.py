@@ -47,7 +47,12 @@ def test_volume_goes_only_where_all_its_pods_may_run(fields, reason):
     "role, reports, fields, expected",
     {
         "only copies": ("Retired", {"c": SET_ASIDE}, {}, "Deleted"),
-        "data of a former primary": ("Retired", {"c": SET_ASIDE | {"setAsidePath": "/aside"}}, {}, "Retired"),
+        "data of a former primary": (
+            "Retired",
+            {"c": SET_ASIDE | {"setAsidePaths": ["/aside"]}},
+            {},
+            "Retired",
+        ),
         "data is not set aside yet": ("Retired", {"c": {"state": "Pending"}}, {}, "Retired"),
         "report of an earlier epoch": ("Retired", {"c": SET_ASIDE | {"epoch": 4}}, {}, "Retired"),
         "report of an earlier role": ("Standby", {"c": SET_ASIDE}, {}, "Retired"),
@@ -79,7 +84,7 @@ def test_old_standby_is_released_only_after_all_others_are_complete(report, role
     {
         "redundant": ({}, {"b": "Deleted"}),
         "primary has lost the data": ({"a": {"state": "Missing"}}, {}),
-        "data of a former primary": ({"b": {"setAsidePath": "/aside"}}, {}),
+        "data of a former primary": ({"b": {"setAsidePaths": ["/aside"]}}, {}),
         "newer data": ({"b": {"epoch": 6}}, {}),
         "no report": ({"b": {"epoch": 4}}, {}),
     },
