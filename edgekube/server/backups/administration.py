@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -18,7 +17,8 @@ from edgekube.server.backups.destination import DestinationConnection, Repositor
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import RECORDS
-from edgekube.server.backups.settings import Settings
+from edgekube.server.backups.server_schedule import ServerSchedule
+from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.volume_schedule import damage_fields, patch_status
 from edgekube.server.snapshots.archive import Snapshots
 
@@ -53,13 +53,13 @@ class Administration:
         *,
         volumes: ObjectWriter[LocalVolume],
         snapshots: Snapshots,
-        on_server_backup: Callable[[], None],
+        schedule: ServerSchedule,
     ) -> None:
         self._settings = settings
         self._destination = destination
         self._volumes = volumes
         self._snapshots = snapshots
-        self._on_server_backup = on_server_backup
+        self._schedule = schedule
         self._configuring = asyncio.Lock()
 
     async def configure(self, request: Request) -> BackupConfiguration:
@@ -84,17 +84,25 @@ class Administration:
         return key
 
     async def back_up_server(self) -> Backup:
-        """Upload a new snapshot of the server."""
-        async with self._destination.open() as repositories:
-            record = await repositories.back_up_server(self._snapshots)
-            self._on_server_backup()
-            return await repositories.server.describe(record)
+        """Upload a new snapshot of the server. The schedule repeats and reports a failed attempt."""
+        try:
+            async with self._destination.open() as repositories:
+                record = await repositories.back_up_server(self._snapshots)
+                self._schedule.retry()
+                return await repositories.server.describe(record)
+        except BackupError:
+            self._schedule.request_backup()
+            raise
 
     async def verify(self, request: Request) -> Verification:
-        """Read all data of one repository, and show the result in the status of its volume."""
+        """Read all data of one repository, and show the result as a problem of its volume or the server."""
         name = _volume_name(request)
         async with self._destination.open() as repositories:
             damage = await repositories.of(name).verify()
+            if not name:
+                if damage:
+                    await repositories.forget_verification()
+                self._schedule.retry()
         volume = await self._volumes.get_live(Key("", name)) if name else None
         if volume and volume.status.backup:
             if damage and volume.status.backup.is_in_maintenance:

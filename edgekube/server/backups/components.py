@@ -11,7 +11,7 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
-from edgekube.lib.supervisor import Component, LoopGroup, supervise
+from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.gateway import BackupGateway
@@ -40,11 +40,7 @@ class Components:
         self.server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
         self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
         self.administration = Administration(
-            settings,
-            self.destination,
-            volumes=writer,
-            snapshots=snapshots,
-            on_server_backup=self.server.retry,
+            settings, self.destination, volumes=writer, snapshots=snapshots, schedule=self.server
         )
 
     def schedules(self, volumes: Informer[LocalVolume]) -> Callable[[], Awaitable[None]]:
@@ -69,7 +65,8 @@ class Components:
                     controller.queue.add(key_of(volume))
                 change = settings.changed.until_changed(settings.encoded, settings.encoded())
                 if settings.encoded():
-                    await race(supervise(Component("server-backups", self.server.run)), change)
+                    watch = Component("destination", self.server.watch_directory, restart=Restart.ON_FAILURE)
+                    await race(supervise(Component("server-backups", self.server.run), watch), change)
                 else:
                     await change
                 self.server.request_backup()

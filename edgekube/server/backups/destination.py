@@ -29,6 +29,8 @@ T = TypeVar("T")
 IDLE_SECONDS = 30.0
 SNAPSHOT_FILE = "cluster.snapshot"
 WRAPPED_KEYS = "wrapped-keys"
+VERIFIED = "server-verified"
+"""The directory with one file, whose name is the Unix time of the last successful verification."""
 
 
 class Repositories:
@@ -75,6 +77,11 @@ class Repositories:
         if not any(each.claim_name or each.size_bytes for each in found):
             await self.server.check_key()
         return found
+
+    async def forget_verification(self) -> None:
+        """Make the verification of the server's backups due."""
+        for name in filter(str.isdecimal, await self.files.names(VERIFIED)):
+            await self.files.delete(f"{VERIFIED}/{name}")
 
     async def accepts(self, key: str) -> bool:
         """Return whether a backup key opens this destination."""

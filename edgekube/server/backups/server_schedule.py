@@ -1,8 +1,10 @@
 """Uploads and verifies the server's snapshots on schedule. Only the leader runs this."""
 
 import asyncio
+import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.errors import StatusError
@@ -10,15 +12,17 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
-from edgekube.server.backups.destination import DestinationConnection, Repositories
+from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.records import Record, seconds_until_due
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from edgekube.server.snapshots.archive import Snapshots
 
 FAILED = "ServerBackupFailed"
-VERIFIED = "server-verified"
-"""The directory with one file, whose name is the Unix time of the last successful verification."""
+DAMAGED = "ServerBackupDamaged"
+DIRECTORY_CHECK_SECONDS = 30.0
+CONNECTION_CHECK_SECONDS = 3600.0
+"""The interval of test connections. Each one starts rclone, and causes a login at a remote destination."""
 
 
 def last_complete_backup(records: Sequence[Record]) -> int | None:
@@ -54,7 +58,7 @@ class ServerSchedule:
         self._wake.set()
 
     def retry(self) -> None:
-        """Check now whether a reported failure has ended."""
+        """Check now whether any work is due, and whether a reported failure has ended."""
         self._wake.set()
 
     async def run(self) -> None:
@@ -67,20 +71,35 @@ class ServerSchedule:
                     configuration = self._settings.current()
                     async with self._destination.open() as repositories:
                         self.last_backup = await self._back_up(repositories, configuration)
-                        self._report(await self._maintain(repositories, configuration))
-                except (StatusError, StoreError) as error:
-                    self._report(f"the backup of the server failed: {error}")
-                    await wait_for_event(self._wake, backoff.next(FAILED))
-                else:
+                        self._report(DAMAGED, await self._maintain(repositories, configuration))
                     backoff.forget(FAILED)
                     await self._wait_until_due(configuration.schedule, self.last_backup)
+                except (StatusError, StoreError) as error:
+                    self._report(FAILED, str(error))
+                    await wait_for_event(self._wake, backoff.next(FAILED))
         finally:
             self.last_backup = 0
-            self._problems.clear(FAILED)
+            self._report(FAILED, "")
+
+    async def watch_directory(self) -> None:
+        """Request a backup whenever a local destination stops or starts being writable, until canceled."""
+        was_writable = True
+        with suppress(StatusError):  # `run` reports invalid settings.
+            while (url := self._settings.current().destination.url).startswith("/"):
+                if was_writable != await asyncio.to_thread(os.access, f"{url}/server/keys", os.W_OK):
+                    was_writable = not was_writable
+                    self.request_backup()
+                await asyncio.sleep(DIRECTORY_CHECK_SECONDS)
 
     async def _wait_until_due(self, schedule: str, last: float) -> None:
+        """Wait for the next backup. Raise BackupError if the destination becomes unavailable meanwhile."""
+        unchecked_seconds = 0.0
         while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
+            if unchecked_seconds >= CONNECTION_CHECK_SECONDS:
+                async with self._destination.open(check=True):
+                    unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)
+            unchecked_seconds += wait
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""
@@ -107,13 +126,10 @@ class ServerSchedule:
             return ""
         if damage := await repositories.server.maintain(configuration.retention):
             return damage
-        for earlier in times:
-            await files.delete(f"{VERIFIED}/{earlier}")
+        await repositories.forget_verification()
         await files.write(f"{VERIFIED}/{int(time.time())}", b"\n")
         return ""
 
-    def _report(self, message: str) -> None:
-        if not message:
-            self._problems.clear(FAILED)
-            return
-        self._problems.report(Problem(reason=FAILED, message=message))
+    def _report(self, reason: str, message: str) -> None:
+        """Replace the problem of this schedule. An empty message clears it."""
+        self._problems.update(FAILED, [Problem(reason=reason, message=message)] if message else ())

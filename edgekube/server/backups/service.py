@@ -199,6 +199,7 @@ class BackupService:
             saved = await self.local.save_if_changed()
             items += [each for each in local_backups(self._paths) if each.id == saved.name]
         except (StoreError, OSError) as error:
+            await self.local.report_failure(error)
             errors.append(f"cannot save a local snapshot: {error}")
         try:
             if self._settings.encoded():

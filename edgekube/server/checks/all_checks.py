@@ -93,6 +93,8 @@ class ObjectChecks:
         yield each(POD_DISRUPTION_BUDGETS, references.check_budget_selector, PODS, NAMESPACES, *WORKLOADS)
         yield each(NETWORK_POLICIES, network_policies.check_dns, PODS, NAMESPACES)
         yield each(PERSISTENT_VOLUMES, states.check_volume)
+        yield each(STORAGE_CLASSES, states.check_storage_class)
+        yield each(NODES, states.check_node)
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)
         yield each(ROLLOUT_POLICIES, states.check_rollout_policy, NODES)
         yield each(CERTIFICATE_SIGNING_REQUESTS, states.check_join_request)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.ingress_hosts import wildcard_of
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
+from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import Key
 from edgekube.api.types import networking_v1
 from edgekube.client.control.events import subject_of
@@ -19,6 +20,7 @@ from edgekube.lib import pki
 from edgekube.lib.errors import suggestion
 from edgekube.lib.problems import Problem
 from edgekube.server.checks.cluster import Cluster
+from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.ingress.plan import (
     CONTROLLER,
     IngressInputs,
@@ -29,7 +31,7 @@ from edgekube.server.ingress.plan import (
     plan,
     published_entries,
 )
-from edgekube.server.ingress.port_users import service_needs_ports_at
+from edgekube.server.ingress.port_users import pod_needs_ports, service_needs_ports_at
 
 
 def check_ingresses(
@@ -57,10 +59,11 @@ def check_ingresses(
         found.append(replace(unserved[0], subject=own, variant="All"))
         unserved = [replace(each, caused_by=(own,)) for each in unserved]
     found += unserved
-    for service in inputs.services.values():
-        if service_needs_ports_at(service, addresses):
-            message = f"The built-in ingress receives ports 80 and 443 at {', '.join(sorted(addresses))}."
-            found.append(Problem(subject=subject_of(service), reason="PortTaken", message=message))
+    users = [subject_of(each) for each in inputs.services.values() if service_needs_ports_at(each, addresses)]
+    neighbors = (pod for pod in cluster.of(PODS) if pod.status.host_ip in addresses)
+    users += (workload_of(pod) for pod in neighbors if pod_needs_ports(pod))
+    message = f"The built-in ingress receives ports 80 and 443 at {', '.join(sorted(addresses))}."
+    found += (Problem(subject=each, reason="PortTaken", message=message) for each in users)
     yield from {(each.reason, each.subject): each for each in found}.values()
 
 

@@ -11,15 +11,26 @@ from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.selectors import matches
+from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import RolloutPolicy, StagedRollout
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import apps_v1, autoscaling_v2, batch_v1, certificates_v1, core_v1, policy_v1
+from edgekube.api.types import (
+    apps_v1,
+    autoscaling_v2,
+    batch_v1,
+    certificates_v1,
+    core_v1,
+    policy_v1,
+    storage_v1,
+)
 from edgekube.client.control.events import subject_of
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
+from edgekube.server.controllers.pod_gc import is_out_of_service
+from edgekube.server.controllers.volumes import local_path_provisioner as local_path
 from edgekube.server.health.cron_failures import MAX_OVERLAP_SECONDS
 from edgekube.server.health.pod_failures import workload_of
 
@@ -60,6 +71,23 @@ def check_volume(volume: core_v1.PersistentVolume, _cluster: Cluster) -> Iterato
     """Yield a problem if a released PersistentVolume cannot be reclaimed."""
     if volume.status.phase == "Failed":
         yield Problem(subject=subject_of(volume), reason="VolumeNotReclaimed", message=volume.status.message)
+
+
+def check_storage_class(storage_class: storage_v1.StorageClass, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a local-path class has an invalid or unknown setting."""
+    message = local_path.settings_refusal(storage_class)
+    # Classes from k3s may have a pathPattern, which only names the directory.
+    if unknown := storage_class.parameters.keys() - {*local_path.PARAMETERS, "pathPattern"}:
+        message = f"The parameter {min(unknown)} is not one of {', '.join(local_path.PARAMETERS)}."
+    if message and storage_class.provisioner in local_path.PROVISIONERS:
+        yield Problem(subject=subject_of(storage_class), reason="StorageClassInvalid", message=message)
+
+
+def check_node(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a node has returned, but still has the taint that allowed a failover."""
+    if any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints) and not is_out_of_service(node):
+        message = "The taint keeps pods and standby copies off the node."
+        yield Problem(subject=subject_of(node), reason="StillOutOfService", message=message)
 
 
 def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: Cluster) -> Iterator[Problem]:

@@ -83,7 +83,9 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
             failures.setdefault(each.subject, []).append(key)
         # The tables name only a likely cause, so its silence must not extend to the effects.
         if key not in silenced:
-            for effect in (ON_SAME_MACHINE if _machine(each) else ON_ANY_OBJECT).get(each.reason, ()):
+            for effect in ON_ANY_OBJECT.get(each.reason, ()):
+                explained.setdefault((effect, ""), key)
+            for effect in ON_SAME_MACHINE.get(each.reason, ()) if _machine(each) else ():
                 explained.setdefault((effect, _machine(each)), key)
     causes: dict[str, list[str]] = {key: [] for key in problems}
     for key, each in problems.items():

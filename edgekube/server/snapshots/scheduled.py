@@ -31,6 +31,8 @@ SETTLE_SECONDS = 15.0
 """The time between a start, or the arrival of the first node, and the check for changes."""
 CLOCK_CHECK_SECONDS = 60.0
 """The maximum time to sleep, because the clock can be changed at any time."""
+MAX_INTERVAL_SECONDS = 6 * 3600.0
+"""The longest time between checks. A local snapshot costs much less than the backups on the same schedule."""
 FIRST_RETRY_SECONDS = 10.0
 MAX_RETRY_SECONDS = 900.0
 FAILED = "SnapshotFailed"
@@ -97,13 +99,15 @@ class ScheduledSnapshots:
                 await race(self._wait_until_due(schedule), _settle_after(has_node))
 
     async def _wait_until_due(self, schedule: str) -> None:
-        """Wait for the next scheduled time. A clock that is set back does not extend the wait."""
+        """Wait for the scheduled time or a failure. A clock that is set back does not extend the wait."""
         monotonic = asyncio.get_running_loop().time
         now = self._clock()
         due = cron.parse(schedule).next(now) or math.inf
-        deadline = monotonic() + due - now
-        while (remaining := min(due - self._clock(), deadline - monotonic())) > 0:  # noqa: ASYNC110 - polls the clock
+        deadline = monotonic() + min(due - now, MAX_INTERVAL_SECONDS)
+        while (remaining := min(due - self._clock(), deadline - monotonic())) > 0:
             await asyncio.sleep(min(remaining, CLOCK_CHECK_SECONDS))
+            if self._problems.has(FAILED):
+                return
 
     async def _repeat_until_success(self, work: Callable[[], Awaitable[object]]) -> None:
         backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
@@ -112,10 +116,14 @@ class ScheduledSnapshots:
                 await work()
             except (StoreError, OSError) as error:
                 self._retry_now.clear()
-                self._problems.report(await asyncio.to_thread(self._failure, error))
+                await self.report_failure(error)
                 await race(asyncio.sleep(backoff.next(FAILED), result=True), self._retry_now.wait())
             else:
                 return
+
+    async def report_failure(self, error: Exception) -> None:
+        """Report a failed attempt, which `run` then repeats."""
+        self._problems.report(await asyncio.to_thread(self._failure, error))
 
     def _failure(self, error: Exception) -> Problem:
         paths = self._paths

@@ -178,7 +178,7 @@ ENTRIES = {
     ),
     "PortTaken": Entry(
         summary="needs a port that the built-in ingress uses",
-        remedy="Use an Ingress or an address pool for the Service, or change its port:",
+        remedy="Use an Ingress or an address pool instead, or change the port:",
         command=_EDIT,
         docs=_INGRESS,
     ),
@@ -247,6 +247,18 @@ ENTRIES = {
         remedy="Provide the volume, or recreate the claim with a class that works. List the classes:",
         command="kubectl get storageclasses",
         docs="pods.md#a-volume-claim-stays-pending",
+    ),
+    "StorageClassInvalid": Entry(
+        summary="has a setting that its volumes do not follow",
+        remedy="Correct its manifest and apply it with `kubectl replace --force`, which keeps the volumes.",
+        docs=_NO_EFFECT,
+    ),
+    "StillOutOfService": Entry(
+        is_external=True,
+        summary="is online, but is marked as out of service",
+        remedy="Remove the taint:",
+        command="kubectl taint node {name} node.kubernetes.io/out-of-service-",
+        docs="volumes.md#a-volume-does-not-fail-over",
     ),
     "VolumeNotReclaimed": Entry(
         summary="cannot be reclaimed",

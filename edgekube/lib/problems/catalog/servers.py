@@ -191,9 +191,16 @@ ENTRIES = {
     ),
     "ServerBackupFailed": Entry(
         is_external=True,
-        summary="could not be backed up",
+        summary="cannot take backups",
         remedy="The existing backups are kept. After you have fixed the cause, run:",
         command="sudo edgekube backup add",
+        docs="server.md#the-backup-of-the-server-fails",
+    ),
+    "ServerBackupDamaged": Entry(
+        is_external=True,
+        summary="has a damaged backup",
+        remedy="After you have repaired or replaced the backups, run:",
+        command="sudo edgekube backup verify server",
         docs="server.md#the-backup-of-the-server-fails",
     ),
     "ManifestDamaged": Entry(

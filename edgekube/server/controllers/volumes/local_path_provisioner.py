@@ -131,7 +131,7 @@ def unsupported_reason(claim: Claim) -> str:
     )
 
 
-def _settings_refusal(storage_class: storage_v1.StorageClass) -> str:
+def settings_refusal(storage_class: storage_v1.StorageClass) -> str:
     """Return why the provisioner cannot follow the settings of a StorageClass, or "" if it can."""
     subject = f'StorageClass "{storage_class.metadata.name}"'
     try:
@@ -150,7 +150,7 @@ def _class_refusal(storage_class: storage_v1.StorageClass, node: core_v1.Node) -
     it, they could bypass the StorageClass's provisioner and `allowedTopologies`.
     """
     if storage_class.provisioner in PROVISIONERS and rules.can_provision(storage_class, node.metadata.labels):
-        return _settings_refusal(storage_class)
+        return settings_refusal(storage_class)
     return (
         f'StorageClass "{storage_class.metadata.name}" does not allow a local-path volume on node '
         f'"{node.metadata.name}"'

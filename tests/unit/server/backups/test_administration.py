@@ -36,7 +36,7 @@ def admin(disk, volumes, monkeypatch):
         disk.connection,
         volumes=volumes,
         snapshots=Mock(key=lambda: "rotated"),
-        on_server_backup=None,
+        schedule=Mock(),
     )
 
 

@@ -1,13 +1,16 @@
 """Tests that the server's own backups stay current, and that their failures are reported."""
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from edgekube.lib.problems import Problems
+from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
+from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import KEY, MemoryDestination
 from tests.support.tasks import running
 
@@ -86,3 +89,46 @@ async def test_new_key_gets_a_backup_at_once_and_opens_the_destination(disk):
     assert (await disk.repositories.records())[-1].number == 2
     assert [await disk.repositories.accepts(key) for key in (KEY, "rotated", "wrong")] == [True, True, False]
     assert not any(KEY.encode() in content for content in disk.files.values())
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("is_directory", "seconds"), [(True, 60), (False, 3700)])
+async def test_lost_destination_is_reported_between_backups(disk, monkeypatch, is_directory, seconds):
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda *_: bool(disk.files)))
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    async with (
+        running(schedule.run()),
+        running(schedule.watch_directory() if is_directory else asyncio.Event().wait()),
+    ):
+        await asyncio.sleep(1)
+        disk.log.clear()
+        await asyncio.sleep(seconds)
+        assert not disk.log and not problems.current
+        files, disk.files = disk.files, {}
+        await asyncio.sleep(seconds)
+        assert ["is mounted" in each.message for each in problems.current] == [True]
+        await asyncio.sleep(1000)
+        disk.files = files
+        await asyncio.sleep(seconds)
+        assert not problems.current
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("command", "reason"), [("backup", "ServerBackupFailed"), ("check", "ServerBackupDamaged")]
+)
+async def test_failure_of_a_manual_request_is_reported_until_it_succeeds(disk, command, reason):
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    admin = Administration(
+        disk.settings, disk.connection, volumes=None, snapshots=schedule._snapshots, schedule=schedule
+    )
+    async with running(schedule.run()):
+        await asyncio.sleep(1)
+        for error, expected in (("disk error", [reason]), ("", [])):
+            disk.errors[command] = error
+            with suppress(BackupError):
+                await (admin.back_up_server() if command == "backup" else admin.verify(Mock(body=b"{}")))
+            await asyncio.sleep(1)
+            assert [each.reason for each in problems.current] == expected

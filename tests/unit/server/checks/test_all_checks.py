@@ -283,6 +283,12 @@ CASES = {
     "paused": ("RolloutPaused", "rollout resume", paused(updated=0)),
     "paused-after-update": ("", "", paused(updated=1)),
     "at-ingress-address": ("PortTaken", "192.0.2.1", pod(), load_balancer("192.0.2.1")),
+    "host-port-of-ingress": (
+        "PortTaken",
+        "192.0.2.1",
+        pod_with(containers=[{"name": "c", "image": "i", "ports": [{"containerPort": 80, "hostPort": 80}]}])
+        | {"status": {"hostIP": "192.0.2.1"}},
+    ),
     "at-own-address": ("", "", pod(), load_balancer("192.0.2.50")),
     "overdue": ("CronJobNotRunning", "has not started", cron_job()),
     "no-node": ("ServiceWithoutNodes", "ring=canary?", daemon_set("canery"), service()),

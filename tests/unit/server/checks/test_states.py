@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
-from edgekube.api.types import certificates_v1, core_v1
+from edgekube.api.types import certificates_v1, core_v1, storage_v1
 from edgekube.server.checks import states
 
 
@@ -45,3 +45,27 @@ def test_only_an_undecided_join_request_is_a_problem():
     joining = "system:edgekube-join"
     assert find(joining) == [("JoinRequestWaiting", "Cluster", "The board pi has requested to join.")]
     assert find(joining, "Approved") == find(joining, "Denied") == find("joe") == []
+
+
+def test_local_path_class_with_an_unknown_or_invalid_parameter_is_a_problem():
+    def find(provisioner="edgekube.io/local-path", **parameters):
+        return findings(
+            states.check_storage_class,
+            storage_v1.StorageClass,
+            provisioner=provisioner,
+            parameters=parameters,
+        )
+
+    assert "copies" in find(copys="2")[0][2]
+    assert "must be a number" in find(copies="two")[0][2]
+    assert find(copies="2", pathPattern="a") == find("example.com/csi", copys="2") == []
+
+
+def test_out_of_service_taint_is_a_problem_when_the_node_is_back():
+    def find(ready, key="node.kubernetes.io/out-of-service"):
+        spec = {"taints": [{"key": key, "effect": "NoExecute"}]}
+        status = {"conditions": [{"type": "Ready", "status": ready}]}
+        return findings(states.check_node, core_v1.Node, spec=spec, status=status)
+
+    assert find("True")[0][:2] == ("StillOutOfService", "Node")
+    assert find("Unknown") == find("True", "other") == []

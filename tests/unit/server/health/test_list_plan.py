@@ -120,3 +120,10 @@ def test_effect_is_not_attributed_to_an_unrelated_failure_of_its_node():
         problem("NodesUnavailable", WEB, PI),
     ]
     assert dict(shown(plan_list(found))) == {"PortNotPublished": (), "MemoryPressure": (WEB,)}
+
+
+def test_failed_backups_of_volumes_fold_into_that_of_the_server():
+    volumes = tuple(Subject("Volume", "shop", name) for name in "ab")
+    found = [problem("BackupFailed", each) for each in volumes]
+    cause = problem("ServerBackupFailed", Subject(kind="Server", name="pi"))
+    assert shown(plan_list([*found, cause])) == [(cause.reason, volumes)]

@@ -108,8 +108,18 @@ async def test_running_server_takes_a_snapshot_for_its_first_node_and_then_on_sc
         await asyncio.sleep(120)
         assert server.numbers == [1, 2]
         server.time = 0
-        await asyncio.sleep(24 * HOUR)
+        await asyncio.sleep(6 * HOUR)
         assert server.numbers == [2, 3]
+
+
+@pytest.mark.looptime
+async def test_failed_manual_snapshot_is_reported_and_repeated(server):
+    async with server.started():
+        await server.change("a")
+        await server.scheduled.report_failure(OSError("disk full"))
+        assert server.reasons == ["SnapshotFailed"]
+        await asyncio.sleep(60)
+        assert (server.numbers, server.reasons) == ([1, 2], [])
 
 
 async def test_changes_that_a_restart_causes_need_no_snapshot(server):
