@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "2d6e9cfc2f75894660aaeee8406b2df409c0f011"
+BASELINE = "22cb96633ce1846af2a5c7fce6a913c90d8e96f9"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
