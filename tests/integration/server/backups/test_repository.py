@@ -94,9 +94,8 @@ async def test_server_does_not_back_up_into_a_repository_that_a_node_can_open(se
     shutil.rmtree(server.destination / "server")
     shutil.copytree(repository, server.destination / "server")
 
-    code, status = await server.request("POST", SERVER_BACKUP_PATH)
-    assert code != 200
-    assert "the key does not open the backups of the server" in status["message"]
+    taken = await server.call("POST", SERVER_BACKUP_PATH)
+    assert "the key does not open the backups of the server" in taken["error"]
     assert not snapshots(server.destination / "server")
 
 
