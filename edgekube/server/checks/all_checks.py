@@ -8,9 +8,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
-from edgekube.api.kinds.batch_v1 import CRON_JOBS
+from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import (
     NAMESPACES,
@@ -34,7 +34,7 @@ from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.checks import network_policies, references, services, states
+from edgekube.server.checks import jobs, network_policies, references, services, states
 from edgekube.server.checks.any_kind import ADD_ONS, ObjectInspector
 from edgekube.server.checks.cluster import WORKLOADS, Cluster
 from edgekube.server.checks.ingresses import check_ingresses
@@ -98,13 +98,19 @@ class ObjectChecks:
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)
         yield each(ROLLOUT_POLICIES, states.check_rollout_policy, NODES)
         yield each(CERTIFICATE_SIGNING_REQUESTS, states.check_join_request)
-        yield replace(each(CRON_JOBS, states.check_cron_job), interval_seconds=GRACE_SECONDS)
+        yield replace(each(CRON_JOBS, jobs.check_cron_job, JOBS), interval_seconds=INTERVAL_SECONDS)
+        yield replace(each(JOBS, jobs.check_job), interval_seconds=GRACE_SECONDS)
+        yield replace(
+            each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler_range), interval_seconds=GRACE_SECONDS
+        )
         polled = partial(Check, inputs=(self._first_poll,), interval_seconds=INTERVAL_SECONDS)
         yield polled(name="objects", find=self._findings, grace_seconds=GRACE_SECONDS)
         for slow in (
             each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, STORAGE_CLASSES),
             each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler),
             each(DEPLOYMENTS, states.check_deployment),
+            each(STATEFUL_SETS, states.check_update_strategy),
+            each(DAEMON_SETS, states.check_update_strategy),
             each(STAGED_ROLLOUTS, states.check_rollout),
             polled(name="stalled-objects", find=self.inspector.stalls),
         ):

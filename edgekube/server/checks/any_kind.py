@@ -24,6 +24,7 @@ from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.tasks import time_limit
+from edgekube.server.checks import helm
 from edgekube.server.checks.annotations import find_mistake
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.states import unapplied_update
@@ -83,6 +84,7 @@ class ObjectInspector:
         self.add_on_objects: dict[Identity, AnyResource] = {}
         self._unread: dict[Identity, AnyResource] = {}
         self._deleting: dict[Identity, meta_v1.ObjectMeta] = {}
+        self._helm_revisions: dict[Identity, meta_v1.ObjectMeta] = {}
         self._mistakes: dict[Identity, Problem] = {}
         self._failing: dict[Identity, Problem] = {}
         self._webhooks: dict[Identity, set[Key]] = {}
@@ -92,7 +94,7 @@ class ObjectInspector:
         meta = (new or old).metadata
         subject = Subject(kind=resource.kind, namespace=meta.namespace, name=meta.name)
         identity = (resource.group_resource, subject)
-        for table in (self.add_on_objects, self._deleting, self._mistakes):
+        for table in (self.add_on_objects, self._deleting, self._helm_revisions, self._mistakes):
             table.pop(identity, None)
         if resource.custom or resource.kind in FAILING_CONDITIONS:
             self._unread[identity] = resource
@@ -109,6 +111,8 @@ class ObjectInspector:
             self._mistakes[identity] = Problem(
                 reason="AnnotationIgnored", subject=owner, message=message, variant=_scope(owner)
             )
+        if resource.kind == "Secret" and helm.is_revision(meta):
+            self._helm_revisions[identity] = meta
         if resource.group in ADD_ONS:
             self.add_on_objects[identity] = resource
 
@@ -142,6 +146,7 @@ class ObjectInspector:
     def stalls(self) -> Iterator[Problem]:
         """Yield the states that are normal for a short time."""
         yield from self._failing.values()
+        yield from helm.check_releases(self._helm_revisions.values(), self._cluster)
         yield from _deletion_problems(self._deleting, self._cluster.now())
         for (_, subject), keys in self._webhooks.items():
             for key in sorted(keys):

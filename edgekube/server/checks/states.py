@@ -2,16 +2,16 @@
 
 from collections.abc import Iterator
 
-from edgekube.api import cron
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
-from edgekube.api.edge.offline_pods import pinned_node
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_FAILED
 from edgekube.api.edge.problems import CLUSTER
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.selectors import matches
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
+from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import RolloutPolicy, StagedRollout
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
@@ -19,23 +19,21 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import (
     apps_v1,
     autoscaling_v2,
-    batch_v1,
     certificates_v1,
     core_v1,
     policy_v1,
     storage_v1,
 )
 from edgekube.client.control.events import subject_of
-from edgekube.lib.clock import format_time, parse_time
+from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.controllers.pod_gc import is_out_of_service
 from edgekube.server.controllers.volumes import local_path_provisioner as local_path
-from edgekube.server.health.cron_failures import MAX_OVERLAP_SECONDS
 from edgekube.server.health.pod_failures import workload_of
 
-MAX_BLOCKED_RUNS = 10
-"""The number of runs that an active Job may prevent with `concurrencyPolicy: Forbid`."""
+MAX_LIMITED_SECONDS = 900.0
+"""The time for which an autoscaler may need more than its maxReplicas."""
 
 
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
@@ -107,6 +105,27 @@ def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: C
             return
 
 
+def check_autoscaler_range(
+    scaler: autoscaling_v2.HorizontalPodAutoscaler, cluster: Cluster
+) -> Iterator[Problem]:
+    """Yield a problem if another autoscaler or maxReplicas prevents the number of pods that is needed."""
+    subject = subject_of(scaler)
+    for other in cluster.of(HORIZONTAL_POD_AUTOSCALERS):
+        is_earlier = other.metadata.namespace == subject.namespace and other.metadata.name < subject.name
+        if is_earlier and other.spec.scale_target_ref == scaler.spec.scale_target_ref:
+            message = f"The autoscaler {other.metadata.name} has the same target."
+            yield Problem(subject=subject, reason="AutoscalerLimited", message=message, variant="Duplicate")
+    found = find_condition(scaler.status.conditions if scaler.status else (), "ScalingLimited")
+    if (
+        found
+        and found.reason == "TooManyReplicas"
+        and scaler.spec.min_replicas != scaler.spec.max_replicas
+        and cluster.now() - parse_time(found.last_transition_time) > MAX_LIMITED_SECONDS
+    ):
+        message = f"The load requires more than {scaler.spec.max_replicas} pods."
+        yield Problem(subject=subject, reason="AutoscalerLimited", message=message)
+
+
 def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a budget keeps a pod on a cordoned node, and waiting will not change that."""
     status = budget.status
@@ -123,41 +142,6 @@ def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Ite
             return
 
 
-def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if a run is overdue."""
-    spec = owner.spec
-    if spec.suspend:
-        return
-    last = parse_time(owner.status.last_schedule_time or owner.metadata.creation_timestamp)
-    try:
-        due = cron.parse(spec.schedule, spec.time_zone, local=cluster.time_zone).next(last)
-    except cron.CronError as error:
-        yield Problem(
-            subject=subject_of(owner), reason="CronJobNotRunning", message=f"The schedule is invalid: {error}"
-        )
-        return
-    blocking = owner.status.active if spec.concurrency_policy == "Forbid" else ()
-    # A run that is just starting must not count, or a frequent CronJob could be overdue at every check.
-    if due is None or cluster.now() - due < (
-        min(MAX_OVERLAP_SECONDS, MAX_BLOCKED_RUNS * (due - last)) if blocking else 5.0
-    ):
-        return
-    cause = (
-        f"Job {blocking[0].name} is still active."
-        if blocking
-        else cluster.last_warning(owner, "FailedCreate")
-    )
-    causes = [subject_of(owner)] if blocking else []
-    if spec.job_template.spec and (node := pinned_node(spec.job_template.spec.template.spec)):
-        causes.append(Subject.node(node))
-    yield Problem(
-        subject=subject_of(owner),
-        reason="CronJobNotRunning",
-        message=f"The run at {format_time(due)} has not started. {cause}".strip(),
-        caused_by=tuple(causes),
-    )
-
-
 def check_rollout_policy(policy: RolloutPolicy, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a wave selects no node, so that other nodes would be updated in its place."""
     nodes = cluster.of(NODES)
@@ -171,10 +155,30 @@ def check_rollout_policy(policy: RolloutPolicy, cluster: Cluster) -> Iterator[Pr
 
 def check_deployment(owner: apps_v1.Deployment, _cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a pause holds back a new version."""
-    if owner.spec.paused and (owner.status.updated_replicas or 0) < (owner.status.replicas or 0):
-        yield Problem(
-            subject=subject_of(owner), reason="RolloutPaused", message="Old pods are still running."
-        )
+    if owner.spec.paused and (owner.status.updated_replicas or 0) < (
+        owner.status.replicas or owner.spec.replicas or 0
+    ):
+        message = "The current pod template is not rolled out."
+        yield Problem(subject=subject_of(owner), reason="RolloutPaused", message=message)
+
+
+def check_update_strategy(
+    owner: apps_v1.StatefulSet | apps_v1.DaemonSet, _cluster: Cluster
+) -> Iterator[Problem]:
+    """Yield a problem if the strategy OnDelete or a partition holds back a new version."""
+    status = owner.status
+    strategy = owner.spec.update_strategy
+    if status is None or strategy is None or POLICY_ANNOTATION in owner.metadata.annotations:
+        return
+    if isinstance(status, apps_v1.DaemonSetStatus):
+        outdated = status.current_number_scheduled - (status.updated_number_scheduled or 0)
+    else:
+        outdated = status.replicas - (status.updated_replicas or 0)
+    partition = getattr(strategy.rolling_update, "partition", 0)
+    if outdated > 0 and (partition or strategy.type == "OnDelete"):
+        setting = f"partition {partition}" if partition else "type OnDelete"
+        message = f"Its updateStrategy has the {setting}. Pods with an earlier template: {outdated}."
+        yield Problem(subject=subject_of(owner), reason="RolloutPaused", message=message, variant="Strategy")
 
 
 def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:

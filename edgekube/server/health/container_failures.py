@@ -3,7 +3,7 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ STARTUP_GRACE_SECONDS = 60.0
 """The time for which a starting pod may show no progress before it is reported."""
 INIT_GRACE_SECONDS = 90.0
 """The time for which an init container may run before it is reported."""
+TASK_INIT_GRACE_SECONDS = 3600.0
 STABLE_SECONDS = 60.0
 """A crash loop has ended when a run has lasted for this time, and twice as long as the previous run."""
 MAX_STABLE_SECONDS = 3600.0
@@ -50,18 +51,34 @@ def running_failures(pod: core_v1.Pod, *, now: float) -> list[Problem]:
     return list(filter(None, found))
 
 
-def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: float) -> Problem | None:
+def describe_end(pod: core_v1.Pod) -> str:
+    """Return a sentence about why a pod has failed."""
+    if pod.status.message:
+        return pod.status.message
+    for spec, _, state, reported in _containers(pod):
+        if (ended := state.terminated) and ended.exit_code:
+            details = reported.message or (ended.message if ended.reason == "StartError" else "")
+            if ended.reason == "OOMKilled":
+                details = "It ran out of memory (OOMKilled), so check its memory limit."
+            return f"Container {spec.name} exited with code {ended.exit_code}. {details}"
+    return "A container exited with an error."
+
+
+def slow_start(
+    pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, failing: Container[str], now: float
+) -> Problem | None:
     """Return what a pod has long been waiting for, or None if it is ready or has only just started.
 
     The reason is PodStarting for a pod that makes progress, or is within the time that its probes allow.
 
     Args:
         warnings: The pod's Warning events, newest first.
+        failing: The names of the containers to ignore, because they already have a problem.
     """
     since = not_ready_since(pod)
     if not since or now - parse_time(since) < GRACE_SECONDS:
         return None
-    containers = list(_containers(pod))
+    containers = [each for each in _containers(pod) if each.spec.name not in failing]
     times = [since, *(each.last_transition_time for each in pod.status.conditions if each.status == "True")]
     times += [each.state.running.started_at for each in containers if each.state.running]
     times += [each.state.terminated.finished_at for each in containers if each.state.terminated]
@@ -72,16 +89,32 @@ def slow_start(pod: core_v1.Pod, warnings: Sequence[core_v1.Event], *, now: floa
         found = restated(
             pulling.reported, "PodStarting", f'The node is pulling the image "{pulling.spec.image}".'
         )
-    elif unready := next((each for each in containers if each.state.running and not each.status.ready), None):
-        found = _unready_failure(pod, unready, warnings=warnings, now=now)
+    elif unready := [each for each in containers if each.state.running and not each.status.ready]:
+        failures = (_unready_failure(pod, each, warnings=warnings, now=now) for each in unready)
+        found = min(failures, key=lambda each: each.reason == "PodStarting")
     elif gate := next(
         (each for each in pod.status.conditions if each.reason == "ReadinessGatesNotReady"), None
     ):
         found = replace(found, message=gate.message)
     elif idle_seconds < STARTUP_GRACE_SECONDS:
         found = restated(found, "PodStarting", f"Pod {pod.metadata.name} is being set up.")
+    else:
+        found = _leftover_container(pod) or found
     is_early = now - parse_time(since) < STARTUP_GRACE_SECONDS
     return None if is_early and found.reason != "ProbeFailed" else found
+
+
+def _leftover_container(pod: core_v1.Pod) -> Problem | None:
+    """Return a problem if one container of a task has ended, and another one keeps the pod running."""
+    main = [each for each in _containers(pod) if each.spec in pod.spec.containers]
+    running = next((each for each in main if each.state.running), None)
+    for each in main if pod.spec.restart_policy in {"Never", "OnFailure"} else ():
+        if running and (ended := each.state.terminated):
+            if ended.exit_code:
+                return restated(each.reported, "Failed", describe_end(pod))
+            message = f"Container {each.spec.name} has finished, but {running.spec.name} is still running."
+            return restated(running.reported, "SidecarKeepsRunning", message)
+    return None
 
 
 def _containers(pod: core_v1.Pod) -> Iterator[_Container]:
@@ -178,7 +211,8 @@ def _unready_failure(
     run_seconds = now - parse_time(state.running.started_at if state.running else "")
     if spec in pod.spec.init_containers and spec.restart_policy != "Always":
         # Nothing depends on the readiness of a pod that runs a task.
-        is_late = run_seconds >= INIT_GRACE_SECONDS and pod.spec.restart_policy not in {"Never", "OnFailure"}
+        is_task = pod.spec.restart_policy in {"Never", "OnFailure"}
+        is_late = run_seconds >= (TASK_INIT_GRACE_SECONDS if is_task else INIT_GRACE_SECONDS)
         message = f"Init container {spec.name} has not finished."
         return restated(reported, "InitContainerWaiting" if is_late else "PodStarting", message)
     results = (

@@ -111,7 +111,7 @@ def _explains(cause: Problem, effect: Problem) -> bool:
     """Return whether a problem of a subject in `effect.caused_by` can have that effect."""
     if cause.subject.kind != "Node":
         return cause.reason not in WITHOUT_EFFECTS
-    is_unplaced = effect.reason in {"NodesUnavailable", "VolumeNodeUnavailable"}
+    is_unplaced = effect.reason in {"Evicted", "NodesUnavailable", "VolumeNodeUnavailable"}
     return cause.reason in NODE_OUTAGES or (is_unplaced and cause.reason in NODE_TAINTS)
 
 

@@ -3,7 +3,7 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -23,7 +23,12 @@ from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS, running_failures, slow_start
+from edgekube.server.health.container_failures import (
+    STARTUP_GRACE_SECONDS,
+    describe_end,
+    running_failures,
+    slow_start,
+)
 from edgekube.server.health.cron_failures import of_cron_job
 from edgekube.server.health.image_failures import image_subject, with_pushes
 from edgekube.server.health.plan import status_of
@@ -36,6 +41,7 @@ from edgekube.server.health.pod_failures import (
     without_parked_pods,
 )
 from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure, selection_failure
+from edgekube.server.health.setbacks import Setback
 
 ReplicaSet = apps_v1.ReplicaSet | core_v1.ReplicationController
 Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job | ReplicaSet
@@ -57,6 +63,7 @@ class ObservedWorkload(ObservedCluster):
             for kinds of workload that this module does not know.
         replica_sets: The ReplicaSets of a Deployment.
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
+        setbacks: The recent streaks of lost pods since the last change of the workload's spec.
     """
 
     key: Subject
@@ -66,6 +73,7 @@ class ObservedWorkload(ObservedCluster):
     images: Lister[PushedImage]
     replica_sets: Sequence[apps_v1.ReplicaSet] = ()
     rollout: StagedRollout | None = None
+    setbacks: Sequence[Setback] = ()
 
     @property
     def active_pods(self) -> list[core_v1.Pod]:
@@ -96,7 +104,7 @@ class ObservedWorkload(ObservedCluster):
         lacks_nodes = isinstance(self.owner, apps_v1.DaemonSet) and not self.pods
         is_rejected = any(map(_is_rejected, self.replica_sets))
         return ready >= max(desired, len(self.active_pods)) and not (
-            is_changing or lacks_nodes or is_rejected
+            is_changing or lacks_nodes or is_rejected or self.setbacks
         )
 
     def counts(self) -> tuple[int, int]:
@@ -134,6 +142,7 @@ def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
             return
     found = [
         *(each for pod in workload.reachable_pods for each in _pod_problems(workload, pod)),
+        *(each.problem(workload.now) for each in workload.setbacks if owner or workload.pods),
         _pod_failure(workload),
         _creation_problem(workload) or _missing_pods(workload),
         _rollout_problem(workload),
@@ -148,7 +157,9 @@ def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
 def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]:
     """Return why a pod has no node, why its containers fail, or else what it is waiting for."""
     unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
-    found = running_failures(pod, now=workload.now) or (unplaced or _delay(workload, pod),)
+    failures = running_failures(pod, now=workload.now)
+    delay = unplaced or _delay(workload, pod, failing={each.values["container"] for each in failures})
+    found = [*failures, delay] if not failures or (delay and delay.reason == "ProbeFailed") else failures
     return [
         replace(_with_stall_note(workload, pod, failure=each), nodes=(pod.spec.node_name,))
         for each in found
@@ -217,6 +228,7 @@ def _completed(workload: ObservedWorkload, alike: Sequence[Problem]) -> Problem:
     host = Subject.node(values.get("node", ""))
     causes = {
         "DaemonSetWithoutNodes": (key,),
+        "Evicted": (host,),
         "NodesUnavailable": (host,),
         NODE_NOT_READY: tuple(map(Subject.node, names)),
         "VolumeNodeUnavailable": (host,),
@@ -257,7 +269,9 @@ def _job_failure(workload: ObservedWorkload, job: batch_v1.Job) -> Problem | Non
         message = f"The pods of Job {job.metadata.name} keep failing."
     else:
         return None
-    for pod in reversed(workload.pods):
+    pods = sorted(workload.pods, key=_created_at, reverse=True)
+    message += next((f" {describe_end(pod)}" for pod in pods if pod.status.phase == "Failed"), "")
+    for pod in pods:
         if container := _container_with_log(workload, pod):
             return Problem(
                 reason="Failed",
@@ -298,7 +312,7 @@ def _pod_failure(workload: ObservedWorkload) -> Problem | None:
         cause = "RejectedByNode"
     return Problem(
         reason=cause,
-        message=pod.status.message or "A container exited with an error.",
+        message=describe_end(pod),
         since=not_ready_since(pod) or pod.metadata.creation_timestamp,
         values={"pod": pod.metadata.name, "container": container},
     )
@@ -406,7 +420,7 @@ def _blocks_update(workload: ObservedWorkload, pod: core_v1.Pod) -> bool:
     return bool(is_outdated and not_ready_since(pod) and not (rolling and rolling.partition))
 
 
-def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Problem | None:
+def _delay(workload: ObservedWorkload, pod: core_v1.Pod, *, failing: Container[str]) -> Problem | None:
     """Return what a pod has long been waiting for, which is its start or the images of an update."""
     node = workload.node_of(pod)
     if pod.spec.node_name and node is None and pod.status.phase == "Pending":
@@ -415,7 +429,7 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Problem | None:
     # After an outage, the pod's status is stale until its node has reported it again.
     if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
         return None
-    if failure := slow_start(pod, workload.warnings(pod.metadata.uid), now=workload.now):
+    if failure := slow_start(pod, workload.warnings(pod.metadata.uid), failing=failing, now=workload.now):
         return failure.with_values(node=pod.spec.node_name)
     update = update_condition(pod)
     if update and update.reason in {DOWNLOADING, DOWNLOAD_DEFERRED}:
@@ -433,7 +447,7 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod) -> Problem | None:
 def _missing_pods(workload: ObservedWorkload) -> Problem | None:
     """Return a failure if a workload has no pods, although the API server has rejected none."""
     owner = workload.owner
-    if owner is None or workload.pods:
+    if owner is None or workload.pods or (isinstance(owner, apps_v1.Deployment) and owner.spec.paused):
         return None
     since = owner.metadata.creation_timestamp
     if workload.now - parse_time(since) <= STARTUP_GRACE_SECONDS:

@@ -32,7 +32,8 @@ from edgekube.server.health.check import Check
 from edgekube.server.health.cron_failures import first_open_run, run_failures
 from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import workload_of
-from edgekube.server.health.workload_plan import ObservedWorkload, plan_problems
+from edgekube.server.health.setbacks import UNREADY, Rule, Setback, find_setback
+from edgekube.server.health.workload_plan import ObservedWorkload, Workload, plan_problems
 
 BATCH_SECONDS = 1.0
 """All changes to a workload within this time are combined into one diagnosis."""
@@ -73,6 +74,7 @@ class WorkloadController:
         self._unchecked: set[Subject] = set()
         """The workloads that existed at the start and have not been diagnosed yet."""
         self._open_runs: dict[Subject, str] = {}
+        self._setbacks: dict[Subject, dict[Rule, Setback]] = {}
         self._is_loaded = False
         self._clock = clock
         self._owners: Mapping[str, Lister[Any]] = {
@@ -144,8 +146,7 @@ class WorkloadController:
         Returns:
             The seconds until the next check, or None if the workload is healthy.
         """
-        owners = self._owners.get(key.kind)
-        owner = owners.get(Key(key.namespace, key.name)) if owners is not None else None
+        owner = self._owner_of(key)
         workload = ObservedWorkload(
             key=key,
             owner=None if owner and _deployments_of(owner) else owner,
@@ -157,6 +158,7 @@ class WorkloadController:
             classes=self._classes,
             images=self._images,
             replica_sets=self._sets_of.of(key),
+            setbacks=self._recent_setbacks(key),
             warnings=self._warnings,
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
@@ -168,6 +170,28 @@ class WorkloadController:
             self._unchecked.discard(key)
             self._record(key, problems)
         return RECHECK_SECONDS if problems or not workload.is_settled() else None
+
+    def _owner_of(self, key: Subject) -> Workload | None:
+        owners = self._owners.get(key.kind)
+        return owners.get(Key(key.namespace, key.name)) if owners is not None else None
+
+    def _recent_setbacks(self, key: Subject) -> list[Setback]:
+        """Forget the streaks of a workload that have expired, and return the others."""
+        streaks = self._setbacks.pop(key, {})
+        recent = {rule: each for rule, each in streaks.items() if 0 <= self._clock() - each.at < rule.seconds}
+        if recent:
+            self._setbacks[key] = recent
+        return list(recent.values())
+
+    def _record_setback(self, old: core_v1.Pod, new: core_v1.Pod | None) -> None:
+        found = find_setback(old, new, node=self._nodes.get(Key("", old.spec.node_name)), now=self._clock())
+        if found is None:
+            return
+        key = workload_of(old)
+        # The pods of Jobs and of unknown controllers may be meant to end.
+        if found.rule == UNREADY or (key.kind != "Job" and self._owner_of(key)):
+            streaks = self._setbacks.setdefault(key, {})
+            streaks[found.rule] = found.after(streaks.get(found.rule))
 
     def _check_runs(self, key: Subject) -> list[Problem]:
         owner = self._cron_jobs.get(Key(key.namespace, key.name))
@@ -196,6 +220,8 @@ class WorkloadController:
         return sorted(self._warnings_of.of(uid), key=lambda event: event.last_timestamp, reverse=True)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
+        if old:
+            self._record_setback(old, new)
         for pod in filter(None, (old, new)):
             self._enqueue(workload_of(pod))
 
@@ -208,4 +234,6 @@ class WorkloadController:
     def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
         if owner := new or old:
             key = Subject(kind, owner.metadata.namespace, owner.metadata.name)
+            if not old or not new or old.metadata.generation != new.metadata.generation:
+                self._setbacks.pop(key, None)
             self._enqueue(next(iter(_deployments_of(owner)), key))

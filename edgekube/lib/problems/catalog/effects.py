@@ -15,6 +15,8 @@ WITHOUT_EFFECTS = {
     "UpdateDownloading",
     "AnnotationIgnored",
     "CronJobFailing",
+    "Evicted",
+    "PodsKeepEnding",
 }
 """The problems that leave the current pods of a workload running, and therefore explain nothing else."""
 _FAILED_WRITES = ("DiskNotWritable", "DesiredStateNotSaved", "CredentialsNotRestored", "ImageStoreFailing")

@@ -18,6 +18,12 @@ _SERVICE = "network.md#a-service-does-not-respond"
 _BALANCER = "network.md#a-load-balancer-stays-pending"
 _INGRESS = "network.md#an-ingress-does-not-work"
 _NO_EFFECT = "server.md#an-object-has-no-effect"
+_HELM_ROLLBACK = "helm -n {namespace} rollback {name} {revision}"
+_END_JOB = Fix(
+    "Read the Job's log, and set activeDeadlineSeconds to the time that a run may take. If the Job hangs, "
+    "delete it:",
+    "kubectl -n {namespace} delete job {job}",
+)
 
 ENTRIES = {
     "ServiceSelectsNoPod": Entry(
@@ -289,6 +295,46 @@ ENTRIES = {
         remedy="Fix the cause in the message. If there is none, raise or remove startingDeadlineSeconds:",
         command=_EDIT,
         docs=_NO_EFFECT,
+        variants={"Blocked": _END_JOB},
+    ),
+    "JobNotFinishing": Entry(
+        severity="Warning",
+        summary="has a run that does not finish",
+        remedy=_END_JOB.remedy,
+        command=_END_JOB.command,
+        docs="pods.md#a-job-does-not-finish",
+    ),
+    "HelmReleasePending": Entry(
+        summary="has an unfinished operation that blocks upgrades",
+        remedy="If Helm is no longer running, return to the last deployed revision:",
+        command=_HELM_ROLLBACK,
+        docs=_NO_EFFECT,
+        variants={
+            "NeverDeployed": Fix(
+                "If Helm is no longer running, delete the record of this revision before you try again:",
+                "kubectl -n {namespace} delete secret {secret}",
+            )
+        },
+    ),
+    "HelmReleaseFailed": Entry(
+        summary="has failed",
+        remedy="Fix the error that helm history shows and upgrade again, or roll back:",
+        command=_HELM_ROLLBACK,
+        docs=_NO_EFFECT,
+        variants={
+            "NeverDeployed": Fix(
+                "Fix the error, and run helm upgrade --install. Show the error:",
+                "helm -n {namespace} history {name}",
+            )
+        },
+    ),
+    "AutoscalerLimited": Entry(
+        severity="Warning",
+        summary="cannot set the number of pods that it needs",
+        remedy="Raise the requests of the pods, or raise maxReplicas:",
+        command=_EDIT,
+        docs=_NO_EFFECT,
+        variants={"Duplicate": Fix("Put all metrics into one autoscaler, and delete the other one.")},
     ),
     "WaveSelectsNoNode": Entry(
         summary="has a wave that selects no node",
@@ -301,6 +347,11 @@ ENTRIES = {
         summary="has a paused rollout",
         remedy="Continue the rollout:",
         command="edgekube rollout resume {kind}/{name} -n {namespace}",
+        variants={
+            "Strategy": Fix(
+                "Use RollingUpdate without a partition, or delete the old pods if you use OnDelete:", _EDIT
+            )
+        },
         docs=_NO_EFFECT,
     ),
     "UpdateNotApplied": Entry(

@@ -244,10 +244,24 @@ ENTRIES = {
     ),
     "Evicted": Entry(
         summary="was evicted from its node",
-        remedy="Free the resource that the message names, or correct the pod's requests and limits. Then "
-        "create the pod again, preferably with a Deployment. Show the details:",
+        remedy="Raise the limit or free the resource that the message names, or correct the pod's requests. "
+        "A pod without a controller must then be created again. Show the details:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-pod-was-evicted",
+    ),
+    "PodsKeepEnding": Entry(
+        summary="loses its pods again and again",
+        remedy="Remove the cause that the message names, such as a taint, a nodeName or a pod with a higher "
+        "priority. Show the events:",
+        command="kubectl -n {namespace} get events",
+        docs="pods.md#a-pod-was-evicted",
+    ),
+    "SidecarKeepsRunning": Entry(
+        severity="Warning",
+        summary="cannot finish while one of its containers runs",
+        remedy="If {container} is a sidecar, move it to initContainers with restartPolicy: Always. Then "
+        "create the Job or the pod again.",
+        docs="pods.md#a-job-does-not-finish",
     ),
     "RejectedByNode": Entry(
         summary="was rejected by its node",

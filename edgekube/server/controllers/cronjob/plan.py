@@ -195,6 +195,11 @@ def _jobs_over_history_limit(
         surplus += finished[
             : max(0, len(finished) - (DEFAULT_HISTORY_LIMITS[outcome] if limit is None else limit))
         ]
+    if limits["Complete"] == 0:
+        # The Job is the only record of its success until the status is written, which may fail.
+        return tuple(
+            job for job in surplus if job.status.completion_time <= owner.status.last_successful_time
+        )
     return tuple(surplus)
 
 

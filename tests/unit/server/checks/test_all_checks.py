@@ -93,6 +93,17 @@ def busy_cron_job(seconds):
     return {**cron_job(concurrencyPolicy="Forbid"), "status": status}
 
 
+def release(*statuses):
+    for version, status in enumerate(statuses, 9):
+        labels = {"owner": "helm", "name": "web", "status": status, "version": str(version)}
+        yield obj("Secret", {"name": f"web.v{version}", "labels": labels})
+
+
+def on_delete(updated):
+    spec = {**deployment()["spec"], "updateStrategy": {"type": "OnDelete"}}
+    return obj("StatefulSet", spec=spec, status={"replicas": 1, "updatedReplicas": updated})
+
+
 def paused(updated):
     spec = {**deployment()["spec"], "paused": True}
     return obj("Deployment", spec=spec, status={"replicas": 1, "updatedReplicas": updated})
@@ -281,6 +292,16 @@ CASES = {
     "drain": ("DrainBlocked", "node pi", pod(), budget(1)),
     "resize": ("UpdateNotApplied", "Pod web", {**pod(), "status": condition("PodResizePending", "True")}),
     "paused": ("RolloutPaused", "rollout resume", paused(updated=0)),
+    "helm-pending": ("HelmReleasePending", "rollback web 9", *release("deployed", "pending-upgrade")),
+    "helm-failed": ("HelmReleaseFailed", "history web", *release("failed")),
+    "helm-repaired": ("", "", *release("failed", "deployed")),
+    "on-delete": ("RolloutPaused", "type OnDelete", on_delete(updated=0)),
+    "on-delete-updated": ("", "", on_delete(updated=1)),
+    "two-scalers": (
+        "AutoscalerLimited",
+        "same target",
+        *(autoscaler("ScalingDisabled") | {"metadata": {"name": name}} for name in "ab"),
+    ),
     "paused-after-update": ("", "", paused(updated=1)),
     "at-ingress-address": ("PortTaken", "192.0.2.1", pod(), load_balancer("192.0.2.1")),
     "host-port-of-ingress": (

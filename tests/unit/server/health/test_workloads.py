@@ -480,12 +480,7 @@ def test_cron_job_is_the_subject_of_a_failing_run(pods):
     ],
 )
 async def test_cron_job_fails_from_an_unsuccessful_run_until_the_next_success(steps):
-    caches = defaultdict(ObjectCache)
-    informers = SimpleNamespace(
-        of=lambda resource, **_: caches[resource.kind],
-        index=lambda resource, keys: Index(caches[resource.kind], keys),
-    )
-    controller = workloads.WorkloadController(informers, clock=lambda: NOW)
+    controller, caches = controller_with_caches(lambda: NOW)
     for minute, active, succeeded, is_failing in steps:
         status = {
             "lastScheduleTime": format_time(60 * minute),
@@ -495,6 +490,104 @@ async def test_cron_job_fails_from_an_unsuccessful_run_until_the_next_success(st
         caches["CronJob"].set(msgspec.convert(CRON_JOB | {"status": status}, batch_v1.CronJob))
         await controller.reconcile(Subject("CronJob", "shop", "web"))
         assert [each.reason for each in controller.check().find()] == ["CronJobFailing"] * is_failing
+
+
+def controller_with_caches(clock):
+    caches = defaultdict(ObjectCache)
+    informers = SimpleNamespace(
+        of=lambda resource, **_: caches[resource.kind],
+        index=lambda resource, keys: Index(caches[resource.kind], keys),
+    )
+    return workloads.WorkloadController(informers, clock=clock), caches
+
+
+PREEMPTED = {
+    "conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]
+}
+
+
+@pytest.mark.parametrize("ends_by", ["time", "edit"])
+@pytest.mark.parametrize(
+    ("change", "count", "situation", "expected"),
+    [
+        ({"phase": "Failed", "reason": "Evicted"}, 1, "", ["Evicted"]),
+        ({"phase": "Failed", "reason": "NodePorts"}, 2, "", ["PodsKeepEnding"]),
+        ({"phase": "Failed", "reason": "Terminated"}, 5, "", []),
+        (PREEMPTED, 2, "", ["PodsKeepEnding"]),
+        (pod(state=running(1))["status"], 3, "", ["ProbeFailed"]),
+        (pod(state=running(1), restartCount=1)["status"], 3, "", []),
+        ({}, 5, "", ["PodsKeepEnding"]),
+        ({}, 5, "rollout", []),
+        ({}, 5, "drain", []),
+    ],
+)
+async def test_repeated_loss_of_pods_is_reported_while_a_replacement_is_ready(
+    change, count, situation, expected, ends_by
+):
+    now = NOW
+    controller, caches = controller_with_caches(lambda: now)
+    node = {
+        "metadata": {"name": "n1"},
+        "spec": {"unschedulable": situation == "drain"},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+    }
+    caches["Node"].set(msgspec.convert(node, core_v1.Node))
+    caches["Deployment"].set(deployment())
+
+    def set_pod(status):
+        tree = pod(ready=True, ago=0 if situation == "rollout" else NOW - now, spec={"readinessProbe": PROBE})
+        owner = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "1", "controller": True}
+        tree["metadata"]["ownerReferences"] = [owner]
+        tree["status"] |= status
+        caches["Pod"].set(msgspec.convert(tree, core_v1.Pod))
+
+    async def find():
+        await controller.reconcile(Subject("Deployment", "shop", "web"))
+        return [each.reason for each in controller.check().find()]
+
+    set_pod({})
+    for _ in range(count):
+        assert await find() == []
+        now += 30
+        set_pod(change)
+        caches["Pod"].delete(Key("shop", "web-1"))
+        set_pod({})
+    assert await find() == expected
+    if ends_by == "time":
+        now += 91
+    else:
+        caches["Deployment"].set(rollout("Complete")["owner"])
+    assert await find() == []
+
+
+def with_second_container(tree, state, **spec):
+    tree["spec"] |= spec
+    tree["spec"]["containers"].append({"name": "side"})
+    tree["status"]["containerStatuses"] += pod(name="side", state=state)["status"]["containerStatuses"]
+    return tree
+
+
+def test_crashing_container_does_not_hide_the_failing_probe_of_another():
+    tree = pod(ago=70, state=running(70), started=True, spec={"readinessProbe": PROBE})
+    assert reasons(with_second_container(tree, waiting("CrashLoopBackOff"))) == {
+        "CrashLoopBackOff",
+        "ProbeFailed",
+    }
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, "SidecarKeepsRunning"), (1, "Failed")])
+def test_container_that_outlives_the_task_of_a_job_is_reported(code, expected):
+    tree = with_second_container(
+        pod(ago=70, state=running(80)), exited(ago=70, code=code), restartPolicy="Never"
+    )
+    tree["status"]["containerStatuses"][0]["ready"] = True
+    assert reasons(tree, owner=workload(batch_v1.Job)) == {expected}
+
+
+def test_failed_job_names_the_cause_of_its_last_pod():
+    tree = pod(state=exited("OOMKilled"))
+    tree["status"]["phase"] = "Failed"
+    assert "out of memory" in diagnose(tree, tree, tree, owner=workload(batch_v1.Job)).message
 
 
 @pytest.fixture

@@ -122,6 +122,17 @@ def test_cron_job_does_not_repeat_a_run_that_is_missing_from_its_status(make):
         assert len(decided.status.active) == (not condition_type)
 
 
+def test_cron_job_without_history_records_a_success_before_it_deletes_the_job(make):
+    owner = cron_job(make, last=TEN)
+    owner = msgspec.structs.replace(
+        owner, spec=msgspec.structs.replace(owner.spec, successful_jobs_history_limit=0)
+    )
+    done = job(make, owner, TEN, condition_type="Complete", ended=TEN + 60)
+    first = plan(owner, [done], NOW)
+    assert first.delete_finished == ()
+    assert plan(msgspec.structs.replace(owner, status=first.status), [done], NOW).delete_finished == (done,)
+
+
 def test_cron_job_prunes_history_and_reports_completed_and_missing_jobs(make):
     owner = cron_job(make, last=TEN)
     good = [
