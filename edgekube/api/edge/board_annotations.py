@@ -56,9 +56,10 @@ Unlike an annotation, the label is removed when the agent is downgraded.
 CONNECTION_ANNOTATION = "edgekube.io/connection"
 """The Node annotation that describes the node's connection.
 
-With the value `intermittent` or `metered`, being offline is not treated as a failure.
+With the value `intermittent`, being offline is not treated as a failure.
 """
-LINK_KINDS = ("intermittent", "metered")
+INTERMITTENT = "intermittent"
+LINK_KINDS = (INTERMITTENT, "metered")
 
 JOIN_USER = "system:edgekube-join"
 """The user that creates the CertificateSigningRequests of joining boards.

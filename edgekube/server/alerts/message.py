@@ -49,6 +49,7 @@ def notice_of(problem: ListedProblem) -> Notice:
         namespace=problem.subject.namespace,
         name=_plain(problem.subject.name, MAX_NAME_BYTES),
         summary=_plain(problem.summary, MAX_SUMMARY_BYTES),
+        node=_plain(next(iter(problem.nodes), ""), MAX_NAME_BYTES),
     )
 
 

@@ -6,7 +6,7 @@ current message. All times are seconds of the monotonic clock.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
@@ -86,11 +86,15 @@ def plan(state: State, problems: ProblemList, *, now: float) -> tuple[State, Cha
     listed = set(map(_id, problems.items))
     # A problem can also be missing because its node is offline, or because its namespace has too many.
     truncated = {each.subject.namespace for each in problems.items if each.reason == "TooManyProblems"}
-    offline = {each.subject.name for each in problems.items if each.reason in OFFLINE_REASONS}
+    offline = set(_behind_outages(problems))
     records = _admit(state.records, visible, now=now)
     for key, record in records.items():
         notice = record.notice
-        is_unknown = notice.namespace in truncated if notice.namespace else notice.name in offline
+        is_unknown = (
+            (notice.namespace and notice.namespace in truncated)
+            or (notice.namespace, notice.name) in offline
+            or (notice.node and ("", notice.node) in offline)
+        )
         if key in listed:
             records[key] = _seen(record, visible.get(key), now=now)
         elif is_unknown or not problems.is_complete:
@@ -125,6 +129,16 @@ def delivered(state: State, changes: Changes, *, now: float) -> State:
 def _id(problem: ListedProblem) -> str:
     """Return the ID of a problem. An outage keeps its ID when its reason changes, as when it spreads."""
     return f"outage of {problem.subject}" if problem.reason in OFFLINE_REASONS else problem.id
+
+
+def _behind_outages(problems: ProblemList) -> Iterator[tuple[str, str]]:
+    """Yield the namespace and name of each offline node, and of the Services and volumes that need it."""
+    for each in problems.items:
+        if each.reason in OFFLINE_REASONS:
+            yield "", each.subject.name
+            for subject in each.affects:
+                if subject.kind in {"Service", "Volume"}:
+                    yield subject.namespace, subject.name
 
 
 def _visible(problems: ProblemList) -> dict[str, ListedProblem]:

@@ -21,6 +21,8 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rena
     namespace: str = ""
     name: str
     summary: str
+    node: str = ""
+    """One of the nodes on which the problem of a workload occurs."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):

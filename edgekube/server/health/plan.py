@@ -13,7 +13,7 @@ from edgekube.api import quantity
 from edgekube.api.edge.board_annotations import (
     CONNECTION_ANNOTATION,
     FIRMWARE_ANNOTATION,
-    LINK_KINDS,
+    INTERMITTENT,
     REBOOT_ANNOTATION,
     REBOOT_FAILURE_ANNOTATION,
     REBOOT_TIME_ANNOTATION,
@@ -66,7 +66,7 @@ SUPPLIES = {
 OFFLINE_MESSAGES = {
     "Offline": "It stopped responding. It reported no problem before that.",
     "ExpectedOffline": (
-        "Its connection is marked as intermittent or metered, so this outage raises no alarm. The server "
+        "Its connection is marked as intermittent, so this outage raises no alarm. The server "
         "cannot determine whether the node has power and still runs its pods."
     ),
     "ZoneOffline": (
@@ -251,7 +251,7 @@ def _untested_runtime(node: core_v1.Node) -> Iterator[str]:
 
 
 def _outage(node: core_v1.Node, *, is_zone_offline: bool) -> str:
-    if node.metadata.annotations.get(CONNECTION_ANNOTATION) in LINK_KINDS:
+    if node.metadata.annotations.get(CONNECTION_ANNOTATION) == INTERMITTENT:
         return "ExpectedOffline"
     return "ZoneOffline" if is_zone_offline else "Offline"
 

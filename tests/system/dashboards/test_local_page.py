@@ -165,7 +165,7 @@ async def test_dashboard_pages_have_correct_headings_and_pass_accessibility_chec
                 name, temperatureCelsius=40 + len(name), flashWearPercent=6 * len(name), underVoltageCount=0
             )
         await expect(page.locator(".verdict")).to_contain_text(
-            re.compile(r"Everything is all right.*All 5 boards work.*All 4 workloads run.*Plan to replace")
+            re.compile(r"Everything is all right.*All 5 boards respond.*All 4 workloads run.*Plan to replace")
         )
         await check_accessibility(page, "all-well")
         record_day_of_metrics(fleet, "attic")

@@ -108,3 +108,19 @@ def test_one_namespace_cannot_displace_other_problems(monkeypatch):
     flood = [listed(f"web{number}", namespace="joe") for number in range(110)]
     assert owner.receive(*flood) == ["farm: 100 new problems"]
     assert owner.receive(*flood, PI, listed("beyond-the-limit")) == [NEW]
+
+
+@pytest.mark.parametrize(("offline", "titles"), [("pi", []), ("other", [RESOLVED])])
+def test_problem_of_a_workload_is_not_resolved_while_its_node_is_offline(offline, titles):
+    owner = Owner()
+    assert owner.receive(listed("web", "CrashLoopBackOff", namespace="shop", nodes=("pi",))) == [NEW]
+    assert owner.receive(listed(offline, is_silenced=True)) == titles
+
+
+@pytest.mark.parametrize("kind", ["Service", "Volume"])
+def test_problem_of_an_object_is_not_resolved_while_an_outage_affects_it(kind):
+    owner = Owner()
+    subject = Subject(kind=kind, namespace="shop", name="web")
+    assert owner.receive(listed("web", "Failed", namespace="shop", subject=subject)) == [NEW]
+    assert owner.receive(listed("pi", is_silenced=True, affects=(subject,))) == []
+    assert owner.receive() == [RESOLVED]

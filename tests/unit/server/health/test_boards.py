@@ -63,7 +63,7 @@ async def test_dashboard_shows_a_node_problem_and_its_suggested_fix_until_the_no
 
 async def test_dashboard_distinguishes_expected_disconnects_single_node_failures_and_zone_outages(fleet):
     await fleet.add("boat", annotations={"edgekube.io/connection": "intermittent"}, ready="Unknown")
-    await fleet.add("till1", zone="shop", ready="Unknown")
+    await fleet.add("till1", zone="shop", annotations={"edgekube.io/connection": "metered"}, ready="Unknown")
     await fleet.add("till2", zone="shop")
     assert [board.health for board in await list_after_settling(fleet)] == [
         "Autonomous",

@@ -641,15 +641,15 @@ async def test_status_command_reports_node_and_workload_health_in_its_output_and
 
 
 async def test_status_command_warns_of_expected_outages_with_their_times_and_workloads(fleet, status):
-    metered = {"edgekube.io/connection": "metered"}
-    await fleet.add("n1", annotations=metered, ready="Unknown")
+    intermittent = {"edgekube.io/connection": "intermittent"}
+    await fleet.add("n1", annotations=intermittent, ready="Unknown")
     await add_pod(fleet.client)
     code, output = await status("Affects: Pod default/web-1")
     assert code == 0 and "Everything is all right" not in output
     assert "INFO ExpectedOffline: Node n1 is offline as expected (since " in output
 
     for name in ("n2", "n3"):
-        await fleet.add(name, annotations=metered, ready="Unknown")
+        await fleet.add(name, annotations=intermittent, ready="Unknown")
     code, output = await status("INFO ExpectedOffline: Each of 3 nodes is offline as expected: ")
     assert code == 0 and "n1, n2, n3 (since " in output
 

@@ -67,14 +67,14 @@ export function Namespace() {
 const AllTasks = ({ tasks }) => html`<div><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "critical")} />
   <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "critical")} brief /></div>`;
 
-/* Show how many nodes are working. If there are no problems, also show which SD card will wear out next. */
+/* Show how many nodes respond. If there are no problems, also show which SD card will wear out next. */
 function Summary({ tasks }) {
   const { boards, workloads } = state.fleet, autonomous = boards.filter((b) => b.level === "autonomous").length;
   const working = boards.filter((b) => b.status === "Ready").length, wanted = visible(workloads).filter((w) => w.want), running = wanted.filter((w) => w.have >= w.want).length;
   const share = (n, all, noun, verb) => (n < all ? `${count(n)} of ${plural(all, noun)} ${verb}${n === 1 ? "s" : ""}` : all === 1 ? `The ${noun} ${verb}s` : `${all === 2 ? "Both" : `All ${count(all)}`} ${noun}s ${verb}`);
   const worn = boards.filter((b) => b.usage.flashWearPercent >= 50).reduce((a, b) => (a?.usage.flashWearPercent > b.usage.flashWearPercent ? a : b), null);
   const interruptions = recentInterruptions(1).length;
-  return html`<p>${boards.length ? share(working, boards.length, "board", "work") : "No board has joined yet"}${autonomous > 0 && `, and ${plural(autonomous, "board is", "boards are")} offline`}.${" "}
+  return html`<p>${boards.length ? share(working, boards.length, "board", "respond") : "No board has joined yet"}${autonomous > 0 && `, and ${plural(autonomous, "board is", "boards are")} offline`}.${" "}
       ${!tasks.length && !autonomous && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
       ${interruptions > 0 && html`<a href="#/history" onClick=${() => set({ period: 1 })}>${plural(interruptions, "interruption")} in 24 hours</a>`}</p>
     ${!tasks.length && worn && html`<p>Plan to replace the SD card of <a href="#/board/${worn.name}">${worn.name}</a>. ${nonBreaking(`${worn.usage.flashWearPercent} %`)} of its lifetime is used.</p>`}`;
@@ -90,7 +90,7 @@ const Task = ({ task: t, brief, board = t.kind === "Node" && state.fleet.board(t
   ${board && state.fleet.isLarge ? html`<${Memo} of=${t} draw=${() => html`<${Picture} board=${board} part=${t.part} />`} />` : html`<${StatusLight} level=${t.level} />`}
   <div><div class="title"><h3><a href=${t.href}>${t.title}</a></h3>${t.since && html`<small>since ${day(t.since)}</small>`}</div>
     ${t.members.length ? html`<p class="why">${t.members.slice(0, 8).map((name) => html`<span class="name">${name}</span> `)}${t.members.length > 8 && "…"}</p>` : !brief && html`<p class="why">${nonBreaking(t.why)}</p>`}
-    ${t.affects.length > 0 && html`<p class="why">Affects ${t.affects.slice(0, 8).map(({ kind, name }) => `${kind} ${name}`).join(", ")}${t.affects.length > 8 && "…"}</p>`}
+    ${t.affects.length > 0 && html`<p class="why">Affects ${t.affects.slice(0, 8).map(({ kind, namespace, name }) => `${kind} ${namespace && `${namespace}/`}${name}`).join(", ")}${t.affects.length > 8 && "…"}</p>`}
     <p>${nonBreaking(t.run ? t.fix : t.fix.replace(/:$/, "."))}</p>${t.run && (!brief || t.fix.endsWith(":")) && html`<${Command} text=${t.run} />`}</div></li>`;
 
 /* Each meter is [label, usage field, unit, limit]. A card shows the first four that its board measures. */
