@@ -36,6 +36,7 @@ from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator, StaticT
 from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
 from edgekube.apiserver.base.authorization import Authorizer, AuthorizerChain, BuiltInAuthorizer
 from edgekube.apiserver.base.codec import Codec
+from edgekube.apiserver.base.denials import Denials
 from edgekube.apiserver.base.metrics import RequestMetrics
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.cache.watch_caches import WatchCaches
@@ -322,9 +323,11 @@ class ApiServer:
         )
         rbac = RbacAuthorizer(self.caches)
         authentication = AuthenticatorChain(authenticators, anonymous=config.anonymous)
+        self.denials = Denials()
         authorization = AuthorizerChain(
             (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers),
             annotates=config.auditor is not None,
+            on_denied=self.denials.record,
         )
         admission = admission_chain(
             storage,

@@ -3,7 +3,7 @@
 The rules follow component-helpers/storage/volume in Kubernetes.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -118,17 +118,13 @@ def find_matching_volume(
     taken = frozenset(taken)
     best = None
     for volume in volumes:
-        if volume.metadata.name in taken or volume.metadata.deletion_timestamp or mismatch(volume, claim):
+        if volume.metadata.name in taken or any(obstacles(volume, claim)):
             continue
         if node is not None and not is_usable_on_node(volume, *node):
             continue
         if is_bound_to_claim(volume, claim):
             return volume
-        if (
-            volume.spec.claim_ref is None
-            and _is_available_for(volume, claim)
-            and (best is None or _sort_key(volume) < _sort_key(best))
-        ):
+        if best is None or _sort_key(volume) < _sort_key(best):
             best = volume
     return best
 
@@ -240,21 +236,38 @@ def mismatch(volume: Volume, claim: Claim) -> str:
     return "" if set(claim.spec.access_modes) <= set(volume.spec.access_modes) else "incompatible accessMode"
 
 
-def _is_available_for(volume: Volume, claim: Claim) -> bool:
-    """Return whether an unbound PersistentVolume's phase, classes and labels suit a claim.
+def obstacles(volume: Volume, claim: Claim) -> Iterator[str]:
+    """Yield a sentence for each reason why a PersistentVolume is not selected for a claim.
 
-    The classes are the StorageClass and the VolumeAttributesClass. Unlike in Kubernetes, no such volume suits
-    a claim with a data source, because it would not contain the requested data.
+    Unlike in Kubernetes, no free volume suits a claim with a data source.
     """
-    if has_data_source(claim):
-        return False
-    if volume.status is not None and volume.status.phase not in {"", "Available", "Pending"}:
-        return False
-    if storage_class_name(volume) != storage_class_name(claim):
-        return False
+    is_reserved = is_bound_to_claim(volume, claim)
+    phase = volume.status.phase if volume.status else ""
+    if not is_reserved and (volume.spec.claim_ref or phase not in {"", "Available", "Pending"}):
+        holder = "a deleted claim" if phase == "Released" else "another claim"
+        yield f"It is {phase}, and its claimRef names {holder}."
+    if volume.metadata.deletion_timestamp:
+        yield "It is being deleted."
+    if reason := mismatch(volume, claim):
+        requests = claim.spec.resources.requests if claim.spec.resources else {}
+        offer = _terms(volume, volume.spec.capacity)
+        yield f"It offers {offer}, but the claim requests {_terms(claim, requests)} ({reason})."
+    if is_reserved:
+        return
+    if (offered := storage_class_name(volume)) != (requested := storage_class_name(claim)):
+        yield f'Its storageClassName is "{offered}", but that of the claim is "{requested}".'
     if (volume.spec.volume_attributes_class_name or "") != (claim.spec.volume_attributes_class_name or ""):
-        return False
-    return claim.spec.selector is None or matches(claim.spec.selector, volume.metadata.labels)
+        yield "It has another volumeAttributesClassName."
+    if claim.spec.selector is not None and not matches(claim.spec.selector, volume.metadata.labels):
+        yield "Its labels do not match the claim's selector."
+    if has_data_source(claim):
+        yield "It does not contain the data of the claim's dataSource."
+
+
+def _terms(obj: Claim | Volume, size: Mapping[str, str]) -> str:
+    return (
+        f"{size.get('storage', '0')} {'/'.join(obj.spec.access_modes)} {obj.spec.volume_mode or 'Filesystem'}"
+    )
 
 
 def _sort_key(volume: Volume) -> tuple[int, str]:

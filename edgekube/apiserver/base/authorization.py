@@ -132,10 +132,18 @@ def decision_annotations(*, is_allowed: bool, reason: str) -> Mapping[str, str]:
 class AuthorizerChain:
     """A list of authorizers in which the first one that allows or denies a request decides.
 
-    If `annotates` is set, `authorize` records its decisions for the audit log.
+    If `annotates` is set, `authorize` records its decisions for the audit log. `on_denied` receives each
+    request that is rejected, but no access review.
     """
 
-    def __init__(self, authorizers: Sequence[Authorizer], *, annotates: bool = False) -> None:
+    def __init__(
+        self,
+        authorizers: Sequence[Authorizer],
+        *,
+        annotates: bool = False,
+        on_denied: Callable[[User, AccessRequest], None] = lambda _user, _access: None,
+    ) -> None:
+        self._on_denied = on_denied
         self._annotates = annotates
         self._authorizers = tuple(authorizers)
         self.attempts = {"allowed": 0, "denied": 0}
@@ -170,6 +178,7 @@ class AuthorizerChain:
         """Raise Forbidden unless the user has the permission."""
         if not self.allows(user, access):
             self.attempts["denied"] += 1
+            self._on_denied(user, access)
             raise forbidden_error(user, access, reason=self.reason(user, access))
         self.attempts["allowed"] += 1
 

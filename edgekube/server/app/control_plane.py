@@ -55,6 +55,7 @@ from edgekube.server.app.config import (
 )
 from edgekube.server.app.dashboards.broker import authority_config_map
 from edgekube.server.app.dashboards.page import DashboardPage
+from edgekube.server.app.denied_pods import report_denied_pods
 from edgekube.server.app.health import ServerHealthMonitor
 from edgekube.server.app.leader import Leader
 from edgekube.server.app.signing import board_renewer
@@ -351,6 +352,9 @@ class ControlPlane:
                 Component("addons", partial(self._addons.run, self._address_for_users)),
                 Component("file-repair", partial(keep_files_repaired, self.paths, self.problems)),
                 Component("health", partial(self.health.run, self.manager)),
+                Component(
+                    "denied-pods", partial(report_denied_pods, self.api, self.problems, client=self.manager)
+                ),
                 # Each of these four returns if its feature is turned off or unavailable.
                 Component("discovery", self._serve_discovery, restart=Restart.ON_FAILURE),
                 Component(self._page.name, self._page.run, restart=Restart.ON_FAILURE),

@@ -19,12 +19,14 @@ from edgekube.api.kinds.core_v1 import (
     PERSISTENT_VOLUMES,
     PODS,
     SECRETS,
+    SERVICE_ACCOUNTS,
     SERVICES,
 )
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
+from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
 from edgekube.api.types import authorization_v1, core_v1
@@ -34,9 +36,17 @@ from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.checks import jobs, network_policies, references, services, states
+from edgekube.server.checks import (
+    jobs,
+    network_policies,
+    pod_inputs,
+    references,
+    role_bindings,
+    services,
+    states,
+)
 from edgekube.server.checks.any_kind import ADD_ONS, ObjectInspector
-from edgekube.server.checks.cluster import WORKLOADS, Cluster
+from edgekube.server.checks.cluster import POD_INPUTS, WORKLOADS, Cluster
 from edgekube.server.checks.ingresses import check_ingresses
 from edgekube.server.health.check import Check
 from edgekube.server.ingress.controller import CheckedCertificates
@@ -92,7 +102,11 @@ class ObjectChecks:
         yield each(NETWORK_POLICIES, references.check_policy_selectors, PODS, NAMESPACES, *WORKLOADS)
         yield each(POD_DISRUPTION_BUDGETS, references.check_budget_selector, PODS, NAMESPACES, *WORKLOADS)
         yield each(NETWORK_POLICIES, network_policies.check_dns, PODS, NAMESPACES)
-        yield each(PERSISTENT_VOLUMES, states.check_volume)
+        yield each(PERSISTENT_VOLUMES, states.check_volume, PERSISTENT_VOLUME_CLAIMS)
+        yield each(PODS, pod_inputs.check_pod, *POD_INPUTS)
+        yield each(CRON_JOBS, pod_inputs.check_next_job, *POD_INPUTS)
+        yield each(ROLE_BINDINGS, role_bindings.check_binding, ROLES, CLUSTER_ROLES, SERVICE_ACCOUNTS)
+        yield each(CLUSTER_ROLE_BINDINGS, role_bindings.check_binding, CLUSTER_ROLES, SERVICE_ACCOUNTS)
         yield each(STORAGE_CLASSES, states.check_storage_class)
         yield each(NODES, states.check_node)
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)
@@ -106,7 +120,7 @@ class ObjectChecks:
         polled = partial(Check, inputs=(self._first_poll,), interval_seconds=INTERVAL_SECONDS)
         yield polled(name="objects", find=self._findings, grace_seconds=GRACE_SECONDS)
         for slow in (
-            each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, STORAGE_CLASSES),
+            each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, PERSISTENT_VOLUMES, STORAGE_CLASSES),
             each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler),
             each(DEPLOYMENTS, states.check_deployment),
             each(STATEFUL_SETS, states.check_update_strategy),

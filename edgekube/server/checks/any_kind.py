@@ -41,15 +41,18 @@ FAILING_CONDITIONS: Mapping[str, Mapping[str, str]] = {
     "ValidatingWebhookConfiguration": {},
 }
 """The built-in kinds that are read, with the status of each condition that means a failure."""
-CUSTOM_CONDITIONS = {"Ready": "False", "Accepted": "False", "Programmed": "False"}
+CUSTOM_CONDITIONS = {"Ready": "False", "Accepted": "False", "Programmed": "False", "Synced": "False"}
 ADD_ONS = {
     "cert-manager.io": "cert-manager",
     "gateway.networking.k8s.io": "a Gateway controller",
     "helm.cattle.io": "the Helm controller of k3s",
+    "longhorn.io": "Longhorn",
     "metallb.io": "MetalLB",
+    "snapshot.storage.k8s.io": "a CSI snapshot controller",
     "traefik.containo.us": "Traefik",
     "traefik.io": "Traefik",
     "upgrade.cattle.io": "the upgrade controller of k3s",
+    "velero.io": "Velero",
 }
 """The API groups whose objects do nothing without a controller, and that owners bring along from k3s."""
 PROTECTIONS = frozenset({"kubernetes.io/pvc-protection", "kubernetes.io/pv-protection"})

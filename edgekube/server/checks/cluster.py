@@ -7,7 +7,16 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
-from edgekube.api.kinds.core_v1 import EVENTS, PODS, REPLICATION_CONTROLLERS, SERVICES
+from edgekube.api.kinds.core_v1 import (
+    CONFIG_MAPS,
+    EVENTS,
+    PERSISTENT_VOLUME_CLAIMS,
+    PODS,
+    REPLICATION_CONTROLLERS,
+    SECRETS,
+    SERVICE_ACCOUNTS,
+    SERVICES,
+)
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
 from edgekube.api.resource import Object, Resource
@@ -31,6 +40,7 @@ WORKLOADS: tuple[Resource[Any], ...] = (
     REPLICA_SETS,
     REPLICATION_CONTROLLERS,
 )
+POD_INPUTS: tuple[Resource[Any], ...] = (CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, SERVICE_ACCOUNTS)
 
 
 class Cluster:
@@ -52,6 +62,7 @@ class Cluster:
             ENDPOINT_SLICES,
             INGRESSES,
             NETWORK_POLICIES,
+            *POD_INPUTS,
         )
         for resource in indexed:
             informers.index(resource, namespace_of)

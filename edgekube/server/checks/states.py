@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_FAILED
 from edgekube.api.edge.problems import CLUSTER
@@ -12,7 +14,7 @@ from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.selectors import matches
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
-from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import RolloutPolicy, StagedRollout
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
@@ -30,10 +32,13 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.controllers.pod_gc import is_out_of_service
 from edgekube.server.controllers.volumes import local_path_provisioner as local_path
+from edgekube.server.health.claim_failures import binding_failure, claim_of, is_made_to_measure
 from edgekube.server.health.pod_failures import workload_of
 
 MAX_LIMITED_SECONDS = 900.0
 """The time for which an autoscaler may need more than its maxReplicas."""
+SAME_APPLY_SECONDS = 60.0
+"""A volume and a claim of the same size that are created within this time are probably a pair."""
 
 
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
@@ -52,10 +57,13 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
         return
     classes = {each.metadata.name: each for each in cluster.of(STORAGE_CLASSES)}
     name = storage_class_name(claim)
-    if claim.spec.volume_name:
-        message = f"The PersistentVolume {claim.spec.volume_name} is missing, in use or of another class."
-    elif waits_for_first_consumer(claim, classes):
+    if waits_for_first_consumer(claim, classes) and not claim.spec.volume_name:
         return
+    if found := binding_failure(claim, cluster.of(PERSISTENT_VOLUMES), classes=cluster.of(STORAGE_CLASSES)):
+        yield replace(found, subject=subject_of(claim))
+        return
+    if claim.spec.volume_name:
+        message = f"The PersistentVolume {claim.spec.volume_name} does not exist."
     elif name in classes:
         message = f"The provisioner {classes[name].provisioner} has created no volume. "
         message += cluster.last_warning(claim, "ProvisioningFailed")
@@ -65,10 +73,21 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
     yield Problem(subject=subject_of(claim), reason="ClaimWithoutVolume", message=message.strip())
 
 
-def check_volume(volume: core_v1.PersistentVolume, _cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if a released PersistentVolume cannot be reclaimed."""
+def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a PersistentVolume cannot be reclaimed, or if its claim has got another volume."""
     if volume.status.phase == "Failed":
         yield Problem(subject=subject_of(volume), reason="VolumeNotReclaimed", message=volume.status.message)
+    if volume.status.phase == "Bound" or volume.spec.persistent_volume_reclaim_policy != "Retain":
+        return
+    created = parse_time(volume.metadata.creation_timestamp)
+    for claim in cluster.of(PERSISTENT_VOLUME_CLAIMS):
+        is_provisioned = claim.spec.volume_name == f"pvc-{claim.metadata.uid}"
+        if not is_provisioned or claim.spec.volume_name == volume.metadata.name:
+            continue
+        is_pair = abs(parse_time(claim.metadata.creation_timestamp) - created) < SAME_APPLY_SECONDS
+        if claim_of(volume) == key_of(claim) or (is_pair and is_made_to_measure(volume, claim)):
+            message = f"The claim {key_of(claim)} started with an empty {storage_class_name(claim)} volume."
+            yield Problem(subject=subject_of(volume), reason="VolumeBypassed", message=message)
 
 
 def check_storage_class(storage_class: storage_v1.StorageClass, _cluster: Cluster) -> Iterator[Problem]:

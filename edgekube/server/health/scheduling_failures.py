@@ -32,6 +32,7 @@ from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import suggestion
 from edgekube.lib.problems import Problem
+from edgekube.server.health.claim_failures import binding_failure
 from edgekube.server.health.pod_failures import GRACE_SECONDS, cause_of_event, known_cause, restated
 
 DEFAULT_SCHEDULER = "default-scheduler"
@@ -100,6 +101,7 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
     """Return a failure if one of a pod's PersistentVolumeClaims cannot be used on any node."""
     # A claim that waits for its first pod stays unbound for as long as that pod fails for another reason.
     is_blamed = failure.reason == "ClaimUnbound"
+    waiting = None
     for key, _is_ephemeral in pod_claims(pod):
         claim = cluster.claims.get(key)
         name = f'The PersistentVolumeClaim "{key.name}"'
@@ -116,9 +118,17 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
             cause = "ClaimDeleted"
             message = f"{name} is being deleted."
         elif volume_name and cluster.volumes.get(Key("", volume_name)) is None:
-            cause = "VolumeLost"
+            cause = "VolumeLost" if persistent_volumes.is_fully_bound(claim) else "VolumeMismatch"
             message = f'{name} needs the volume "{volume_name}", which does not exist.'
         elif claim.status.phase != "Bound" and (is_blamed or (event and not failure.message)):
+            nodes = [
+                node
+                for node in cluster.nodes
+                if matches_node(pod.spec, node.metadata.name, node.metadata.labels)
+                and not _unavailability(pod.spec, node)
+            ]
+            if found := binding_failure(claim, cluster.volumes, classes=cluster.classes, nodes=nodes):
+                return msgspec.structs.replace(found, since=failure.since)
             cause = (cause_of_event(event) if event else "") or "ClaimUnbound"
             message = f"{name} is not bound. {event.message if event else ''}"
             if event and storage_class and cluster.classes.get(Key("", storage_class)) is None:
@@ -127,8 +137,11 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
                 message = f'{name} needs the StorageClass "{storage_class}". The cluster has {existing}.'
         else:
             continue
-        return restated(failure, cause, message, claim=key.name)
-    return None
+        waiting = restated(failure, cause, message, claim=key.name)
+        # Without a warning, this claim may only be waiting for another claim of the pod.
+        if event or cause != "ClaimUnbound":
+            break
+    return waiting
 
 
 def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem:

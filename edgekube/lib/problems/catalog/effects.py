@@ -14,6 +14,8 @@ WITHOUT_EFFECTS = {
     "UpdateNotApplied",
     "UpdateDownloading",
     "AnnotationIgnored",
+    "PermissionMissing",
+    "SubPathMissing",
     "CronJobFailing",
     "Evicted",
     "PodsKeepEnding",

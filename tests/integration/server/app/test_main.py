@@ -117,7 +117,7 @@ async def enable_backups_and_mqtt(server, folder):
 async def check_backups_and_mqtt(server, node):
     """Check that the server attempts a backup, and that an MQTT dashboard receives the state of a node."""
     plane = server.plane
-    await until(lambda: any("backup of the server" in each.message for each in plane.problems.current))
+    await until(lambda: plane.problems.has("ServerBackupFailed"))
     options = TransportOptions(
         brokers=(f"mqtts://127.0.0.1:{plane.options.dashboard_broker_port}",),
         client_id="test",

@@ -172,6 +172,24 @@ def waves(ring):
     )
 
 
+def mounting(sub_path="", name="v", **source):
+    containers = [{**CONTAINERS[0], "volumeMounts": [{"name": name, "mountPath": "/a", "subPath": sub_path}]}]
+    return pod_with(containers=containers, volumes=[{"name": "v", **source}, {"name": "w", "emptyDir": {}}])
+
+
+def reading(key, ready="True", **options):
+    env = [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "web", "key": key, **options}}}]
+    tree = pod_with(containers=[{**CONTAINERS[0], "env": env}])
+    tree["status"] |= condition("Ready", ready)
+    return obj("Secret", stringData={"password": "a\n"}), tree
+
+
+def binding(kind="ClusterRole", role="view", meta=None, **account):
+    subjects = [{"kind": "ServiceAccount", "name": "default", **account}]
+    return obj("RoleBinding", meta, roleRef={"kind": kind, "name": role}, subjects=subjects)
+
+
+CONFIG = obj("ConfigMap", data={"app.yaml": ""})
 ACCOUNT = obj("ServiceAccount", {"name": "default"})
 APP = (pod(), service())
 TLS = [{"secretName": "web"}]
@@ -288,6 +306,24 @@ CASES = {
     ),
     "proxy": ("NotServed", "No proxy", *APP, ingress("m", entry=FAILED)),
     "class": ("ClaimWithoutVolume", "classes: local-path", claim("longhorn")),
+    "sub-path": ("", "", CONFIG, mounting("./app.yaml", configMap={"name": "web"})),
+    "sub-path-typo": ("SubPathMissing", "app.yaml?", CONFIG, mounting("app.yml", configMap={"name": "web"})),
+    "chart-file": ("", "", obj("ConfigMap", HELM), mounting("extra", configMap={"name": "web"})),
+    "deleted": ("ReferenceMissing", "Secret web", mounting(secret={"secretName": "web"})),
+    "optional-key": ("", "", *reading("token", optional=True)),
+    "optional-typo": ("ReferenceMissing", "pasword", *reading("pasword", optional=True)),
+    "stripped": ("", "", *reading("password")),
+    "line-break": ("SecretHasLineBreak", "web", *reading("password", "False")),
+    "unmounted": (
+        "ClaimNotMounted",
+        "volume v",
+        claim("local-path"),
+        mounting(name="w", persistentVolumeClaim={"claimName": "web"}),
+    ),
+    "binding": ("", "", binding()),
+    "chart-binding": ("", "", binding(role="optional", meta=HELM)),
+    "role-kind": ("BindingGrantsNothing", "ClusterRole view does", binding("Role")),
+    "account": ("BindingGrantsNothing", "account/default does", binding(namespace="other", meta=HELM)),
     "requests": ("AutoscalerFailing", "set resources deployment/web", autoscaler("FailedGetResourceMetric")),
     "drain": ("DrainBlocked", "node pi", pod(), budget(1)),
     "resize": ("UpdateNotApplied", "Pod web", {**pod(), "status": condition("PodResizePending", "True")}),
@@ -399,6 +435,16 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
     await cluster.client.delete(*cluster.locate("Service", "lb-address"))
     assert patched == {"typo", "chart-typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
     assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
+
+
+async def test_volume_is_bypassed_when_its_claim_gets_a_new_one(cluster):
+    spec = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/a"}}
+    await cluster.create(obj("PersistentVolume", spec=spec), claim("local-path"))
+    assert await cluster.reasons() == []
+    target = cluster.locate("PersistentVolumeClaim")
+    bound = await cluster.client.patch(*target, {"status": {"phase": "Bound"}}, subresource="status")
+    await cluster.client.patch(*target, {"spec": {"volumeName": f"pvc-{bound['metadata']['uid']}"}})
+    assert await cluster.reasons() == ["VolumeBypassed"]
 
 
 async def test_one_wrong_port_does_not_hide_another(cluster):

@@ -164,6 +164,7 @@ CASES = [
         pod(volumes=DATA),
         [A, B, claim(mode="ReadWriteOncePod"), volume("a"), pod("a", volumes=DATA)],
     ),
+    ("VolumeMismatch", pod(volumes=DATA), [A, claim(""), volume()]),
     ("VolumeLost", pod(volumes=DATA), [A, claim()]),
     ("VolumeNodeRemoved", pod(volumes=DATA), [A, node("b", taints=OFFLINE), claim(), volume("c")]),
     ("VolumeNodeUnavailable", pod(volumes=DATA), [A, node("b", taints=OFFLINE), claim(), volume("b")]),

@@ -1,0 +1,161 @@
+"""Finds mistakes in a pod's configuration and volumes that do not keep it from running now.
+
+A pod that cannot start has a problem of its workload instead. The functions in this module do no I/O.
+"""
+
+from base64 import b64decode
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICE_ACCOUNTS
+from edgekube.api.resource import Key, Resource
+from edgekube.api.types import batch_v1, core_v1
+from edgekube.client.control.events import subject_of
+from edgekube.lib.errors import suggestion
+from edgekube.lib.problems import Problem, Subject
+from edgekube.server.checks.cluster import Cluster
+from edgekube.server.checks.intent import is_generated, is_typo
+from edgekube.server.health.pod_failures import not_ready_since, workload_of
+
+
+class _Reference(NamedTuple):
+    resource: Resource[Any]
+    name: str
+    is_optional: bool | None = False
+    keys: tuple[str, ...] = ()
+
+
+def check_pod(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
+    """Yield the problems of the objects that a running pod uses."""
+    if pod.status.phase != "Running":
+        return
+    subject = workload_of(pod)
+    yield from _mount_problems(pod.spec, subject, cluster=cluster)
+    yield from _missing(pod.spec, subject, cluster=cluster)
+    # Many apps strip the line break, so it is only a suspect if the pod fails.
+    if not_ready_since(pod):
+        yield from _line_breaks(pod.spec, subject, cluster=cluster)
+
+
+def check_next_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Problem]:
+    """Yield the problems that the next run of a CronJob would have."""
+    if (job := owner.spec.job_template.spec) and not owner.spec.suspend and not owner.status.active:
+        yield from _missing(job.template.spec, subject_of(owner), cluster=cluster)
+
+
+def _missing(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem for each missing object or key. An optional one must look like a typing error."""
+    for ref in _references(spec):
+        obj = cluster.of(ref.resource).get(Key(subject.namespace, ref.name))
+        if obj is None:
+            name = ref.name
+            known = {each.metadata.name for each in cluster.within(ref.resource, subject.namespace)}
+            message = f"{ref.resource.kind} {name} does not exist."
+        elif ref.keys and (name := min(set(ref.keys) - _keys(obj), default="")):
+            known = _keys(obj)
+            message = f"{ref.resource.kind} {ref.name} has no key {name}."
+        else:
+            continue
+        if not ref.is_optional or any(is_typo(name, each) for each in known):
+            variant = "Optional" if ref.is_optional else ""
+            yield Problem(
+                subject=subject,
+                reason="ReferenceMissing",
+                message=message,
+                variant=variant,
+                caused_by=() if variant else (subject,),
+            )
+
+
+def _references(spec: core_v1.PodSpec) -> Iterator[_Reference]:
+    if spec.service_account_name:
+        yield _Reference(SERVICE_ACCOUNTS, spec.service_account_name)
+    yield from (_Reference(SECRETS, each.name, is_optional=True) for each in spec.image_pull_secrets)
+    yield from _variables(spec)
+    used = _used_volumes(spec)
+    for volume in spec.volumes:
+        if volume.persistent_volume_claim:
+            yield _Reference(PERSISTENT_VOLUME_CLAIMS, volume.persistent_volume_claim.claim_name)
+        elif volume.name in used:
+            yield from _files(volume)
+
+
+def _variables(spec: core_v1.PodSpec) -> Iterator[_Reference]:
+    for container in (*spec.init_containers, *spec.containers):
+        for source in container.env_from:
+            if whole := source.secret_ref or source.config_map_ref:
+                yield _Reference(SECRETS if source.secret_ref else CONFIG_MAPS, whole.name, whole.optional)
+        for value in (each.value_from for each in container.env if each.value_from):
+            if one := value.secret_key_ref or value.config_map_key_ref:
+                yield _Reference(
+                    SECRETS if value.secret_key_ref else CONFIG_MAPS, one.name, one.optional, (one.key,)
+                )
+
+
+def _files(volume: core_v1.Volume) -> Iterator[_Reference]:
+    for holder in volume.projected.sources if volume.projected else (volume,):
+        if source := holder.secret or holder.config_map:
+            name = source.secret_name if isinstance(source, core_v1.SecretVolumeSource) else source.name
+            keys = tuple(each.key for each in source.items)
+            # The server maintains this ConfigMap.
+            if name != "kube-root-ca.crt":
+                yield _Reference(SECRETS if holder.secret else CONFIG_MAPS, name, source.optional, keys)
+
+
+def _keys(obj: core_v1.ConfigMap | core_v1.Secret) -> set[str]:
+    return {*obj.data, *(obj.binary_data if isinstance(obj, core_v1.ConfigMap) else ())}
+
+
+def _used_volumes(spec: core_v1.PodSpec) -> dict[str, set[str]]:
+    """Return the first path component of each subPath, by the name of each volume that a container uses."""
+    used: dict[str, set[str]] = {}
+    for container in (*spec.init_containers, *spec.containers):
+        for device in container.volume_devices:
+            used.setdefault(device.name, set())
+        for mount in container.volume_mounts:
+            used.setdefault(mount.name, set()).add(_top(mount.sub_path))
+    return used
+
+
+def _top(path: str) -> str:
+    return next((each for each in path.split("/") if each not in {"", ".", "..data"}), "")
+
+
+def _mount_problems(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+    used = _used_volumes(spec)
+    for volume in spec.volumes:
+        if volume.persistent_volume_claim and volume.name not in used:
+            name = volume.persistent_volume_claim.claim_name
+            claim = cluster.of(PERSISTENT_VOLUME_CLAIMS).get(Key(subject.namespace, name))
+            if claim and not is_generated(claim):
+                message = f"No container mounts the volume {volume.name}, so the claim {name} gets no data."
+                yield Problem(subject=subject, reason="ClaimNotMounted", message=message)
+        paths = used.get(volume.name, set()) - {""}
+        source = volume.secret or volume.config_map
+        if not paths or not source or not (ref := next(_files(volume), None)):
+            continue
+        if obj := cluster.of(ref.resource).get(Key(subject.namespace, ref.name)):
+            files = {_top(each.path) for each in source.items} or _keys(obj)
+            for path in sorted(paths - files):
+                if not (ref.is_optional or is_generated(obj)) or any(
+                    is_typo(path, each) for each in files - paths
+                ):
+                    # A user who may read problems may not be allowed to read the keys of a Secret.
+                    hint = "" if volume.secret else suggestion(path, sorted(files))
+                    message = (
+                        f"The subPath {path} is not a file of {ref.resource.kind} {ref.name}{hint or '.'}"
+                    )
+                    yield Problem(subject=subject, reason="SubPathMissing", message=message)
+
+
+def _line_breaks(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+    for ref in _variables(spec):
+        if ref.resource is SECRETS and (secret := cluster.of(SECRETS).get(Key(subject.namespace, ref.name))):
+            values = (
+                b64decode(value) for key, value in secret.data.items() if key in ref.keys or not ref.keys
+            )
+            if any(each.endswith(b"\n") and each.count(b"\n") == 1 for each in values):
+                message = (
+                    f"The pod is not ready, and a variable from Secret {ref.name} ends with a line break."
+                )
+                yield Problem(subject=subject, reason="SecretHasLineBreak", message=message)
