@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from edgekube.agent.app import health, nameservers
+from edgekube.agent.app import health, host_conflicts, nameservers
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.agent.app.components import Agent
@@ -242,6 +242,12 @@ async def build_agent(
         kubelet_port=kubelet_port,
         network=network,
         proxy=proxy,
+        host_conflicts=partial(
+            host_conflicts.report_conflicts,
+            proxy,
+            facts,
+            node=AddressPreference(options.node_ip, options.node_interface),
+        ),
         conntrack=partial(keep_reporting, partial(health.find_full_conntrack, rules), grace_seconds=0),
         firewall=build_firewall_keeper(facts, link.cache, network=network, guard=guard, problems=problems),
         policies=policies,

@@ -84,6 +84,7 @@ class Agent:
 
     network: NodeNetwork
     proxy: ServiceProxy
+    host_conflicts: Loop
     conntrack: Loop
     firewall: FirewallKeeper
     policies: NetworkPolicyEnforcer
@@ -134,6 +135,7 @@ class Agent:
         yield until_done("pod-network", network.wait_until_open)
         yield after_network("routes", self._follow_nodes)
         yield after_network("proxy", self.proxy.run)
+        yield after_network("host-conflicts", self.host_conflicts)
         yield after_network("conntrack", self.conntrack)
         yield after_network("firewall", self.firewall.run)
         yield after_network("policies", self.policies.run)

@@ -28,7 +28,7 @@ _LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
 """Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
 
 
-def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
+def read_listeners(folder: Path, *, ipv4: bool = True, only_wildcard: bool = False) -> Iterator[Listener]:
     """Yield the listening sockets of the network namespace that a folder such as /proc/1/net describes.
 
     Raises:
@@ -46,6 +46,8 @@ def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
                 if count == MAX_SOCKETS:
                     raise OSError(f"{table.name} has too many sockets")
                 address, _, port = local.partition(":")
+                if only_wildcard and int(address, 16):
+                    continue
                 yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
 
 

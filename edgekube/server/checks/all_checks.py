@@ -13,6 +13,7 @@ from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import (
+    CONFIG_MAPS,
     NAMESPACES,
     NODES,
     PERSISTENT_VOLUME_CLAIMS,
@@ -24,7 +25,7 @@ from edgekube.api.kinds.core_v1 import (
 )
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
-from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES
+from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES, SERVICE_CIDRS
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
@@ -37,6 +38,7 @@ from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks import (
+    addresses,
     jobs,
     network_policies,
     pod_inputs,
@@ -98,7 +100,15 @@ class ObjectChecks:
         )
         yield each(SERVICES, references.check_external_name)
         yield each(PODS, services.check_host_ports)
-        yield each(PODS, references.check_pod_names, SERVICES)
+        yield each(
+            PODS,
+            addresses.check_pod_addresses,
+            CONFIG_MAPS,
+            SERVICES,
+            SERVICE_CIDRS,
+            NETWORK_POLICIES,
+            NAMESPACES,
+        )
         yield each(NETWORK_POLICIES, references.check_policy_selectors, PODS, NAMESPACES, *WORKLOADS)
         yield each(POD_DISRUPTION_BUDGETS, references.check_budget_selector, PODS, NAMESPACES, *WORKLOADS)
         yield each(NETWORK_POLICIES, network_policies.check_dns, PODS, NAMESPACES)

@@ -109,6 +109,9 @@ class ObjectInspector:
             return
         if meta.deletion_timestamp:
             self._deleting[identity] = meta
+        elif subject == Subject(kind="ConfigMap", namespace="kube-system", name="coredns-custom"):
+            message = "The cluster DNS is not CoreDNS, and does not read this ConfigMap."
+            self._mistakes[identity] = Problem(reason="DnsSettingsIgnored", subject=subject, message=message)
         elif message := find_mistake(resource.kind, meta):
             owner = workload_of(new) if isinstance(new, core_v1.Pod) else subject
             self._mistakes[identity] = Problem(

@@ -43,6 +43,10 @@ WORKLOADS: tuple[Resource[Any], ...] = (
 POD_INPUTS: tuple[Resource[Any], ...] = (CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, SERVICE_ACCOUNTS)
 
 
+def _name_of(service: core_v1.Service) -> list[str]:
+    return [service.metadata.name]
+
+
 class Cluster:
     """The cached objects of the cluster, and the lookups that several checks need."""
 
@@ -55,6 +59,7 @@ class Cluster:
         # An index subscribes to its cache, which a running loop must not do.
         self._pods_with = informers.index(PODS, indexed_labels)
         self.pods_on = informers.index(PODS, node_of).of
+        self.services_named = informers.index(SERVICES, _name_of).of
         indexed: tuple[Resource[Any], ...] = (
             *WORKLOADS,
             PODS,

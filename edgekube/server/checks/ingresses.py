@@ -48,6 +48,7 @@ def check_ingresses(
     addresses: set[str] = set()
     for ingress in inputs.ingresses:
         found += _missing_service(ingress, inputs)
+        found += _misspelled_hosts(ingress)
         found += _certificate_problems(ingress, inputs, now=cluster.now())
         if is_for_this_controller(ingress, inputs.classes):
             unserved += _proxy_problems(ingress, cluster)
@@ -108,6 +109,16 @@ def _missing_service(ingress: networking_v1.Ingress, inputs: IngressInputs) -> I
             message = f"Service {key} does not exist{hint}"
             yield Problem(subject=subject_of(ingress), reason="BadBackend", message=message)
             return
+
+
+def _misspelled_hosts(ingress: networking_v1.Ingress) -> Iterator[Problem]:
+    """Yield a problem if an Ingress requests TLS only for hosts to which none of its rules applies."""
+    secured = {host for entry in ingress.spec.tls for host in entry.hosts}
+    routed = {rule.host for rule in ingress.spec.rules}
+    has_wildcard = any(not host or host.startswith("*") for host in secured | routed)
+    if secured and routed and secured.isdisjoint(routed) and not has_wildcard:
+        message = f"Its rule is for {min(routed)}, but tls.hosts lists {min(secured)}."
+        yield Problem(subject=subject_of(ingress), reason="TlsHostDiffers", message=message)
 
 
 def _class_patch(name: str) -> object:

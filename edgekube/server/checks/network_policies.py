@@ -4,7 +4,7 @@ A restriction that may be intended is only a warning. The functions in this modu
 """
 
 from collections.abc import Iterable, Iterator
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from itertools import islice
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from edgekube.server.checks.services import (
     ready_pods,
     routes_to,
 )
+from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.ingress.plan import is_for_this_controller, published_entries
 
 DNS_RULE = {
@@ -111,6 +112,51 @@ def _includes_lan(blocks: Iterable[networking_v1.IPBlock], address: str) -> bool
         ):
             return True
     return False
+
+
+def check_connection(
+    client: core_v1.Pod, server: core_v1.Pod, *, targets: list[Listener], cluster: Cluster
+) -> Iterator[Problem]:
+    """Yield a problem if the policies of either pod block the client from all these ports of the server."""
+    if any(each.spec.host_network or not each.status.pod_ip for each in (client, server)):
+        return
+    for index, (direction, pod, peer) in enumerate((("ingress", server, client), ("egress", client, server))):
+        namespace = pod.metadata.namespace
+        policies = [
+            each
+            for each in cluster.within(NETWORK_POLICIES, namespace)
+            if policy_directions(each)[index] and selects(each, pod)
+        ]
+        if direction == "ingress":
+            rules = [
+                parse_rule(namespace, rule.from_, rule.ports)
+                for each in policies
+                for rule in each.spec.ingress
+            ]
+        else:
+            rules = [
+                parse_rule(namespace, rule.to, rule.ports) for each in policies for rule in each.spec.egress
+            ]
+        admitting = (rule for rule in rules if _has_peer(rule, peer, cluster=cluster))
+        if policies and not any(_has_port(rule, each, pod=server) for rule in admitting for each in targets):
+            source, target = (f"{each.namespace}/{each.name}" for each in map(workload_of, (client, server)))
+            yield Problem(
+                subject=min(map(subject_of, policies)),
+                reason="PolicyBlocksClient",
+                message=f"{source} refers to {target}, but no {direction} rule admits it to {targets[0]}.",
+            )
+
+
+def _has_peer(rule: PolicyRule, pod: core_v1.Pod, *, cluster: Cluster) -> bool:
+    namespace = cluster.of(NAMESPACES).get(Key("", pod.metadata.namespace))
+    labels = namespace.metadata.labels if namespace else {}
+    return (
+        rule.any_peer
+        or any(query.matches(pod.metadata.namespace, pod.metadata.labels, labels) for query in rule.queries)
+        or any(
+            ip_address(pod.status.pod_ip) in ip_network(each.cidr, strict=False) for each in rule.ip_blocks
+        )
+    )
 
 
 def check_dns(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator[Problem]:

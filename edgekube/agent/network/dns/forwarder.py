@@ -81,6 +81,8 @@ class Forwarder:
         """
         self._unresponsive_until = float("-inf")
         self._probe_until = float("-inf")
+        self._last_failure: int = ResponseCode.SERVFAIL
+        """The code of the last failed query. REFUSED for the root zone alone is no fault."""
 
     @property
     def available(self) -> bool:
@@ -161,6 +163,7 @@ class Forwarder:
                 self._cache_response(query, answer)
                 return query[:2] + answer[2:]
         self._probe_until = loop.time() + _PROBE_SECONDS
+        self._last_failure = failed[3] & 0xF if failed else ResponseCode.SERVFAIL
         if failed is None:
             self._record_unanswered(query)
         return stale or failed
@@ -175,7 +178,9 @@ class Forwarder:
             return []
         for server in tuple(self._upstreams):
             answer = await self._exchange(_PROBE, server, tcp=False, timeout_seconds=_TIMEOUT_SECONDS)
-            if answer and not (is_recursive and answer[3] & 0xF == ResponseCode.SERVFAIL):
+            if answer and not (
+                is_recursive and answer[3] & 0xF in {ResponseCode.SERVFAIL, self._last_failure}
+            ):
                 self._unanswered.clear()
                 self._probe_until = float("-inf")
                 return []

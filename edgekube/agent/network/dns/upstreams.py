@@ -160,7 +160,7 @@ class Upstreams:
         found = list(self._mistakes)
         for forwarder in (self._default_forwarder, *self._stubs.values()):
             if servers := await forwarder.find_failing(is_recursive=forwarder is self._default_forwarder):
-                message = f"The DNS queries of pods get SERVFAIL or no response from {', '.join(servers)}."
+                message = f"The DNS queries of pods get an error or no response from {', '.join(servers)}."
                 found.append(Problem(reason="UpstreamDnsFailing", message=message))
         return found
 

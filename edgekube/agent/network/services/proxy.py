@@ -25,7 +25,9 @@ from edgekube.agent.network.services.reachability import Reachability
 from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
 from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.listeners import Listener
 from edgekube.api.helpers.endpoint_slices import is_proxied, service_key
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.control.reconcile import Controller
@@ -177,6 +179,24 @@ class ServiceProxy:
         self._update_machine_addresses()
         self._controller.queue.add(_KEY)
         await self._controller.run()
+
+    def machine_ports(self) -> Iterable[tuple[Listener, str]]:
+        """Yield each port that is forwarded at this machine's own addresses, with the name of its rule.
+
+        This omits a Service with a local pod on the host network, which may listen on the port itself.
+        """
+        on_host = [pod.metadata for pod in self._cache.pods if pod.spec.host_network]
+        for frontend, rule in (self._programmed or {}).items():
+            if not (frontend.is_node_port or frontend.address in self._guard.reserved.own):
+                continue
+            key = self._desired.owner_of(frontend)
+            service = self._cache.services.get(key) if key else None
+            # A Service without a selector may lead to a program of the machine.
+            if service is None or (
+                service.spec.selector
+                and not any(has_labels(service.spec.selector, each.labels) for each in on_host)
+            ):
+                yield Listener(frontend.port, frontend.transport.name), rule.name.partition(":")[0]
 
     def rules_changed(self) -> None:
         """Schedule a check that the forwarding rules are intact, after nftables has changed."""

@@ -73,7 +73,7 @@ ENTRIES = {
     "FirewallBlocksPods": Entry(
         summary="has a firewall that blocks the cluster",
         remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "
-        "add them to the firewall's configuration, such as /etc/nftables.conf. Add them now:",
+        "add them to the firewall's configuration, such as /etc/nftables.conf:",
         command="{command}",
         docs="network.md#a-firewall-blocks-pods",
         variants={
@@ -201,6 +201,26 @@ ENTRIES = {
         remedy="Choose another port in the Service, or another hostPort in the pod. List the Services:",
         command="kubectl get services -A",
         docs="network.md#a-service-does-not-respond",
+    ),
+    "PortShadowed": Entry(
+        is_external=True,
+        summary="runs a program that takes the port of a Service or a pod",
+        remedy="Stop that program, or choose another port or an address pool. Show the program:",
+        command="sudo ss -tulnp sport = :{port}",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
+    "NodeAddressMissing": Entry(
+        is_external=True,
+        summary="does not have its configured address",
+        remedy="Restore the address, or let the agent select one:",
+        command="sudo edgekube config unset {key}",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
+    "NetworkOverlapsCluster": Entry(
+        is_external=True,
+        summary="has a network that overlaps the addresses of pods or Services",
+        remedy="Move that network to another subnet, or remove the interface.",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
     ),
     "HealthCheckPortInUse": Entry(
         is_external=True,

@@ -39,4 +39,8 @@ ON_SAME_MACHINE = {
     "DiskHanging": ("NotResponding", "SlowDisk"),
 }
 """The effects of each failure. A node and a server with the same name are one machine."""
-ON_ANY_OBJECT = {"WebhookWithoutService": ("WebhookUnavailable",), "ServerBackupFailed": ("BackupFailed",)}
+ON_ANY_OBJECT = {
+    "PortTaken": ("PortShadowed",),
+    "WebhookWithoutService": ("WebhookUnavailable",),
+    "ServerBackupFailed": ("BackupFailed",),
+}

@@ -200,7 +200,45 @@ EXPOSED = (pod(), service(type="NodePort"))
 TYPO = {"matchLabels": {"app": "wbe"}}
 HOST_PORT = [{"name": "c", "image": "other", "ports": [{"containerPort": 80, "hostPort": 81}]}]
 LOCAL = (pod(), service(internalTrafficPolicy="Local"))
+HEADLESS = service(clusterIP="None", meta=HELM)
+MEMBER = pod_with(name="web-0", subdomain="web")
+STRAY = pod_with(name="web-0", subdomain="web-headless")
 CASES = {
+    "peer-name": ("", "", MEMBER, HEADLESS, caller("web-0.web:80 web-1.web.peer-name.svc:81")),
+    "other-subdomain": ("PodNameNotResolved", "web-headless", STRAY, service(clusterIP="None")),
+    "unused-subdomain": ("", "", STRAY, HEADLESS),
+    "used-subdomain": ("PodNameNotResolved", "web-headless", STRAY, HEADLESS, caller("web-0.web:80")),
+    "not-headless": ("PodNameNotResolved", "clusterIP: None", MEMBER, service(), caller("web-0.web:80")),
+    "short-typo": ("ServiceNameNotResolved", "named web", *APP, caller("db://me:12@wbe:80/a")),
+    "elsewhere": ("ServiceNameNotResolved", "another namespace", caller("http://web/")),
+    "no-service": ("ServiceNameNotResolved", "a/db does not", caller("'db.a.svc.cluster.local:80'")),
+    "optional-service": ("", "", caller("db.a.svc web:80") | {"metadata": {"name": "a", **HELM}}),
+    "no-address": ("", "", *APP, caller("web:16 http://web.home/ nas:80 $(A).b.c.svc 192.0.2.1:80 .svc")),
+    "old-ip": (
+        "ServiceNameNotResolved",
+        "cluster IP",
+        obj("ServiceCIDR", spec={"cidrs": ["10.96.0.0/16"]}),
+        caller("http://10.96.0.9/"),
+    ),
+    "host-variable": (
+        "ServiceNameNotResolved",
+        "wbe",
+        service(),
+        obj("ConfigMap", data={"DB_HOST": "wbe"}),
+        pod_with(containers=[{**CONTAINERS[0], "envFrom": [{"configMapRef": {"name": "web"}}]}]),
+    ),
+    "client-port": ("ServicePortMissing", "only port 80", pod(), service(8080), caller("web:8080")),
+    "admitted": ("", "", *APP, caller("web:80"), admit({"podSelector": {}})),
+    "not-admitted": (
+        "PolicyBlocksClient",
+        "no ingress",
+        *APP,
+        caller("web:80"),
+        admit({"podSelector": {"matchLabels": WEB}}),
+    ),
+    "no-egress": ("PolicyBlocksClient", "no egress", *APP, caller("web:80"), policy("Egress")),
+    "short-alias": ("ExternalNameWrong", "full name", service(type="ExternalName", externalName="web.alias")),
+    "tls-host": ("TlsHostDiffers", "z.example", *APP, ingress("tls", tls=[{"hosts": ["z.example.com"]}])),
     "local-near": ("", "", *LOCAL, caller("web:80")),
     "local-far": ("ServiceNotOnNode", "pi2", *LOCAL, caller("http://web:80/", nodeName="pi2")),
     "host-dns": ("ServiceNameNotResolved", "WithHostNet", *APP, caller("web:80", hostNetwork=True)),
@@ -210,7 +248,7 @@ CASES = {
         "",
         caller("a.b.svc", dnsPolicy="None", dnsConfig={"nameservers": ["1.1.1.1"]}),
     ),
-    "own-dns": ("", "", caller("a.b.svc", dnsPolicy="None", dnsConfig={"nameservers": ["10.96.0.10"]})),
+    "own-dns": ("", "", caller("web.alias.svc", dnsPolicy="None", dnsConfig={"nameservers": ["10.96.0.10"]})),
     "broad": ("ServiceSelectsOtherPods", "Pod db", *APP, pod("5432/TCP", name="db")),
     "two-apps": ("ServiceSelectsSeveralApps", "Pod db", *APP, pod_with(name="db", containers=HOST_PORT)),
     "only-database": ("ServiceTargetPortWrong", "edit", pod("5432/TCP", name="db"), EXPOSED[1]),
@@ -445,6 +483,11 @@ async def test_volume_is_bypassed_when_its_claim_gets_a_new_one(cluster):
     bound = await cluster.client.patch(*target, {"status": {"phase": "Bound"}}, subresource="status")
     await cluster.client.patch(*target, {"spec": {"volumeName": f"pvc-{bound['metadata']['uid']}"}})
     assert await cluster.reasons() == ["VolumeBypassed"]
+
+
+async def test_settings_for_coredns_are_reported_as_ignored(cluster):
+    await cluster.create(obj("ConfigMap", {"name": "coredns-custom"}), namespace="kube-system")
+    assert await cluster.reasons() == ["DnsSettingsIgnored"]
 
 
 async def test_one_wrong_port_does_not_hide_another(cluster):

@@ -8,13 +8,13 @@ from edgekube.agent.network.dns.upstreams import Upstreams
 QUERY = bytes.fromhex("0000 0100 0001 0000 0000 0000 016100 0001 0001")
 
 
-@pytest.mark.parametrize("failure", ["SERVFAIL", "no response"])
+@pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "no response"])
 async def test_server_fails_only_while_the_root_zone_fails_too(monkeypatch, failure):
     async def respond(query, _server):
         fails = is_broken or len(query) == len(QUERY)
         if fails and failure == "no response":
             raise TimeoutError
-        return query[:2] + bytes((0x81, 2 * fails)) + query[4:]
+        return query[:2] + bytes((0x81, (5 if failure == "REFUSED" else 2) * fails)) + query[4:]
 
     monkeypatch.setattr(forwarder, "_query_udp", respond)
     upstreams = Upstreams([("127.0.0.1", 53)], ())

@@ -275,3 +275,17 @@ class TestServiceProxy:
         async with running(ServiceProxy(cache, rules, "here", own_addresses=["10.96.0.10"])):
             dns = [(at.port, *rule.backends[0][:2]) for at, rule in rules.rules.items() if at != WEB]
             assert dns == [(53, "10.96.0.10", 253)] * 2
+
+
+@pytest.mark.looptime
+async def test_machine_ports_omit_a_service_whose_pod_is_on_the_host_network():
+    cache = synced_cache()
+    meta = meta_v1.ObjectMeta(namespace="a", name="web", labels={"app": "web"})
+    ports = (core_v1.ServicePort(port=80, node_port=30080),)
+    spec = core_v1.ServiceSpec(type="NodePort", cluster_ip=WEB.address, selector=meta.labels, ports=ports)
+    cache.services.set(core_v1.Service(metadata=meta, spec=spec))
+    proxy = ServiceProxy(cache, MemoryServiceRules(), "here")
+    async with running(proxy):
+        assert [(str(port), name) for port, name in proxy.machine_ports()] == [("30080/TCP", "a/web")]
+        cache.pods.set(core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=(), host_network=True)))
+        assert not list(proxy.machine_ports())
