@@ -44,12 +44,14 @@ def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Proble
     last = parse_time(owner.status.last_schedule_time or owner.metadata.creation_timestamp)
     if (due := schedule.next(last)) is None:
         return
-    slow = next(_slow_jobs(owner, cluster, interval=due - last), None)
+    # The last run can be just before the next one if the schedule was changed.
+    interval = max(due - last, (schedule.next(due) or due) - due)
+    slow = next(_slow_jobs(owner, cluster, interval=interval), None)
     blocking = owner.status.active if spec.concurrency_policy == "Forbid" else ()
     # A run that is just starting must not count, or a frequent CronJob could be overdue at every check.
     allowed = 5.0
     if blocking and not (slow and owner.status.last_successful_time):
-        allowed = min(MAX_OVERLAP_SECONDS, MAX_BLOCKED_RUNS * (due - last))
+        allowed = min(MAX_OVERLAP_SECONDS, MAX_BLOCKED_RUNS * interval)
     causes = [subject] if blocking or slow else []
     if spec.job_template.spec and (node := pinned_node(spec.job_template.spec.template.spec)):
         causes.append(Subject.node(node))

@@ -1,7 +1,7 @@
 """Decide whether the runs of a CronJob succeed. The functions in this module do no I/O.
 
 The CronJob is the subject, and a failed run always has the same reason, so that a silence or an alert lasts
-from run to run. `edgekube.server.checks.states` reports the runs that do not start.
+from run to run. `edgekube.server.checks.jobs` reports the runs that do not start.
 """
 
 from collections.abc import Iterable

@@ -102,6 +102,24 @@ CONTAINERS = (
     wrong_template(
         "memory-limit", "OOMKilled", script="exec tail /dev/zero", resources={"limits": {"memory": "16Mi"}}
     ),
+    wrong_template(
+        "small-empty-dir",
+        "Evicted",
+        names="1Mi",
+        script=f"dd if=/dev/zero of=/cache/x bs=1M count=5; {SERVE}",
+        volumeMounts=[{"name": "cache", "mountPath": "/cache"}],
+        pod={"volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}]},
+    ),
+    wrong_template(
+        "flapping-probe",
+        "ProbeFailed",
+        names="in a row",
+        readinessProbe={
+            "exec": {"command": ["sh", "-c", "mkdir /up || ! rm -r /up"]},
+            "periodSeconds": 5,
+            "failureThreshold": 1,
+        },
+    ),
     wrong_template("wrong-command", "CommandNotFound", command=["/missing"], names="/missing"),
     wrong_template("root-image", "RunsAsRoot", securityContext={"runAsNonRoot": True}),
     wrong_template("readiness-port", "ProbeFailed", readinessProbe=WRONG_PROBE, names="81"),
@@ -434,6 +452,15 @@ OPERATIONS = (
             manifest("CronJob", "task", schedule="* * * * *", jobTemplate={"spec": job_spec("true")}),
         ),
         fix=("kubectl delete quota web",),
+    ),
+    Case(
+        "interrupted-helm",
+        "HelmReleasePending",
+        kind="HelmRelease",
+        fault=(
+            "kubectl create secret generic sh.helm.release.v1.web.v1",
+            "kubectl label secret --all owner=helm name=web version=1 status=pending-install",
+        ),
     ),
     Case(
         "dead-broker",
