@@ -211,7 +211,8 @@ class BackupGateway:
                 raise
             yield held
 
-        async with self._destination.open(check=False) as repositories:
+        # The disk can vanish during a backup, and rclone would then create the directories again.
+        async with self._destination.open() as repositories:
             if file in await repositories.earlier_files(name, folder, attempt=attempt):
                 raise Forbidden(f"backups are append-only, and {path} already exists")
             target = f"{repositories.of(name).path}/{path}"

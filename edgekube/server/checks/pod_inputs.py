@@ -1,10 +1,11 @@
-"""Finds mistakes in a pod's configuration and volumes that do not keep it from running now.
+"""Finds mistakes in a pod's configuration and volumes that its status does not show.
 
-A pod that cannot start has a problem of its workload instead. The functions in this module do no I/O.
+The functions in this module do no I/O.
 """
 
 from base64 import b64decode
 from collections.abc import Iterator
+from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICE_ACCOUNTS
@@ -26,14 +27,19 @@ class _Reference(NamedTuple):
 
 
 def check_pod(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
-    """Yield the problems of the objects that a running pod uses."""
-    if pod.status.phase != "Running":
+    """Yield the problems of the objects that a pod uses."""
+    if pod.status.phase not in {"Pending", "Running"}:
         return
     subject = workload_of(pod)
     yield from _mount_problems(pod.spec, subject, cluster=cluster)
-    yield from _missing(pod.spec, subject, cluster=cluster)
-    # Many apps strip the line break, so it is only a suspect if the pod fails.
-    if not_ready_since(pod):
+    # The node reports what a pending pod lacks.
+    if pod.status.phase == "Running":
+        yield from _missing(pod.spec, subject, cluster=cluster)
+    if not not_ready_since(pod):
+        return
+    yield from _script_problems(pod.spec, subject)
+    # Many apps strip the line break, so it is only a suspect if the app fails.
+    if pod.status.phase == "Running":
         yield from _line_breaks(pod.spec, subject, cluster=cluster)
 
 
@@ -146,6 +152,25 @@ def _mount_problems(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster
                         f"The subPath {path} is not a file of {ref.resource.kind} {ref.name}{hint or '.'}"
                     )
                     yield Problem(subject=subject, reason="SubPathMissing", message=message)
+
+
+def _script_problems(spec: core_v1.PodSpec, subject: Subject) -> Iterator[Problem]:
+    """Yield a problem for each command that is a file of a ConfigMap or Secret without an execute bit."""
+    sources = {each.name: each.config_map or each.secret for each in spec.volumes}
+    for container in (*spec.init_containers, *spec.containers):
+        words = (*container.command, *container.args) if container.command else ("",)
+        is_shell = words[0].endswith("sh") and words[1:2] == ("-c",)
+        program = PurePosixPath(" ".join(words[2:]).strip().partition(" ")[0] if is_shell else words[0])
+        mounts = (each for each in container.volume_mounts if program.is_relative_to(each.mount_path))
+        mount = max(mounts, key=lambda each: len(each.mount_path), default=None)
+        if mount and (source := sources.get(mount.name)):
+            path = str(mount.sub_path / program.relative_to(mount.mount_path))
+            mode = (
+                next((each.mode for each in source.items if each.path == path), None) or source.default_mode
+            )
+            if mode and not mode & 0o111:
+                message = f"{program} comes from the volume {mount.name}, and has the mode {mode:04o}."
+                yield Problem(subject=subject, reason="ScriptNotExecutable", message=message)
 
 
 def _line_breaks(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:

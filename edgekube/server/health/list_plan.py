@@ -23,6 +23,7 @@ from edgekube.lib.problems.catalog.effects import (
     NODE_TAINTS,
     ON_ANY_OBJECT,
     ON_SAME_MACHINE,
+    ON_SAME_OBJECT,
     WITHOUT_EFFECTS,
 )
 from edgekube.server.health.pod_failures import printable
@@ -76,7 +77,7 @@ def _limited(problems: Sequence[Problem], silenced: Container[str]) -> list[Prob
 def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[str, list[str]]:
     """Return the IDs of the direct causes of each problem. A warning is never a cause."""
     failures: dict[Subject, list[str]] = {}
-    explained: dict[tuple[str, str], str] = {}
+    explained: dict[tuple[str, str | Subject], str] = {}
     for key, each in problems.items():
         # An object in a namespace can fail in many ways, so its problem is only a likely cause.
         if each.severity != "Warning" and not (each.subject.namespace and key in silenced):
@@ -85,6 +86,8 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
         if key not in silenced:
             for effect in ON_ANY_OBJECT.get(each.reason, ()):
                 explained.setdefault((effect, ""), key)
+            for effect in ON_SAME_OBJECT.get(each.reason, ()):
+                explained.setdefault((effect, each.subject), key)
             for effect in ON_SAME_MACHINE.get(each.reason, ()) if _machine(each) else ():
                 explained.setdefault((effect, _machine(each)), key)
     causes: dict[str, list[str]] = {key: [] for key in problems}
@@ -100,7 +103,8 @@ def _causes(problems: Mapping[str, Problem], silenced: Container[str]) -> dict[s
             )
             for subject in each.caused_by
         )
-        for cause in (*named, explained.get((each.reason, _machine(each)))):
+        likely = explained.get((each.reason, each.subject)) or explained.get((each.reason, _machine(each)))
+        for cause in (*named, likely):
             # Problems that name each other as their cause would all disappear.
             if cause and key not in _ancestors(cause, causes):
                 causes[key].append(cause)

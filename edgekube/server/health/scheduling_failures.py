@@ -113,6 +113,9 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
             return restated(failure, "ClaimMissing", message)
         event = next(iter(cluster.warnings(claim.metadata.uid)), None)
         storage_class = persistent_volumes.storage_class_name(claim)
+        known_class = cluster.classes.get(Key("", storage_class))
+        if event and known_class and event.last_timestamp < known_class.metadata.creation_timestamp:
+            event = None  # It describes the time before the class was created or replaced.
         volume_name = claim.spec.volume_name
         if claim.metadata.deletion_timestamp:
             cause = "ClaimDeleted"
@@ -131,7 +134,7 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
                 return msgspec.structs.replace(found, since=failure.since)
             cause = (cause_of_event(event) if event else "") or "ClaimUnbound"
             message = f"{name} is not bound. {event.message if event else ''}"
-            if event and storage_class and cluster.classes.get(Key("", storage_class)) is None:
+            if event and storage_class and known_class is None:
                 cause = "StorageClassMissing"
                 existing = ", ".join(sorted(each.metadata.name for each in cluster.classes)) or "none"
                 message = f'{name} needs the StorageClass "{storage_class}". The cluster has {existing}.'

@@ -44,3 +44,5 @@ ON_ANY_OBJECT = {
     "WebhookWithoutService": ("WebhookUnavailable",),
     "ServerBackupFailed": ("BackupFailed",),
 }
+_FAILED_RUNS = ("CommandNotFound", "StartFailed", "CrashLoopBackOff")
+ON_SAME_OBJECT = {"SubPathMissing": _FAILED_RUNS, "ScriptNotExecutable": _FAILED_RUNS}

@@ -39,6 +39,12 @@ ENTRIES = {
         command=_EDIT,
         docs=_INPUTS,
     ),
+    "ScriptNotExecutable": Entry(
+        summary="runs a mounted script that is not executable",
+        remedy="Set the volume's defaultMode, or the mode of its item, to 0755 (493 in decimal):",
+        command=_EDIT,
+        docs=_INPUTS,
+    ),
     "SecretHasLineBreak": Entry(
         severity="Warning",
         summary="may have a wrongly encoded Secret",

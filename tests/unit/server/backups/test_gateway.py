@@ -147,7 +147,7 @@ async def test_invalid_upload_is_not_stored(server, path, options, message):
 )
 async def test_upload_cannot_outlast_its_backup(server, changed, stalls):
     await server.send("POST", PACK, during=lambda: asyncio.sleep(1))
-    server.disk.files.clear()
+    del server.disk.files[f"volumes/pv/{PACK}"]
 
     async def end_backup():
         await asyncio.sleep(1)
@@ -226,3 +226,11 @@ async def test_parent_of_a_backup_is_the_last_recorded_snapshot_while_that_exist
     assert json.loads((await server.send("POST", "open-for-backup")).body)["backup"] == recorded
     del server.disk.files[f"volumes/pv/snapshots/{recorded}"]
     assert "backup" not in json.loads((await server.send("POST", "open-for-backup")).body)
+
+
+async def test_upload_is_refused_when_the_destination_vanishes_during_a_backup(server):
+    assert (await server.send("POST", PACK)).status == 200
+    server.disk.files.clear()
+    with pytest.raises(BackupError, match="disk is mounted"):
+        await server.send("POST", PACK)
+    assert not server.disk.files

@@ -177,6 +177,12 @@ def mounting(sub_path="", name="v", **source):
     return pod_with(containers=containers, volumes=[{"name": "v", **source}, {"name": "w", "emptyDir": {}}])
 
 
+def script(*command, **source):
+    tree = mounting(configMap={"name": "web", **source})
+    tree["spec"]["containers"][0]["command"] = command
+    return tree | {"status": {"phase": "Pending"}}
+
+
 def reading(key, ready="True", **options):
     env = [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "web", "key": key, **options}}}]
     tree = pod_with(containers=[{**CONTAINERS[0], "env": env}])
@@ -346,6 +352,9 @@ CASES = {
     "class": ("ClaimWithoutVolume", "classes: local-path", claim("longhorn")),
     "sub-path": ("", "", CONFIG, mounting("./app.yaml", configMap={"name": "web"})),
     "sub-path-typo": ("SubPathMissing", "app.yaml?", CONFIG, mounting("app.yml", configMap={"name": "web"})),
+    "script": ("ScriptNotExecutable", "0644", script("/a/run.sh")),
+    "executable": ("", "", script("/a/run.sh", defaultMode=0o755)),
+    "interpreted": ("", "", script("sh", "/a/run.sh")),
     "chart-file": ("", "", obj("ConfigMap", HELM), mounting("extra", configMap={"name": "web"})),
     "deleted": ("ReferenceMissing", "Secret web", mounting(secret={"secretName": "web"})),
     "optional-key": ("", "", *reading("token", optional=True)),

@@ -127,3 +127,13 @@ def test_failed_backups_of_volumes_fold_into_that_of_the_server():
     found = [problem("BackupFailed", each) for each in volumes]
     cause = problem("ServerBackupFailed", Subject(kind="Server", name="pi"))
     assert shown(plan_list([*found, cause])) == [(cause.reason, volumes)]
+
+
+def test_wrong_mount_explains_only_the_crash_of_its_own_workload():
+    other = Subject("Deployment", "shop", "worker")
+    crashes = [problem("CrashLoopBackOff", WEB), problem("CrashLoopBackOff", other)]
+    listed = plan_list([*crashes, problem("SubPathMissing", WEB)])
+    assert [(each.reason, each.subject) for each in listed.shown] == [
+        ("SubPathMissing", WEB),
+        ("CrashLoopBackOff", other),
+    ]

@@ -21,6 +21,7 @@ from edgekube.api.edge.local_volumes import BackupAttempt
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
@@ -76,7 +77,9 @@ class BackupService:
                 await race(self._pause(backoff.next(None)), _until_replaced(handle, request))
                 continue
             except (EdgekubeError, OSError) as error:
-                log.warning("cannot back up the volume %s: %s", handle.volume.metadata.name, error)
+                log.warning(
+                    "cannot back up the volume %s: %s", handle.volume.metadata.name, error, extra=EXPECTED
+                )
                 outcome = BackupAttempt(request=request, state="Failed", message=str(error))
             handle.report_backup(outcome)
             backoff.forget(None)
