@@ -113,7 +113,7 @@ ENTRIES = {
     "PodAntiAffinityConflict": Entry(
         summary="may not share a node with other pods",
         remedy="Run fewer replicas, make the podAntiAffinity rule preferred instead of required, or add a "
-        "node. List the pods and their nodes:",
+        "node. If only a rollout is stuck, set its maxUnavailable to 1. List the pods and their nodes:",
         command="kubectl -n {namespace} get pods -o wide",
         docs="pods.md#a-pod-stays-pending",
     ),
