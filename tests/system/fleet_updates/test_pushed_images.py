@@ -93,7 +93,7 @@ def test_pod_reports_that_the_image_lacks_the_architecture_of_its_node(servers):
         return container_of(servers, "server1", "foreign")["state"].get("waiting", {}).get("message", "")
 
     assert "pushed image foreign:1" in eventually(message, "the pull fails", interval=0.5)
-    assert "architecture" in message()
+    assert "It is built for linux/riscv64" in message()
 
 
 @pytest.mark.attack("stolen board", "downloads the pushed image of another node")

@@ -281,7 +281,7 @@ def test_restore_playbook_recovers_objects_and_volume_data_on_reflashed_machines
     assert invocation(PI1, "agent") == untouched
     assert laptop.kubectl("get", "secret", "door", "-o", "jsonpath={.data.code}") == "c2VzYW1l"
     SERVER.path("/root/volume.tar").write_bytes(archive)
-    SERVER.run(f"edgekube volume import {claim} /root/volume.tar --yes")
+    SERVER.run(f"edgekube volume import {claim} /root/volume.tar --yes && rm /root/volume.tar")
     read = ["kubectl", "--context=shed", "exec", "keeper-0", "--", "cat", "/data/file"]
     assert eventually(lambda: LAN.attempt(read, **laptop.options).stdout, "the pod runs", 180) == "precious\n"
 
