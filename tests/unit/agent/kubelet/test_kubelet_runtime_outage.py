@@ -102,7 +102,7 @@ async def test_problem_of_the_agent_is_a_condition_while_it_lasts_and_a_repair_i
     problems = Problems()
     problems.repaired("Rebuilt", "The store was rebuilt.")
     harness.start()
-    async with running(publish(problems, harness.kubelet)):
+    async with running(publish(problems, harness.kubelet, data_dir=harness.folder)):
         await asyncio.sleep(10)
         problems.report(Problem(reason="Lost", message="A file is lost."))
         await harness.until(lambda: "agent.edgekube.io/Lost" in true_conditions(harness), seconds=1)
