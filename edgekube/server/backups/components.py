@@ -65,7 +65,9 @@ class Components:
                     controller.queue.add(key_of(volume))
                 change = settings.changed.until_changed(settings.encoded, settings.encoded())
                 if settings.encoded():
-                    watch = Component("destination", self.server.watch_directory, restart=Restart.ON_FAILURE)
+                    watch = Component(
+                        "destination", self.server.watch_destination, restart=Restart.ON_FAILURE
+                    )
                     await race(supervise(Component("server-backups", self.server.run), watch), change)
                 else:
                     await change

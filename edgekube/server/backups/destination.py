@@ -16,7 +16,7 @@ from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
-from edgekube.lib.aio import race
+from edgekube.lib.aio import Signal, race
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import Record, parse_records
@@ -172,6 +172,9 @@ class DestinationConnection:
         self._settings = settings
         # rclone also fails if the destination is unreachable. Each failed backup reports the cause.
         self._rclone = OnDemand("rclone", self._serve, idle_seconds=IDLE_SECONDS, reports_failures=False)
+        self.is_available = True
+        """Whether the last attempt to open the destination has succeeded, whatever its purpose was."""
+        self.changed = Signal()
 
     async def run(self) -> None:
         """Start and stop rclone until canceled."""
@@ -186,13 +189,24 @@ class DestinationConnection:
             BackupError: The destination is not available.
         """
         self._settings.current()
+        is_open = False
         try:
             async with self._rclone.use() as repositories:
                 if check:
                     await repositories.require_prepared()
+                    self._record(is_available=True)
+                is_open = True
                 yield repositories
         except HelperUnavailable as error:
+            self._record(is_available=is_open and self.is_available)
             raise BackupError(str(error)) from error
+        except BackupError:
+            self._record(is_available=is_open and self.is_available)
+            raise
+
+    def _record(self, *, is_available: bool) -> None:
+        self.is_available = is_available
+        self.changed.notify()
 
     def _access(self) -> tuple[Destination, str] | None:
         """Return the settings that require a restart. A new schedule must not interrupt a backup."""

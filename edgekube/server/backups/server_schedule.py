@@ -5,13 +5,15 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from urllib.parse import urlsplit
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
-from edgekube.lib.aio import wait_for_event
+from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.records import Record, seconds_until_due
 from edgekube.server.backups.settings import Settings
@@ -20,7 +22,9 @@ from edgekube.server.snapshots.archive import Snapshots
 
 FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
-DIRECTORY_CHECK_SECONDS = 30.0
+REACH_CHECK_SECONDS = 45.0
+CONNECT_SECONDS = 10.0
+DEFAULT_PORTS = {"sftp": 22, "http": 80, "https": 443}
 CONNECTION_CHECK_SECONDS = 3600.0
 """The interval of test connections. Each one starts rclone, and causes a login at a remote destination."""
 
@@ -30,6 +34,22 @@ def last_complete_backup(records: Sequence[Record]) -> int | None:
     last = next((record.time for record in reversed(records) if not record.volume), None)
     first_backups = (record.time for record in records if record.volume and record.number == 1)
     return None if last is None or any(first > last for first in first_backups) else last
+
+
+async def is_reachable(url: str) -> bool:
+    """Return whether a directory is writable, or a remote destination accepts a TCP connection."""
+    if url.startswith("/"):
+        return await asyncio.to_thread(os.access, f"{url}/server/keys", os.W_OK)
+    try:
+        parts = urlsplit(url.removeprefix("s3:"))
+        async with time_limit(CONNECT_SECONDS):
+            _, writer = await asyncio.open_connection(
+                parts.hostname, parts.port or DEFAULT_PORTS.get(parts.scheme)
+            )
+    except (OSError, ValueError):
+        return False
+    writer.close()
+    return True
 
 
 class ServerSchedule:
@@ -81,15 +101,28 @@ class ServerSchedule:
             self.last_backup = 0
             self._report(FAILED, "")
 
-    async def watch_directory(self) -> None:
-        """Request a backup whenever a local destination stops or starts being writable, until canceled."""
-        was_writable = True
+    async def watch_destination(self) -> None:
+        """Test the destination fully whenever a cheap check or any use of it has a new result."""
         with suppress(StatusError):  # `run` reports invalid settings.
-            while (url := self._settings.current().destination.url).startswith("/"):
-                if was_writable != await asyncio.to_thread(os.access, f"{url}/server/keys", os.W_OK):
-                    was_writable = not was_writable
-                    self.request_backup()
-                await asyncio.sleep(DIRECTORY_CHECK_SECONDS)
+            await race(self._watch_reachability(), self._watch_uses())
+
+    async def _watch_reachability(self) -> None:
+        was_reachable = True
+        while True:
+            url = self._settings.current().destination.url
+            if was_reachable != await is_reachable(url):
+                was_reachable = not was_reachable
+                self._is_outdated |= url.startswith("/")  # Only a write fails on a read-only disk.
+                self.retry()
+            await asyncio.sleep(REACH_CHECK_SECONDS)
+
+    async def _watch_uses(self) -> None:
+        destination = self._destination
+        while True:
+            await destination.changed.until_changed(
+                lambda: destination.is_available, destination.is_available
+            )
+            self.retry()
 
     async def _wait_until_due(self, schedule: str, last: float) -> None:
         """Wait for the next backup. Raise BackupError if the destination becomes unavailable meanwhile."""

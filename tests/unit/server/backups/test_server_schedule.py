@@ -5,13 +5,15 @@ from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
+from edgekube.api.edge.backups import Destination
 from edgekube.lib.problems import Problems
 from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import KEY, MemoryDestination
+from tests.support.memory_backups import CONFIGURATION, KEY, MemoryDestination
 from tests.support.tasks import running
 
 
@@ -99,7 +101,7 @@ async def test_lost_destination_is_reported_between_backups(disk, monkeypatch, i
     schedule = schedule_for(disk, problems)
     async with (
         running(schedule.run()),
-        running(schedule.watch_directory() if is_directory else asyncio.Event().wait()),
+        running(schedule.watch_destination() if is_directory else asyncio.Event().wait()),
     ):
         await asyncio.sleep(1)
         disk.log.clear()
@@ -132,3 +134,28 @@ async def test_failure_of_a_manual_request_is_reported_until_it_succeeds(disk, c
                 await (admin.back_up_server() if command == "backup" else admin.verify(Mock(body=b"{}")))
             await asyncio.sleep(1)
             assert [each.reason for each in problems.current] == expected
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("is_used", [False, True])
+@pytest.mark.parametrize(("url", "port"), [("sftp://me@nas/a", 22), ("s3:https://nas/a", 443)])
+async def test_remote_destination_is_reported_when_a_connection_or_a_use_fails(
+    disk, monkeypatch, url, port, is_used
+):
+    monkeypatch.setattr(asyncio, "open_connection", connect := AsyncMock(return_value=(Mock(), Mock())))
+    disk.settings.current = lambda: replace(CONFIGURATION, destination=Destination(url=url))
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    async with running(schedule.run()), running(schedule.watch_destination()):
+        await asyncio.sleep(1)
+        for files, expected in (({}, ["ServerBackupFailed"]), (disk.files, [])):
+            disk.files = files
+            if is_used:
+                with suppress(BackupError):
+                    async with disk.connection.open():
+                        pass
+            else:
+                connect.side_effect = ConnectionRefusedError if expected else None
+            await asyncio.sleep(1 if is_used else 60)
+            assert [each.reason for each in problems.current] == expected
+    connect.assert_called_with("nas", port)
