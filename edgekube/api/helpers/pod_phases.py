@@ -1,4 +1,19 @@
 """The phases of a pod (`status.phase`)."""
 
+from edgekube.api.types import core_v1
+
 TERMINAL_PHASES = ("Succeeded", "Failed")
 """The phases of a pod whose containers have all terminated and will not be restarted."""
+
+
+def is_rejected(status: core_v1.PodStatus) -> bool:
+    """Return whether a node has failed a pod without setting up its containers."""
+    return status.phase == "Failed" and bool(status.reason) and not status.container_statuses
+
+
+def is_refused(pod: core_v1.Pod) -> bool:
+    """Return whether a node has rejected or evicted a pod that is not being deleted."""
+    status = pod.status
+    if status.phase != "Failed" or pod.metadata.deletion_timestamp:
+        return False
+    return status.reason == "Evicted" or is_rejected(status)

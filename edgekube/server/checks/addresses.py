@@ -26,12 +26,17 @@ from edgekube.server.checks.network_policies import check_connection
 from edgekube.server.health.pod_failures import workload_of
 
 MAX_ADDRESSES = 10
+STEM_LENGTH = 5
+"""Words with this many equal first letters, such as mongo and mongodb, name the same program."""
 MAX_WORD_LENGTH = 2000
 """A longer value is a script or a whole file, which may have comments and unused parts."""
 _ADDRESS = (
-    r"(?:(?<=://)|(?<![^\s=@,;'\"(]))(?P<host>[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63}){0,3}?)"
+    r"(?:(?<=://)(?<!s3://)|(?<![^\s=@,;'\"(]))(?P<host>[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63}){0,3}?)"
     r"(?P<suffix>\.svc(?:\.cluster\.local)?\.?)?(?::(?P<port>[0-9]{2,5}))?(?![^\s/,;?'\")])"
 )
+_HOST_VARIABLE = r"(?i).(HOST|HOSTNAME|SERVER|ADDR|ADDRESS|ENDPOINT|BROKER)S?$"
+WEB_PORTS = frozenset({80, 443, 3000, 5000, 8000, 8080, 8443, 9000})
+"""The ports that many apps use, and that therefore identify no Service."""
 
 
 class _Address(NamedTuple):
@@ -95,7 +100,7 @@ def _data(key: Key, cluster: Cluster) -> Mapping[str, str]:
 
 def _word(name: str, value: str) -> str:
     """Return the value of a variable, in the form of a URL if its name shows that it is a host."""
-    return f"://{value}" if name.endswith("_HOST") else value
+    return f"://{value}" if re.search(_HOST_VARIABLE, name) else value
 
 
 def _addresses(pod: core_v1.Pod, words: Iterable[str]) -> Iterator[_Address]:
@@ -142,12 +147,20 @@ def _trace(pod: core_v1.Pod, address: _Address, *, cluster: Cluster) -> Iterator
 
 def _missing_service(pod: core_v1.Pod, address: _Address, *, key: Key, cluster: Cluster) -> str:
     """Describe a reference to a Service that does not exist. Return "" if it may be correct."""
-    for other in cluster.within(SERVICES, key.namespace):
-        if is_typo(key.name, other.metadata.name) and (address.is_full or _fits(other, address)):
-            return f"the Service is named {other.metadata.name}"
     owner = workload_of(pod)
     resource = next((each for each in WORKLOADS if each.kind == owner.kind), PODS)
-    if is_generated(cluster.of(resource).get(Key(owner.namespace, owner.name)) or pod):
+    may_be_unused = is_generated(cluster.of(resource).get(Key(owner.namespace, owner.name)) or pod)
+    similar = [
+        other.metadata.name
+        for other in cluster.within(SERVICES, key.namespace)
+        if (address.is_full or _fits(other, address))
+        and (
+            is_typo(key.name, other.metadata.name) or _has_role(other, key.name, address=address, client=pod)
+        )
+    ]
+    if similar:
+        return f"the Service is named {min(sorted(similar), key=len)}"
+    if may_be_unused:
         return ""
     for other in cluster.services_named(key.name):
         namespace = other.metadata.namespace
@@ -155,6 +168,22 @@ def _missing_service(pod: core_v1.Pod, address: _Address, *, key: Key, cluster: 
         if address.is_full or (is_internal and _fits(other, address)):
             return f"that Service is in another namespace. Use {key.name}.{namespace}"
     return f"Service {key} does not exist" if address.is_full else ""
+
+
+def _has_role(service: core_v1.Service, name: str, *, address: _Address, client: core_v1.Pod) -> bool:
+    """Return whether a Service offers what an address stands for, by its port or the last word of its name.
+
+    For example, `postgres`, `old-postgresql` and `db:5432` all stand for `shop-postgresql`.
+    """
+    # A name such as nas.home can be on the LAN, even if there is a namespace "home".
+    may_be_on_lan = len(address.labels) > 1 and not address.is_full
+    if _selects(service, client):
+        return False
+    if not may_be_on_lan and address.port in {each.port for each in service.spec.ports} - WEB_PORTS:
+        return True
+    role = name.rpartition("-")[2]
+    words = set(service.metadata.name.split("-")) - set(workload_of(client).name.split("-"))
+    return role.isalpha() and any(role[:STEM_LENGTH] == each[:STEM_LENGTH] for each in words)
 
 
 def _connection_problems(

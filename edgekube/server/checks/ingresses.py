@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.ingress_hosts import wildcard_of
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
-from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.core_v1 import PODS, SERVICES
 from edgekube.api.resource import Key
 from edgekube.api.types import networking_v1
 from edgekube.client.control.events import subject_of
@@ -21,6 +21,7 @@ from edgekube.lib.errors import suggestion
 from edgekube.lib.problems import Problem
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.health.pod_failures import workload_of
+from edgekube.server.ingress.backend_health import BACKEND_FAILING
 from edgekube.server.ingress.plan import (
     CONTROLLER,
     IngressInputs,
@@ -52,7 +53,8 @@ def check_ingresses(
         found += _certificate_problems(ingress, inputs, now=cluster.now())
         if is_for_this_controller(ingress, inputs.classes):
             unserved += _proxy_problems(ingress, cluster)
-            addresses |= {entry.ip for entry in published_entries(ingress) if not entry.ports}
+            found += _backend_problems(ingress, cluster)
+            addresses |= {each.ip for each in published_entries(ingress) if not _has_error(each, "NotServed")}
         else:
             found += _foreign_problems(ingress, inputs, has_controller=has_other_controller)
     own = next((subject_of(each) for each in inputs.classes if each.spec.controller == CONTROLLER), None)
@@ -71,11 +73,29 @@ def check_ingresses(
 def _proxy_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Iterator[Problem]:
     """Yield the failure that only the running controller can know, and that it records in the status."""
     entries = published_entries(ingress)
-    if not entries or any(port.error for entry in entries for port in entry.ports):
+    if not entries or any(_has_error(each, "NotServed") for each in entries):
         cause = cluster.last_warning(ingress, "NotServed", "StatusConflict")
         yield Problem(
             subject=subject_of(ingress), reason="NotServed", message=cause or "No proxy serves the Ingress."
         )
+
+
+def _backend_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if the proxy's requests fail. A problem of a Service or its pods is more exact."""
+    if any(_has_error(each, BACKEND_FAILING) for each in published_entries(ingress)):
+        keys = {Key(ingress.metadata.namespace, each.name) for each in backends_of(ingress)}
+        services = list(filter(None, map(cluster.of(SERVICES).get, keys)))
+        workloads = {workload_of(pod) for each in services for pod in cluster.pods_of(each)}
+        yield Problem(
+            subject=subject_of(ingress),
+            reason=BACKEND_FAILING,
+            message=cluster.last_warning(ingress, BACKEND_FAILING) or "The proxy gets no valid response.",
+            caused_by=(*sorted(map(subject_of, services)), *sorted(workloads)),
+        )
+
+
+def _has_error(entry: networking_v1.IngressLoadBalancerIngress, reason: str) -> bool:
+    return any(port.error == reason for port in entry.ports)
 
 
 def _foreign_problems(

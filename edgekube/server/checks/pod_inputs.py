@@ -3,6 +3,7 @@
 The functions in this module do no I/O.
 """
 
+import re
 from base64 import b64decode
 from collections.abc import Iterator
 from pathlib import PurePosixPath
@@ -28,9 +29,11 @@ class _Reference(NamedTuple):
 
 def check_pod(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
     """Yield the problems of the objects that a pod uses."""
+    subject = workload_of(pod)
+    if _has_failing_container(pod):
+        yield from _windows_scripts(pod.spec, subject, cluster=cluster)
     if pod.status.phase not in {"Pending", "Running"}:
         return
-    subject = workload_of(pod)
     yield from _mount_problems(pod.spec, subject, cluster=cluster)
     # The node reports what a pending pod lacks.
     if pod.status.phase == "Running":
@@ -171,6 +174,35 @@ def _script_problems(spec: core_v1.PodSpec, subject: Subject) -> Iterator[Proble
             if mode and not mode & 0o111:
                 message = f"{program} comes from the volume {mount.name}, and has the mode {mode:04o}."
                 yield Problem(subject=subject, reason="ScriptNotExecutable", message=message)
+
+
+def _has_failing_container(pod: core_v1.Pod) -> bool:
+    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    states = (
+        state for each in statuses if not each.ready for state in (each.state, each.last_state) if state
+    )
+    return pod.status.phase != "Succeeded" and any(
+        each.terminated or (each.waiting and each.waiting.reason == "RunContainerError") for each in states
+    )
+
+
+def _windows_scripts(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem for each mounted script with CRLF, which neither shells nor the kernel accept."""
+    commands = [(*each.command, *each.args) for each in (*spec.init_containers, *spec.containers)]
+    programs = {
+        PurePosixPath(words[-1] if words[0].endswith("sh") else words[0]).name for words in commands if words
+    }
+    for ref in (each for volume in spec.volumes for each in _files(volume)):
+        obj = cluster.of(ref.resource).get(Key(subject.namespace, ref.name))
+        if obj is None:
+            continue
+        for key in sorted(obj.data.keys() & (ref.keys or obj.data)):
+            content = b64decode(obj.data[key]) if ref.resource is SECRETS else obj.data[key].encode()
+            is_script = key in programs or key.endswith(".sh") or re.match(rb"#!.{0,40}sh\b", content)
+            if is_script and b"\r\n" in content:
+                file = "A script" if ref.resource is SECRETS else key
+                message = f"{file} in {ref.resource.kind} {ref.name} has CRLF line ends."
+                yield Problem(subject=subject, reason="ScriptHasWindowsLineEnds", message=message)
 
 
 def _line_breaks(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:

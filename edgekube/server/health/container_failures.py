@@ -24,6 +24,8 @@ TASK_INIT_GRACE_SECONDS = 3600.0
 STABLE_SECONDS = 60.0
 """A crash loop has ended when a run has lasted for this time, and twice as long as the previous run."""
 MAX_STABLE_SECONDS = 3600.0
+MIN_TASK_SECONDS = 10.0
+"""A program that succeeds sooner has probably moved to the background, or has only printed its usage."""
 _IMAGE_REASONS = {
     "ErrImagePull": "ImagePullFailed",
     "ImagePullBackOff": "ImagePullFailed",
@@ -181,9 +183,16 @@ def _crash_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Pr
         probes = (spec.startup_probe, spec.liveness_probe) if reported.reason == "KilledByProbe" else ()
         return restated(reported, reported.reason, f"{_port_note(spec, *probes)}{reported.message}")
     code = f" with code {ended.exit_code}" if ended else ""
-    has_completed = ended and ended.finished_at and not ended.exit_code
-    cause = "ContainerCompletes" if has_completed else "CrashLoopBackOff"
+    cause = "CrashLoopBackOff"
+    if ended and ended.finished_at and not ended.exit_code:
+        is_task = _run_seconds(ended) >= MIN_TASK_SECONDS and not (spec.ports or spec.readiness_probe)
+        cause = "ContainerRepeats" if is_task else "ContainerCompletes"
     return restated(reported, cause, f"{name} exited{code}. {restarts}")
+
+
+def _run_seconds(ended: core_v1.ContainerStateTerminated) -> float:
+    started_at = parse_time(ended.started_at)
+    return parse_time(ended.finished_at) - started_at if started_at else 0.0
 
 
 def _exited_again(container: _Container, ended: core_v1.ContainerStateTerminated, *, now: float) -> bool:
@@ -194,8 +203,7 @@ def _exited_again(container: _Container, ended: core_v1.ContainerStateTerminated
         return False
     if state.terminated:
         return bool(status.restart_count and ended.exit_code)
-    started_at = parse_time(ended.started_at)
-    run_seconds = parse_time(ended.finished_at) - started_at if started_at else 0.0
+    run_seconds = _run_seconds(ended)
     # Many apps exit once or twice at their start, until their database is ready.
     if status.restart_count < (2 if run_seconds >= GRACE_SECONDS else 3):
         return False

@@ -178,6 +178,12 @@ def selection_failure(owner: apps_v1.DaemonSet, nodes: Sequence[core_v1.Node]) -
     selected = [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
     if not nodes or any(_unavailability(spec, node) != "UntoleratedTaint" for node in selected):
         return None
+    # Many add-ons include a DaemonSet for Windows, which no node of edgekube can run.
+    windows = dict.fromkeys(("kubernetes.io/os", "beta.kubernetes.io/os"), "windows")
+    if not selected and any(
+        matches_node(spec, each.metadata.name, {**each.metadata.labels, **windows}) for each in nodes
+    ):
+        return None
     message = _UNAVAILABLE_MESSAGES["UntoleratedTaint"] if selected else _mismatch(spec, nodes)
     return Problem(reason="DaemonSetWithoutNodes", message=message)
 

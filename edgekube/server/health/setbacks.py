@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_rejected
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem
@@ -32,6 +32,7 @@ class Rule:
 
 
 EVICTED = Rule(reason="Evicted", count=1, seconds=3600.0)
+REJECTED = Rule(reason="RejectedByNode", count=2, seconds=600.0)
 STOPPED = Rule(reason="PodsKeepEnding", count=2, seconds=600.0)
 DELETED = Rule(reason="PodsKeepEnding", count=5, seconds=120.0)
 UNREADY = Rule(reason="ProbeFailed", count=3, seconds=300.0)
@@ -98,7 +99,8 @@ def _is_gone(pod: core_v1.Pod) -> bool:
 
 def _cause_of_end(status: core_v1.PodStatus) -> tuple[Rule, str]:
     if status.phase in TERMINAL_PHASES:
-        return EVICTED if status.reason == "Evicted" else STOPPED, status.message or "It has ended."
+        rule = REJECTED if is_rejected(status) else STOPPED
+        return EVICTED if status.reason == "Evicted" else rule, status.message or "It has ended."
     if disruption := find_condition(status.conditions, "DisruptionTarget"):
         return DELETED if disruption.reason in _REQUESTED_DISRUPTIONS else STOPPED, disruption.message
     return DELETED, "A client or a controller has deleted it."

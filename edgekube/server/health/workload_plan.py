@@ -3,7 +3,7 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -15,7 +15,8 @@ from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
@@ -23,6 +24,7 @@ from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.problems.catalog import CATALOG
 from edgekube.server.health.container_failures import (
     STARTUP_GRACE_SECONDS,
     describe_end,
@@ -72,6 +74,7 @@ class ObservedWorkload(ObservedCluster):
     cron_jobs: Lister[batch_v1.CronJob]
     images: Lister[PushedImage]
     replica_sets: Sequence[apps_v1.ReplicaSet] = ()
+    services: Iterable[core_v1.Service] = ()
     rollout: StagedRollout | None = None
     setbacks: Sequence[Setback] = ()
 
@@ -102,9 +105,9 @@ class ObservedWorkload(ObservedCluster):
         ready, desired = self.counts()
         is_changing = any(pod.metadata.deletion_timestamp or update_condition(pod) for pod in self.pods)
         lacks_nodes = isinstance(self.owner, apps_v1.DaemonSet) and not self.pods
-        is_rejected = any(map(_is_rejected, self.replica_sets))
+        cannot_create = any(map(_cannot_create, self.replica_sets))
         return ready >= max(desired, len(self.active_pods)) and not (
-            is_changing or lacks_nodes or is_rejected or self.setbacks
+            is_changing or lacks_nodes or cannot_create or self.setbacks
         )
 
     def counts(self) -> tuple[int, int]:
@@ -161,10 +164,48 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
     delay = unplaced or _delay(workload, pod, failing={each.values["container"] for each in failures})
     found = [*failures, delay] if not failures or (delay and delay.reason == "ProbeFailed") else failures
     return [
-        replace(_with_stall_note(workload, pod, failure=each), nodes=(pod.spec.node_name,))
+        replace(
+            _with_stall_note(workload, pod, failure=_in_context(workload, pod, failure=each)),
+            nodes=(pod.spec.node_name,),
+        )
         for each in found
         if each
     ]
+
+
+def _in_context(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Problem) -> Problem:
+    """Correct the failure of a container with what Services and the workload's other pods show."""
+    meta = pod.metadata
+    if failure.reason == "ContainerRepeats":
+        selectors = (
+            each.spec.selector for each in workload.services if each.metadata.namespace == meta.namespace
+        )
+        if any(each and has_labels(each, meta.labels) for each in selectors):
+            failure = replace(failure, reason="ContainerCompletes")
+    if "SharedWithOldPod" in CATALOG[failure.reason].variants and (own := _lockable(pod)):
+        for other in workload.pods:
+            is_other_revision = other.metadata.owner_references != meta.owner_references
+            is_old = is_other_revision and other.metadata.creation_timestamp <= meta.creation_timestamp
+            if is_old and not not_ready_since(other) and (shared := own & _lockable(other)):
+                message = f"{failure.message} The old pod {other.metadata.name} also uses {min(shared)}."
+                return replace(failure, message=message, variant="SharedWithOldPod")
+    return failure
+
+
+def _lockable(pod: core_v1.Pod) -> set[str]:
+    """Describe the resources of a pod that a program can occupy for itself."""
+    spec = pod.spec
+    found = {f"the network of {spec.node_name}"} if spec.host_network else set()
+    mounts = (mount for each in (*spec.init_containers, *spec.containers) for mount in each.volume_mounts)
+    writable = {each.name for each in mounts if not each.read_only}
+    for volume in (each for each in spec.volumes if each.name in writable):
+        if volume.persistent_volume_claim:
+            found.add(f"the claim {volume.persistent_volume_claim.claim_name}")
+        elif volume.host_path:
+            found.add(f"{volume.host_path.path} on {spec.node_name}")
+        elif volume.nfs:
+            found.add(f"{volume.nfs.path} on {volume.nfs.server}")
+    return found
 
 
 def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
@@ -296,8 +337,11 @@ def _created_at(pod: core_v1.Pod) -> float:
 
 
 def _pod_failure(workload: ObservedWorkload) -> Problem | None:
-    """Return why a pod without a controller is in the Failed phase, or None for other workloads."""
+    """Return why a pod without a controller has failed, or one that its DaemonSet is slow to replace."""
     pod = next(iter(workload.pods), None) if workload.key.kind == "Pod" else None
+    if workload.key.kind == "DaemonSet":
+        refused = filter(is_refused, workload.pods)
+        pod = next((each for each in refused if workload.now - _created_at(each) > GRACE_SECONDS), None)
     if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
         return None
     # The user of an interactive pod has seen its end. A shell exits with the code of its last command.
@@ -308,7 +352,7 @@ def _pod_failure(workload: ObservedWorkload) -> Problem | None:
     cause = "Failed" if container else "Terminated"
     if pod.status.reason in {"Evicted", "DeadlineExceeded"}:
         cause = pod.status.reason
-    elif pod.status.reason and not pod.status.container_statuses:
+    elif is_rejected(pod.status):
         cause = "RejectedByNode"
     return Problem(
         reason=cause,
@@ -332,7 +376,7 @@ def _container_with_log(workload: ObservedWorkload, pod: core_v1.Pod) -> str:
     )
 
 
-def _is_rejected(replica_set: apps_v1.ReplicaSet) -> bool:
+def _cannot_create(replica_set: apps_v1.ReplicaSet) -> bool:
     return bool(replica_set.status and find_condition(replica_set.status.conditions, "ReplicaFailure"))
 
 
@@ -342,7 +386,7 @@ def _creation_problem(workload: ObservedWorkload) -> Problem | None:
     if owner is None:
         return None
     if isinstance(owner, apps_v1.Deployment):
-        creators = [each.metadata.uid for each in workload.replica_sets if _is_rejected(each)]
+        creators = [each.metadata.uid for each in workload.replica_sets if _cannot_create(each)]
     else:
         lacks_pods = sum(not _has_ended(pod) for pod in workload.pods) < workload.counts()[1]
         creators = [owner.metadata.uid] if lacks_pods else []
@@ -425,7 +469,12 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod, *, failing: Container[s
     node = workload.node_of(pod)
     if pod.spec.node_name and node is None and pod.status.phase == "Pending":
         message = f"The pod's nodeName is {pod.spec.node_name}, which is not in the cluster."
-        return Problem(reason="NoMatchingNode", message=message, since=pod.metadata.creation_timestamp)
+        return Problem(
+            reason="NoMatchingNode",
+            message=message,
+            since=pod.metadata.creation_timestamp,
+            variant="NodeName",
+        )
     # After an outage, the pod's status is stale until its node has reported it again.
     if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
         return None

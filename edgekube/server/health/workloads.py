@@ -16,6 +16,7 @@ from edgekube.api.kinds.core_v1 import (
     PERSISTENT_VOLUMES,
     PODS,
     REPLICATION_CONTROLLERS,
+    SERVICES,
 )
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
@@ -88,6 +89,7 @@ class WorkloadController:
         self._sets_of = informers.index(REPLICA_SETS, _deployments_of)
         self._classes = informers.of(STORAGE_CLASSES)
         self._images = informers.of(PUSHED_IMAGES)
+        self._services = informers.of(SERVICES)
         self._nodes = informers.of(NODES)
         self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
         self._volumes = informers.of(PERSISTENT_VOLUMES)
@@ -107,6 +109,7 @@ class WorkloadController:
             self._cron_jobs,
             self._classes,
             self._images,
+            self._services,
             *self._owners.values(),
         ]
         pods.subscribe(self._pod_changed)
@@ -157,6 +160,7 @@ class WorkloadController:
             cron_jobs=self._cron_jobs,
             classes=self._classes,
             images=self._images,
+            services=self._services,
             replica_sets=self._sets_of.of(key),
             setbacks=self._recent_setbacks(key),
             warnings=self._warnings,

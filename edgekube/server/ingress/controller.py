@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -35,7 +35,8 @@ from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem
-from edgekube.lib.supervisor import supervise
+from edgekube.lib.supervisor import Component, supervise
+from edgekube.server.ingress.backend_health import BACKEND_FAILING, BackendHealth, Counters, Server
 from edgekube.server.ingress.certificates import check_certificate
 from edgekube.server.ingress.external_names import ExternalNames, Resolve
 from edgekube.server.ingress.plan import (
@@ -64,8 +65,10 @@ RESOLVE_SECONDS = 30.0
 """The interval between DNS lookups of ExternalName Services."""
 RETRY_SECONDS = 10.0
 """The delay before the proxy is configured again after a failure."""
-FAILED_PORT = networking_v1.IngressPortStatus(port=80, protocol="TCP", error="NotServed")
-"""Marks an address in the status of an Ingress at which the proxy fails, so that the leader can report it."""
+COUNTER_SECONDS = 10.0
+"""The interval at which the proxy's counters are read."""
+PORT_ERRORS = (BACKEND_FAILING, "NotServed")
+"""The problems that only this controller knows. It writes them to the status of an Ingress for the leader."""
 _KEY = "everything"
 
 Addresses = Callable[[], Sequence[str]]
@@ -126,6 +129,10 @@ class Proxy(Protocol):
         """Switch to a new routing table without dropping connections."""
         ...
 
+    async def counters(self) -> Mapping[Server, Counters]:
+        """Return the numbers of successful and failed requests of each backend server."""
+        ...
+
 
 class IngressController:
     """Watches Ingresses and related objects, and keeps the proxy's configuration up to date.
@@ -159,7 +166,8 @@ class IngressController:
         self._events = self._broadcaster.recorder("edgekube-ingress")
         self._table: RoutingTable | None = None
         self._reported_problems: set[tuple[Key, str, str]] = set()
-        self._unserved: set[Key] = set()
+        self._port_errors: dict[Key, str] = {}
+        self._backends = BackendHealth()
         self._refusals = RefusedIngresses(proxy.check)
         self._certificates = CheckedCertificates(clock)
         self._status: Controller[Key] = Controller(
@@ -170,7 +178,7 @@ class IngressController:
                 self.classes,
                 addresses=addresses,
                 events=self._events,
-                is_served=lambda key: key not in self._unserved,
+                port_error=lambda key: self._port_errors.get(key, ""),
             ),
             workers=STATUS_WORKERS,
         )
@@ -185,7 +193,18 @@ class IngressController:
     async def run(self) -> None:
         """Create the IngressClass if needed, and then run the control loops until canceled."""
         await ensure_class(self._client)
-        await supervise(self._broadcaster, self._controller, self._status)
+        backends = Component("ingress-backends", self._watch_backends)
+        await supervise(self._broadcaster, self._controller, self._status, backends)
+
+    async def _watch_backends(self) -> None:
+        while True:
+            await asyncio.sleep(COUNTER_SECONDS)
+            if table := self._table:
+                before = list(self._backends.problems(table))
+                self._backends.observe(await self._proxy.counters())
+                await self._backends.probe(table)
+                if list(self._backends.problems(table)) != before:
+                    self._controller.queue.add(_KEY)
 
     async def reconcile(self, key: str) -> float:
         """Update the proxy's routing table, and return the delay in seconds until the next run."""
@@ -204,15 +223,16 @@ class IngressController:
             table = await self._table_for(inputs)
             if table != self._table:
                 self._table = None
+                self._backends.observe(await self._proxy.counters())  # A reload resets them.
                 await self._proxy.serve(table)
-                self._table = table
+            self._table = table
         except IngressFailed as error:
             self._report_problems(
                 Problem(subject=subject_of(each), reason="NotServed", message=str(error))
                 for each in ingresses_to_serve(inputs)
             )
             return RETRY_SECONDS
-        self._report_problems(table.problems)
+        self._report_problems((*table.problems, *self._backends.problems(table)))
         return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
 
     async def _table_for(self, inputs: IngressInputs) -> RoutingTable:
@@ -248,7 +268,7 @@ class IngressController:
             if ingress := self.ingresses.get(key):
                 self._events.warning(ingress, reason, message)
         self._reported_problems = current
-        self._unserved = {key for key, reason, _ in current if reason == "NotServed"}
+        self._port_errors = {key: reason for key, reason, _ in sorted(current) if reason in PORT_ERRORS}
         # This also covers a new address of this machine, which changes the endpoints of the Service
         # `kubernetes`.
         for each in self.ingresses:
@@ -266,9 +286,9 @@ class IngressStatus:
         *,
         addresses: Addresses,
         events: EventRecorder,
-        is_served: Callable[[Key], bool],
+        port_error: Callable[[Key], str],
     ) -> None:
-        self._is_served = is_served
+        self._port_error = port_error
         self._events = events
         self._overwrites = OverwriteBackoff(time.monotonic)
         self._ingresses = ingresses
@@ -290,7 +310,8 @@ class IngressStatus:
         published = published_entries(ingress)
         listed = {item.ip for item in published}
         own = set(self._addresses())
-        ports = () if self._is_served(key) else (FAILED_PORT,)
+        error = self._port_error(key)
+        ports = (networking_v1.IngressPortStatus(port=80, protocol="TCP", error=error),) if error else ()
         if own <= {item.ip for item in published if item.ports == ports}:
             return None
         if delay := self._overwrites.delay(key, (ingress.metadata.uid, own, ports)):

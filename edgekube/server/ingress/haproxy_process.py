@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import csv
 import logging
 import os
 import shutil
@@ -17,6 +18,7 @@ from edgekube.lib.process.liveness import children_of, probe_connection
 from edgekube.lib.process.programs import run_program
 from edgekube.lib.process.restarts import ProgramSupervisor
 from edgekube.lib.tasks import time_limit
+from edgekube.server.ingress.backend_health import Counters, Server
 from edgekube.server.ingress.controller import IngressFailed
 from edgekube.server.ingress.haproxy import (
     ADMIN_SOCKET,
@@ -37,6 +39,7 @@ NOT_INSTALLED = f"haproxy is not installed. Run: {install_command('haproxy')}"
 RELOAD_TIMEOUT_SECONDS = 30.0
 MAX_RESPONSE_BYTES = 64 << 10
 """The limit for a response from the admin socket, so that a compromised HAProxy cannot exhaust memory."""
+MAX_STATISTICS_BYTES = 8 << 20
 MAX_WORKERS = 8
 """The maximum number of workers to keep during a reload.
 
@@ -122,6 +125,14 @@ class HaProxy:
         self._served = table
         self._supervisor.mark_working()
 
+    async def counters(self) -> dict[Server, Counters]:
+        """Return the counters of the backend servers (management.txt, 9.1), or none if HAProxy is down."""
+        response = await self._admin_command("show stat -1 4 -1", limit=MAX_STATISTICS_BYTES)
+        return {
+            Server(row["# pxname"], row["addr"]): _counters(row)
+            for row in csv.DictReader(response.splitlines())
+        }
+
     async def _change_servers(self, old: RoutingTable, new: RoutingTable) -> bool:
         """Change HAProxy's backend servers through its admin socket.
 
@@ -166,7 +177,7 @@ class HaProxy:
             f"{addresses} (check with ss -ltnp)"
         )
 
-    async def _admin_command(self, command: str) -> str:
+    async def _admin_command(self, command: str, *, limit: int = MAX_RESPONSE_BYTES) -> str:
         """Run an admin socket command (management.txt, 9.3), and return the response or the error."""
         try:
             async with time_limit(RELOAD_TIMEOUT_SECONDS):
@@ -175,12 +186,22 @@ class HaProxy:
                 )
                 with contextlib.closing(writer):
                     writer.write(f"{command}\n".encode())
-                    await reader.readexactly(MAX_RESPONSE_BYTES + 1)
+                    await reader.readexactly(limit + 1)
                     return "the response from HAProxy's admin socket is too large"
         except asyncio.IncompleteReadError as end:  # HAProxy closes the connection after its response.
             return end.partial.decode(errors="replace").strip()
         except OSError as error:
             return f"no response from HAProxy's admin socket: {error}"
+
+
+def _counters(row: dict[str, str]) -> Counters:
+    def total(*names: str) -> int:
+        return sum(int(row[name] or 0) for name in names)
+
+    succeeded = total("hrsp_1xx", "hrsp_2xx", "hrsp_3xx")
+    # A client can give up before the proxy does. A TLS server can reject all requests with the status 400.
+    failed = total("econ", "eresp", "wretr", "cli_abrt") + (0 if succeeded else total("hrsp_4xx"))
+    return Counters(succeeded, failed)
 
 
 def _alerts(output: str) -> str:

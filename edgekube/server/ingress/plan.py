@@ -18,7 +18,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.client.control.events import subject_of
 from edgekube.lib.net.hosts import url_host
-from edgekube.lib.problems import Problem
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.ingress.annotations import BackendSettings, for_port, read_annotations
 from edgekube.server.ingress.certificates import STILL_SERVED
 from edgekube.server.ingress.host_certificates import CertificateOffer, plan_certificates
@@ -83,6 +83,8 @@ class RoutingTable:
     problems: tuple[Problem, ...] = ()
     settings: Mapping[str, BackendSettings] = field(default_factory=dict)
     """The settings of each backend, by backend name."""
+    users: Mapping[str, Mapping[Subject, str]] = field(default_factory=dict, compare=False)
+    """The Ingresses that use each backend, with the name of its Service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,6 +201,7 @@ class _TableBuilder:
         """The annotations of the Ingress that is currently being added."""
         self._needs_tls = False
         self._backends: dict[str, tuple[str, ...]] = {}
+        self._users: dict[str, dict[Subject, str]] = {}
         self._server_counts: Counter[str] = Counter()
         """The number of backend servers of each namespace."""
         self._offers: dict[tuple[str, str], CertificateOffer] = {}
@@ -247,6 +250,7 @@ class _TableBuilder:
             plan_certificates(tuple(self._offers.values()), hosts, owners=self._owners, built_in=built_in),
             tuple(self._problems.values()),
             self._settings,
+            self._users,
         )
 
     def _allowed_hosts(self, ingress: networking_v1.Ingress) -> set[str]:
@@ -345,6 +349,7 @@ class _TableBuilder:
             self._server_counts[namespace] += len(servers) if is_new else 0
             if not is_new or self._server_counts[namespace] <= MAX_SERVERS_PER_NAMESPACE:
                 self._backends[name] = servers
+                self._users.setdefault(name, {})[subject_of(ingress)] = service
                 return name
         self._add_problem(
             ingress,

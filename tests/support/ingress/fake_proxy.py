@@ -29,6 +29,9 @@ class RejectingProxy:
         assert not await self.check(table)
         self.served = table
 
+    async def counters(self):
+        return {}
+
     def hosts(self):
         return {site.host for site in self.served.virtual_hosts} if self.served else set()
 

@@ -46,6 +46,11 @@ def service(name="web", *, port=80, target=8080, **spec):
     return manifest("Service", name, **(defaults | spec))
 
 
+def endpoints(address, port):
+    subset = {"addresses": [{"ip": address}], "ports": [{"port": port}]}
+    return {"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "web"}, "subsets": [subset]}
+
+
 def load_balancer(port, **spec):
     return service("public", port=port, type="LoadBalancer", **spec)
 

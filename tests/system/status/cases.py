@@ -8,6 +8,7 @@ from tests.system.status.app import (
     claim,
     deployment,
     deployment_with_volume,
+    endpoints,
     ingress,
     job_spec,
     load_balancer,
@@ -18,6 +19,8 @@ from tests.system.status.app import (
 
 REGISTRY = "localhost:5000"
 """An empty registry on the node."""
+TLS_PORT = 5443
+"""A port of the node at which the app responds only with TLS."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,7 @@ class Case:
         fix: The steps that the remedy describes in words. They run after the printed command. If there
             are none, that command alone must fix the problem.
         is_exclusive: Whether the fault would disturb other cases.
+        needs_request: Whether the fault shows only when a client uses the Ingress.
     """
 
     name: str
@@ -56,6 +60,8 @@ class Case:
     edit: str = ""
     fix: tuple[Step, ...] = ()
     is_exclusive: bool = False
+    needs_request: bool = False
+    severity: str = "Critical"
 
 
 def wrong_template(name, reason, *, names="", **options):
@@ -97,6 +103,26 @@ IMAGES = (
 )
 
 CONTAINERS = (
+    wrong_template(
+        "unsafe-sysctl",
+        "RejectedByNode",
+        names="--allowed-unsafe-sysctls",
+        pod={"securityContext": {"sysctls": [{"name": "net.core.somaxconn", "value": "1024"}]}},
+    ),
+    Case(
+        "windows-script",
+        "ScriptHasWindowsLineEnds",
+        names="run.sh",
+        fault=(
+            r"printf '#!/bin/sh\r\nsleep 999\r\n' > run.sh; kubectl create configmap web --from-file=run.sh",
+            deployment(
+                command=["/data/run.sh"],
+                volumeMounts=[{"name": "data", "mountPath": "/data"}],
+                pod={"volumes": [{"name": "data", "configMap": {"name": "web", "defaultMode": 0o755}}]},
+            ),
+        ),
+        fix=(deployment(),),
+    ),
     wrong_template("crash", "CrashLoopBackOff", script="echo boom; exit 7"),
     wrong_template("daemonizes", "ContainerCompletes", script="httpd -p 8080"),
     wrong_template(
@@ -268,6 +294,36 @@ ADMISSION = (
 
 NETWORK = (
     Case(
+        "release-prefix",
+        "ServiceNameNotResolved",
+        severity="Warning",
+        names="shop-postgresql",
+        fault=(
+            f"kubectl run database --image={IMAGE} --command -- httpd -f -p 5432",
+            service("shop-postgresql", port=5432, target=5432, selector={"run": "database"}),
+            deployment(env=[{"name": "DB_HOST", "value": "postgresql"}]),
+        ),
+        edit="s/value: postgresql/value: shop-postgresql/",
+    ),
+    Case(
+        "tls-only",
+        "BackendFailing",
+        kind="Ingress",
+        names="uses HTTPS",
+        fault=(deployment(f"exec nc -ll -p 8080 -e nc 10.50.0.2 {TLS_PORT}"),),
+        fix=(service(ports=[{"port": 80, "targetPort": 8080, "appProtocol": "https"}]),),
+        needs_request=True,
+    ),
+    Case(
+        "dead-endpoint",
+        "BackendFailing",
+        kind="Ingress",
+        names="10.50.0.2:5002",
+        fault=(service(selector={}), endpoints("10.50.0.2", 5002)),
+        fix=(service(),),
+        needs_request=True,
+    ),
+    Case(
         "selector-typo",
         "ServiceSelectsNoPod",
         kind="Service",
@@ -376,6 +432,14 @@ NETWORK = (
         fault=(ingress(tls=[{"hosts": ["$NAMESPACE.home.arpa"], "secretName": "certificate"}]),),
     ),
     Case(
+        "port-of-node",
+        "PortShadowed",
+        kind="Node",
+        names="18084",
+        fault=(OnNode("busybox nc -ll -p 18084 -e true >/dev/null 2>&1 &"), load_balancer(18084)),
+        fix=(load_balancer(18085),),
+    ),
+    Case(
         "ssh-port",
         "LoadBalancerPending",
         kind="Service",
@@ -411,6 +475,38 @@ NETWORK = (
 )
 
 OPERATIONS = (
+    Case(
+        "missing-role",
+        "PermissionMissing",
+        names="configmaps",
+        fault=(
+            deployment(),
+            "kubectl rollout status deployment/web",
+            # The image has no suitable client, so the laptop sends the requests with the pod's token.
+            (
+                "token=$(kubectl exec deploy/web -- "
+                "cat /var/run/secrets/kubernetes.io/serviceaccount/token); "
+                "server=$(kubectl config view -o 'jsonpath={.clusters[0].cluster.server}'); "
+                "for _ in $(seq 50); do "
+                """curl -fk --noproxy '*' -H "Authorization: Bearer $token" """
+                "$server/api/v1/namespaces/$NAMESPACE/configmaps && break; sleep 4; "
+                "done >/dev/null 2>&1 &"
+            ),
+        ),
+        fix=("kubectl create rolebinding web --clusterrole=view --serviceaccount=$NAMESPACE:default",),
+    ),
+    Case(
+        "deleted-secret",
+        "ReferenceMissing",
+        severity="Warning",
+        names="login",
+        fault=(
+            "kubectl create secret generic login",
+            deployment(envFrom=[{"secretRef": {"name": "login"}}]),
+            "kubectl rollout status deployment/web; kubectl delete secret login",
+        ),
+        fix=("kubectl create secret generic login",),
+    ),
     Case(
         "autoscaler",
         "AutoscalerFailing",

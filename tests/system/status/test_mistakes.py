@@ -24,7 +24,7 @@ from edgekube.lib.architecture import goarch
 from tests.support.e2e.harness import BIN, running_cluster
 from tests.support.waiting import eventually
 from tests.system.status import app
-from tests.system.status.cases import CASES, REGISTRY, OnNode
+from tests.system.status.cases import CASES, REGISTRY, TLS_PORT, OnNode
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -48,8 +48,9 @@ class Status:
             if time.monotonic() > self._expires:
                 result = self._cluster.edgekube("status", "-o", "json")
                 problems = json.loads(result.stdout)["problems"]
-                self._failures = [each for each in problems if each["severity"] == "Critical"]
-                assert result.returncode == (UNHEALTHY if self._failures else 0), result.stdout
+                self._failures = problems
+                is_failing = any(each["severity"] == "Critical" for each in problems)
+                assert result.returncode == (UNHEALTHY if is_failing else 0), result.stdout
                 self._expires = time.monotonic() + POLL_SECONDS
             return self._failures
 
@@ -105,6 +106,7 @@ class Owner:
         return [
             each
             for each in self._status.failures()
+            if each["severity"] in {"Critical", case.severity}
             if case.is_exclusive
             or each["subject"].get("namespace") == case.name
             or (not each["subject"].get("namespace") and each["reason"] == case.reason)
@@ -113,12 +115,14 @@ class Owner:
     def _wait_for(self, expected):
         """Wait until exactly the expected reasons and kinds are listed, and return the elapsed seconds."""
         started = time.monotonic()
-        for _ in range(WAIT_SECONDS):
+        while True:
             failures = self._failures()
             if [(each["reason"], each["subject"]["kind"]) for each in failures] == expected:
                 return time.monotonic() - started
+            assert time.monotonic() - started < WAIT_SECONDS, f"expected {expected}, but got {failures}"
+            if expected and self._case.needs_request:
+                self._app_responds()
             time.sleep(1)
-        raise AssertionError(f"expected {expected}, but status lists {failures}")
 
     def _app_responds(self):
         options = ("-sfkLm5", "--noproxy", "*", "--connect-to", "::10.50.0.2:")
@@ -181,13 +185,19 @@ def laptop(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def cluster(tmp_path_factory, laptop):
     folder = tmp_path_factory.mktemp("mistakes")
     settings = {"version": "0.1", "storage": {"inmemory": {}}, "http": {"addr": REGISTRY}}
     (folder / "registry.yml").write_text(json.dumps(settings))
+    (folder / "tls.pem").write_text((laptop / "tls.crt").read_text() + (laptop / "tls.key").read_text())
+    (folder / "tls.cfg").write_text(
+        f"global\n maxconn 20\nfrontend app\n mode http\n bind :{TLS_PORT} ssl crt {folder}/tls.pem\n"
+        ' http-request return content-type text/plain string "hello\\n"\n'
+    )
     with running_cluster(folder, name="mistakes") as cluster:
-        # The registry exits together with the cluster's PID namespace.
+        # These programs exit together with the cluster's PID namespace.
         cluster.inside("sh", "-c", f"docker-registry serve {folder}/registry.yml >/dev/null 2>&1 &")
+        cluster.inside("sh", "-c", f"haproxy -f {folder}/tls.cfg >/dev/null 2>&1 &")
         cluster.wait_for_all_clear()
         yield cluster
 

@@ -18,6 +18,8 @@ WITHOUT_EFFECTS = {
     "SubPathMissing",
     "CronJobFailing",
     "Evicted",
+    "RejectedByNode",
+    "ContainerRepeats",
     "PodsKeepEnding",
 }
 """The problems that leave the current pods of a workload running, and therefore explain nothing else."""
@@ -45,4 +47,8 @@ ON_ANY_OBJECT = {
     "ServerBackupFailed": ("BackupFailed",),
 }
 _FAILED_RUNS = ("CommandNotFound", "StartFailed", "CrashLoopBackOff")
-ON_SAME_OBJECT = {"SubPathMissing": _FAILED_RUNS, "ScriptNotExecutable": _FAILED_RUNS}
+ON_SAME_OBJECT = {
+    "SubPathMissing": _FAILED_RUNS,
+    "ScriptNotExecutable": _FAILED_RUNS,
+    "ScriptHasWindowsLineEnds": (*_FAILED_RUNS, "ContainerCompletes", "Failed"),
+}

@@ -242,6 +242,13 @@ ENTRIES = {
         command=_EDIT,
         docs=_INGRESS,
     ),
+    "BackendFailing": Entry(
+        summary="cannot forward requests to a backend",
+        remedy="Start the backend, or correct its address. If it uses another protocol, set appProtocol on "
+        "the Service's port to http, https or grpc. List the endpoints:",
+        command="kubectl -n {namespace} get endpointslices",
+        docs=_INGRESS,
+    ),
     "BadAnnotation": Entry(
         summary="rejects all requests because of an annotation",
         remedy="If the annotation restricts access, protect the app in another way. Then remove it:",

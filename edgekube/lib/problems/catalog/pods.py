@@ -2,6 +2,14 @@
 
 from edgekube.lib.problems.entry import Entry, Fix
 
+_DURING_UPDATE = {
+    "SharedWithOldPod": Fix(
+        "The old pod still runs, and may hold a lock or a port that the new one needs. In that case, replace "
+        "the Deployment's strategy with `type: Recreate`. Otherwise, fix the error in the log. Read the log:",
+        "kubectl -n {namespace} logs {target} -c {container}",
+    )
+}
+
 ENTRIES = {
     "SecretMissing": Entry(
         summary="needs a Secret that does not exist",
@@ -54,12 +62,20 @@ ENTRIES = {
         "database. Read the log of the container's previous run, which failed:",
         command="kubectl -n {namespace} logs {target} -c {container} --previous",
         docs="pods.md#a-container-keeps-restarting",
+        variants=_DURING_UPDATE,
     ),
     "ContainerCompletes": Entry(
         summary="keeps restarting because its command finishes",
         remedy="Keep the program in the foreground, or use a Job for a task that finishes. Read the log of "
         "the previous run:",
         command="kubectl -n {namespace} logs {target} -c {container} --previous",
+        docs="pods.md#a-container-keeps-restarting",
+        variants=_DURING_UPDATE,
+    ),
+    "ContainerRepeats": Entry(
+        severity="Info",
+        summary="repeats a task that succeeds",
+        remedy="The delay between the runs grows to five minutes. For a fixed interval, use a CronJob.",
         docs="pods.md#a-container-keeps-restarting",
     ),
     "OOMKilled": Entry(
@@ -80,6 +96,7 @@ ENTRIES = {
         remedy="Check the app, and the probe's port, path and timing. Show the pod's probes and events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-pod-does-not-become-ready",
+        variants=_DURING_UPDATE,
     ),
     "KilledByProbe": Entry(
         summary="is restarted because it fails a liveness or startup probe",
@@ -87,6 +104,7 @@ ENTRIES = {
         "time with a startupProbe. Show the pod's probes and events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-pod-does-not-become-ready",
+        variants=_DURING_UPDATE,
     ),
     "PostStartHookFailed": Entry(
         summary="is restarted because its postStart hook fails",
@@ -193,6 +211,7 @@ ENTRIES = {
         remedy="Provide what the init container waits for, such as a database. Read its log:",
         command="kubectl -n {namespace} logs {target} -c {container}",
         docs="pods.md#a-pod-does-not-become-ready",
+        variants=_DURING_UPDATE,
     ),
     "PodStarting": Entry(
         severity="Info",
@@ -266,7 +285,8 @@ ENTRIES = {
     "RejectedByNode": Entry(
         summary="was rejected by its node",
         remedy="Correct the setting that the message names, or remove nodeName so that the scheduler "
-        "selects a node. Then create the pod again. Show the details:",
+        "selects a node. An unsafe sysctl must be in the node's --allowed-unsafe-sysctls. A pod without a "
+        "controller must then be created again. Show the details:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-job-or-a-pod-has-failed",
     ),

@@ -45,6 +45,12 @@ ENTRIES = {
         command=_EDIT,
         docs=_INPUTS,
     ),
+    "ScriptHasWindowsLineEnds": Entry(
+        summary="mounts a script with Windows line ends",
+        remedy="Convert the file to LF line ends, for example with dos2unix. Then apply it again, and "
+        "restart the pod.",
+        docs=_INPUTS,
+    ),
     "SecretHasLineBreak": Entry(
         severity="Warning",
         summary="may have a wrongly encoded Secret",

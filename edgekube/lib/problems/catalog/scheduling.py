@@ -2,6 +2,7 @@
 
 from edgekube.lib.problems.entry import (
     Entry,
+    Fix,
 )
 
 ENTRIES = {
@@ -35,6 +36,11 @@ ENTRIES = {
         "labels:",
         command="kubectl get nodes --show-labels",
         docs="pods.md#a-pod-stays-pending",
+        variants={
+            "NodeName": Fix(
+                "Correct or remove nodeName in the pod's spec. List the nodes:", "kubectl get nodes"
+            )
+        },
     ),
     "DaemonSetWithoutNodes": Entry(
         severity="Warning",

@@ -1,6 +1,6 @@
 """Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.selectors import is_empty
@@ -10,7 +10,6 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
-from edgekube.lib.backoff import Backoff
 from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import owner_keys
@@ -22,6 +21,7 @@ from edgekube.server.controllers.controller_revisions import (
 from edgekube.server.controllers.daemonset.daemon_pods import new_pod
 from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
 from edgekube.server.controllers.daemonset.rollout import at_revision, describe
+from edgekube.server.controllers.failed_pods import ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
@@ -46,10 +46,10 @@ class DaemonSetReconciler:
         self._writer = ObjectWriter(context.client, self.sets)
         self._clock = context.clock
         self._times = context.recorded_times()
-        self._tick = context.tick
         self._events = context.events.recorder("daemonset-controller")
-        self._failures = Backoff[tuple[str, str]](first=1.0, limit=MAX_REPLACE_DELAY_SECONDS)
-        self._backoff_until: dict[tuple[str, str], float] = {}
+        self._backoff = ReplacementBackoff(
+            context.tick, lambda pod: pod.spec.node_name, limit=MAX_REPLACE_DELAY_SECONDS
+        )
 
     def all_keys(self) -> Iterable[Key]:
         """Return the keys of all DaemonSets, which are reconciled whenever a node changes."""
@@ -114,7 +114,12 @@ class DaemonSetReconciler:
             The seconds until the next failed pod may be replaced, or None if no failed pod is waiting for its
             backoff to end.
         """
-        failed, backoff_delay = self._failed_pods_to_replace(owner, planned.failed)
+        failed, backoff_delay = self._backoff.take_due(owner, planned.failed)
+        for pod in failed:
+            description = f"{pod.metadata.namespace}/{pod.metadata.name} on node {pod.spec.node_name}"
+            self._events.warning(
+                owner, "FailedDaemonPod", f"Found failed daemon pod {description}, will try to kill it"
+            )
         try:
             async with TaskGroup() as group:
                 for pod in (*planned.delete, *failed)[:BURST]:
@@ -133,32 +138,6 @@ class DaemonSetReconciler:
                 )
             raise error from group_error
         return backoff_delay
-
-    def _failed_pods_to_replace(
-        self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
-    ) -> tuple[Sequence[core_v1.Pod], float | None]:
-        """Return the failed DaemonSet pods whose replacement backoff has ended.
-
-        The second result is the seconds until the next pod's backoff ends, or None if no pod is waiting.
-        """
-        due = []
-        delays = []
-        now = self._tick()
-        for pod in failed:
-            backoff_key = (owner.metadata.uid, pod.spec.node_name)
-            backoff_until = self._backoff_until.get(backoff_key, 0.0)
-            if now < backoff_until:
-                delays.append(backoff_until - now)
-                continue
-            if now - backoff_until > 2 * MAX_REPLACE_DELAY_SECONDS:
-                self._failures.forget(backoff_key)
-            self._backoff_until[backoff_key] = now + self._failures.next(backoff_key)
-            description = f"{pod.metadata.namespace}/{pod.metadata.name} on node {pod.spec.node_name}"
-            self._events.warning(
-                owner, "FailedDaemonPod", f"Found failed daemon pod {description}, will try to kill it"
-            )
-            due.append(pod)
-        return due, min(delays, default=None)
 
 
 def build(context: ControllerContext) -> Controller[Key]:

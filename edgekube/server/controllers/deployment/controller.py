@@ -148,7 +148,7 @@ class DeploymentReconciler:
             kept={rs.metadata.name for rs in sets if staged.revision_of(rs) in directions.revisions_in_use()},
             failure=status.message if has_failed else "",
         )
-        return staging, earliest(directions.requeue_after, retry)
+        return staging, earliest(directions.requeue_after, scaling.requeue_after, retry)
 
     async def _scale(self, deployment: apps_v1.Deployment, scaling: staged.Scaling) -> float | None:
         """Create and delete pods during a staged rollout. Return a retry delay if a pod is rejected."""

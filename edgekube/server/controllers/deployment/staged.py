@@ -38,6 +38,7 @@ class Scaling(NamedTuple):
     create: Sequence[core_v1.Pod]
     delete: Sequence[core_v1.Pod]
     sizes: Mapping[str, int]
+    requeue_after: float | None
 
 
 def revision_of(replica_set: apps_v1.ReplicaSet) -> str:
@@ -127,7 +128,7 @@ def plan_scaling(
         for rs in sets
         if counts[rs.metadata.uid] or desired_replicas(rs)
     }
-    return Scaling(create, planned.delete, sizes)
+    return Scaling(create, planned.delete, sizes, planned.requeue_after)
 
 
 def _counted(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:

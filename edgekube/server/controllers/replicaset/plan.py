@@ -11,12 +11,13 @@ import msgspec
 
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE, RETURNED, RETURNING
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.names import with_suffix
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.lib.clock import ParseTime, format_time, parse_time
-from edgekube.server.controllers.controller_refs import controller_reference
+from edgekube.server.controllers.controller_refs import controller_reference, is_controlled_by
+from edgekube.server.controllers.failed_pods import KEPT_PODS, creation_delay
 from edgekube.server.controllers.pod_creation import BURST, creatable_pod_count
 from edgekube.server.controllers.pods import (
     available_at,
@@ -38,7 +39,7 @@ class Plan:
     delete: tuple[core_v1.Pod, ...]
     status: apps_v1.ReplicaSetStatus
     requeue_after: float | None
-    """The seconds until the next ready pod becomes available, or None if there is no such pod."""
+    """The seconds until the next ready pod becomes available or a backoff ends, or else None."""
 
 
 def plan(
@@ -83,6 +84,14 @@ def plan(
     deleted = (pod for pod in pods if pod.metadata.deletion_timestamp)
     terminating = sum(pod.status.phase not in TERMINAL_PHASES for pod in deleted)
     status = msgspec.structs.replace(status, terminating_replicas=terminating)
+    refused = [pod for pod in pods if is_refused(pod) and is_controlled_by(pod, replica_set)]
+    refused.sort(key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
+    kept = KEPT_PODS if desired_replicas(replica_set) else 0
+    if not replica_set.metadata.deletion_timestamp:
+        to_delete = (*to_delete, *refused[kept:])[:BURST]
+    ages = (now - parse(pod.metadata.creation_timestamp) for pod in refused[:kept])
+    if missing > 0 and (delay := creation_delay(ages)):
+        return Plan(0, to_delete, status, min(delay, requeue_after or delay))
     return Plan(creatable_pod_count(missing, running), to_delete, status, requeue_after)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.errors import AlreadyExists, Conflict, StatusError
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused
 from edgekube.api.helpers.selectors import is_empty, matches
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -22,6 +22,7 @@ from edgekube.server.controllers.controller_revisions import (
     RevisionTemplates,
     revision_template,
 )
+from edgekube.server.controllers.failed_pods import MAX_DELAY_SECONDS, ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
@@ -51,6 +52,9 @@ class StatefulSetReconciler:
         self.rollouts = RolloutReconciler(context, KIND)
         self._writer = ObjectWriter(context.client, self.sets)
         self._claim_writer = ObjectWriter(context.client, self.claims)
+        self._backoff = ReplacementBackoff(
+            context.tick, lambda pod: pod.metadata.name, limit=MAX_DELAY_SECONDS
+        )
         self._clock = context.clock
         self._times = context.recorded_times()
         self._events = context.events.recorder("statefulset-controller")
@@ -87,6 +91,8 @@ class StatefulSetReconciler:
         observed = self._observe(owner, pods, history, directions=directions)
         planned = plan(observed)
         await self._sync_claim_owners(owner, pods)
+        due, backoff_delay = self._backoff.take_due(owner, list(filter(is_refused, planned.delete)))
+        planned.delete = [*due, *(pod for pod in planned.delete if not is_refused(pod))]
         for pod in planned.delete:
             await self._delete(owner, pod)
         async with reporting_refusal(
@@ -97,7 +103,7 @@ class StatefulSetReconciler:
             await self._writer.update_status(owner, status(observed, collisions))
             in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
             await self.revisions.truncate(owner, history, in_use)
-        return earliest(planned.requeue_after, directions.requeue_after)
+        return earliest(planned.requeue_after, backoff_delay, directions.requeue_after)
 
     def _observe(
         self,

@@ -17,12 +17,14 @@ from edgekube.api.types import core_v1, networking_v1
 from edgekube.host.network.sysctl import has_ipv6
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
+from edgekube.lib.problems import Subject
 from edgekube.server.ingress.annotations import BackendSettings
+from edgekube.server.ingress.backend_health import BackendHealth
 from edgekube.server.ingress.controller import IngressFailed
 from edgekube.server.ingress.haproxy import ProxyOptions
 from edgekube.server.ingress.haproxy_process import HaProxy
 from edgekube.server.ingress.plan import Route, RoutingTable, VirtualHost, plan
-from tests.support.ingress.certificates import openssl
+from tests.support.ingress.certificates import GOOD, openssl
 from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, rule, to
 from tests.support.ports import free_port
 
@@ -480,3 +482,34 @@ async def test_http2_clients_cannot_exhaust_haproxy_backend_sockets(proxy):
             # Rejected requests count toward the limit until their streams are closed.
             while (await get(proxy, "h"))[0] != "200":
                 await asyncio.sleep(0.01)
+
+
+async def test_failed_requests_are_reported_until_the_backend_responds(proxy, tmp_path):
+    (tmp_path / "app.pem").write_bytes(b"".join(GOOD))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "app.pem")
+    health = BackendHealth()
+
+    async def messages(table):
+        health.observe(await proxy.counters())
+        await health.probe(table)
+        return {each.subject.name: each.message for each in health.problems(table)}
+
+    async with server("plain") as plain, server("tls", tls) as secure:
+        backends = {"plain": (plain,), "tls": (secure,), "dead": (f"127.0.0.1:{free_port()}",), "idle": ()}
+        table = RoutingTable(
+            tuple(site(name, (1, "/", name)) for name in backends),
+            backends,
+            settings=dict.fromkeys(backends, BackendSettings()),
+            users={name: {Subject("Ingress", "default", name): name} for name in backends},
+        )
+        await proxy.serve(table)
+        await wait_until_listening(proxy)
+        assert await messages(table) == {}
+        assert [(await get(proxy, name))[0] for name in backends] == ["200", "502", "503", "503"]
+        found = await messages(table)
+        assert found.keys() == {"tls", "dead"}
+        assert "uses HTTPS" in found["tls"] and "refused" in found["dead"]
+        table = replace(table, settings={**table.settings, "tls": BackendSettings(protocol="HTTPS")})
+        await proxy.serve(table)
+        assert (await messages(table)).keys() == {"dead"}

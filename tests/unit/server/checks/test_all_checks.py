@@ -183,6 +183,19 @@ def script(*command, **source):
     return tree | {"status": {"phase": "Pending"}}
 
 
+def failed_script(text):
+    tree = script("/a/run", defaultMode=0o755)
+    state = {"waiting": {"reason": "RunContainerError"}}
+    status = {"name": "c", "image": "i", "imageID": "", "ready": False, "restartCount": 0, "state": state}
+    return obj("ConfigMap", data={"run": text}), tree | {"status": {"containerStatuses": [status]}}
+
+
+def database_client(**variables):
+    tree = caller("")
+    tree["spec"]["containers"][0]["env"] = [{"name": key, "value": value} for key, value in variables.items()]
+    return pod(), service(meta={"name": "shop-postgresql"}, ports=[{"port": 5432}]), tree
+
+
 def reading(key, ready="True", **options):
     env = [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "web", "key": key, **options}}}]
     tree = pod_with(containers=[{**CONTAINERS[0], "env": env}])
@@ -210,6 +223,18 @@ HEADLESS = service(clusterIP="None", meta=HELM)
 MEMBER = pod_with(name="web-0", subdomain="web")
 STRAY = pod_with(name="web-0", subdomain="web-headless")
 CASES = {
+    "prefix": ("ServiceNameNotResolved", "shop-postgresql", *database_client(DB_HOST="postgresql")),
+    "stem": ("ServiceNameNotResolved", "shop-postgresql", *database_client(PGHOST="old-postgres")),
+    "same-port": ("ServiceNameNotResolved", "shop-postgresql", *database_client(URL="pg://db:5432/a")),
+    "unrelated": ("", "", *database_client(A_HOST="nas", B="s3://shop/a", C="postgres:16", D="postgresql")),
+    "crlf": ("ScriptHasWindowsLineEnds", "run in ConfigMap", *failed_script("#!/bin/python\r\n")),
+    "lf": ("", "", *failed_script("#!/bin/sh\n")),
+    "failing": (
+        "BackendFailing",
+        "appProtocol",
+        *APP,
+        ingress("n", entry={"ports": [FAILED["ports"][0] | {"error": "BackendFailing"}]}),
+    ),
     "peer-name": ("", "", MEMBER, HEADLESS, caller("web-0.web:80 web-1.web.peer-name.svc:81")),
     "other-subdomain": ("PodNameNotResolved", "web-headless", STRAY, service(clusterIP="None")),
     "unused-subdomain": ("", "", STRAY, HEADLESS),

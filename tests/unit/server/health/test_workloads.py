@@ -139,6 +139,7 @@ def diagnose_all(
     cron_jobs=(),
     images=(),
     sets=(),
+    services=(),
     cause="",
     rollout=None,
     is_bare=False,
@@ -172,6 +173,7 @@ def diagnose_all(
         classes=ObjectCache(),
         images=ObjectCache(images),
         replica_sets=sets,
+        services=msgspec.convert(services, list[core_v1.Service]),
         cron_jobs=ObjectCache(msgspec.convert(cron_jobs, list[batch_v1.CronJob])),
         warnings=lambda _uid: warnings,
         now=NOW,
@@ -511,7 +513,7 @@ PREEMPTED = {
     ("change", "count", "situation", "expected"),
     [
         ({"phase": "Failed", "reason": "Evicted"}, 1, "", ["Evicted"]),
-        ({"phase": "Failed", "reason": "NodePorts"}, 2, "", ["PodsKeepEnding"]),
+        ({"phase": "Failed", "reason": "NodePorts", "containerStatuses": []}, 2, "", ["RejectedByNode"]),
         ({"phase": "Failed", "reason": "Terminated"}, 5, "", []),
         (PREEMPTED, 2, "", ["PodsKeepEnding"]),
         (pod(state=running(1))["status"], 3, "", ["ProbeFailed"]),
@@ -702,3 +704,38 @@ def test_pod_without_progress_is_an_effect_of_its_nodes_failing_runtime():
     failing = {"type": "agent.edgekube.io/RuntimeFailing", "status": "True"}
     assert not diagnose(stuck).caused_by
     assert [each.name for each in diagnose(stuck, node_conditions=[failing]).caused_by] == ["n1"]
+
+
+@pytest.mark.parametrize(("selected", "expected"), [("web", "Critical"), ("other", "Info")])
+def test_repeating_task_is_a_failure_only_if_a_service_needs_it(selected, expected):
+    tree = pod(ago=200, state=waiting("CrashLoopBackOff"), lastState=exited("Completed", code=0, ran=40))
+    tree["metadata"]["labels"] = {"app": "web"}
+    services = [{"metadata": META, "spec": {"selector": {"app": selected}}}]
+    assert diagnose(tree, services=services).severity == expected
+
+
+@pytest.mark.parametrize(
+    ("revision", "is_read_only", "expected"), [("1", False, True), ("1", True, False), ("2", False, False)]
+)
+def test_recreate_is_suggested_if_an_old_pod_writes_to_the_same_volume(revision, is_read_only, expected):
+    spec = {"volumeMounts": [{"name": "v", "mountPath": "/a", "readOnly": is_read_only}]}
+    old = pod(ready=True, ago=500, volumes=CLAIM, spec=spec)
+    new = pod(state=waiting("CrashLoopBackOff"), volumes=CLAIM, spec=spec)
+    for tree, name in ((old, revision), (new, "2")):
+        owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": name}
+        tree["metadata"]["ownerReferences"] = [owner]
+    assert ("Recreate" in diagnose(old, new).remedy) == expected
+
+
+def test_daemon_set_for_windows_needs_no_node():
+    template = {"nodeSelector": {"kubernetes.io/os": "windows"}}
+    assert diagnose(owner=workload(apps_v1.DaemonSet, template=template)) is None
+
+
+def test_rejected_pod_of_a_daemon_set_is_reported_during_a_long_backoff():
+    tree = pod(ago=500) | {"status": {"phase": "Failed", "reason": "SysctlForbidden"}}
+    assert "--allowed-unsafe-sysctls" in diagnose(tree, owner=workload(apps_v1.DaemonSet)).remedy
+
+
+def test_remedy_for_an_unknown_node_names_the_field():
+    assert "nodeName" in diagnose(pod(node="gone") | {"status": {"phase": "Pending"}}).remedy

@@ -1,6 +1,8 @@
 """Tests that one broken Ingress does not affect the others, with a real API server and a fake proxy."""
 
+import asyncio
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,6 +13,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.server.ingress import plan as ingress_plan
+from edgekube.server.ingress.backend_health import Counters, Server
 from edgekube.server.ingress.controller import ensure_class, remove_class
 from edgekube.server.ingress.external_names import ExternalNames
 from edgekube.server.ingress.rejected import RefusedIngresses
@@ -106,3 +109,16 @@ async def test_disabled_ingress_removes_its_address_and_its_class(api_client):
     assert not await has_address(api_client)
     with pytest.raises(NotFound):
         await api_client.get(networking.INGRESS_CLASSES, Key("", "edgekube"))
+
+
+@pytest.mark.looptime
+async def test_failing_backend_is_in_the_status_until_a_request_succeeds(api_client, proxy, monkeypatch):
+    monkeypatch.setattr("edgekube.server.ingress.backend_health._failure", AsyncMock(return_value="is down"))
+    await api_client.create(networking.INGRESSES, ingress(rule("b.c", ("/", "Prefix", to())), name="b"))
+    await until(proxy.hosts)
+    (backend,) = proxy.served.backends
+    for succeeded, expected in ((0, ["BackendFailing"]), (1, [])):
+        proxy.counters = AsyncMock(return_value={Server(backend, "192.0.2.9:80"): Counters(succeeded, 1)})
+        await asyncio.sleep(11)
+        status = (await api_client.get(networking.INGRESSES, Key("default", "b"))).status
+        assert [port.error for port in status.load_balancer.ingress[0].ports] == expected
