@@ -98,22 +98,28 @@ class RecordingMachine(FakeMachine):
 class Board:
     """A simulated board and the agent that runs on it."""
 
-    def __init__(self, cluster, name, cidr):
+    def __init__(self, cluster, name, cidr, *, machine=None):
         self.cluster = cluster
         self.name = name
         self.cidr = cidr
         self.folder = cluster.folder / name
-        self.machine = RecordingMachine()
+        self.machine = machine or RecordingMachine()
         self.hardware = FakeBoard()
         self.network = MemoryPodNetwork(cidr)
-        self.machine.now = cluster.clock
+        self.machine.now = self.clock
         self.starts = self.machine.starts
         self.labels = {FENCING_LABEL: "process"}
         self.tasks = []
         self.services_ready = None
 
+    def clock(self):
+        return self.cluster.clock()
+
+    def new_runtime(self):
+        return FakeRuntime(self.machine)
+
     def start(self):
-        clock = self.cluster.clock
+        clock = self.clock
         name = self.name
         transport = MemoryTransport(
             self.cluster.broker, client_id=name, will=Message(TOPICS.node_will(name), b"")
@@ -140,7 +146,7 @@ class Board:
         self.kubelet = KubeletAssembly(
             cache=link.cache,
             reporter=link.reporter,
-            runtime=FakeRuntime(self.machine),
+            runtime=self.new_runtime(),
             board=self.hardware,
             config=config,
             network=partial(asyncio.sleep, 0, self.network),
@@ -239,8 +245,8 @@ class Cluster:
             pod_lease_age=hub.pod_leases.age,
             root_ca="a stand-in for the CA certificate",
         )
-        parts = [*build_controllers(self.client, informers, options), Scheduler(self.client, informers), hub]
         boards = self.dashboard = BoardController(informers, clock=self.clock)
+        parts = [*self.new_controllers(options), Scheduler(self.client, informers), hub]
         self.history = UsageHistory(boards.boards, clock=self.clock)
         hub.summaries.subscribe(boards.observe_summary)
         hub.requests.register(HISTORY_REQUEST, self.history.fill_in)
@@ -248,13 +254,16 @@ class Cluster:
             asyncio.create_task(part.run()) for part in (*parts, boards, self.history, transport, informers)
         ]
 
-    async def add_board(self, name):
+    def new_controllers(self, options):
+        return build_controllers(self.client, self.informers, options)
+
+    async def add_board(self, name, new_board=Board):
         if not self.tasks:
             self.start()  # A fixture cannot do this, because its loop has a different time.
         await self.client.create(core.NODES, msgspec.convert({"metadata": {"name": name}}, core.NODES.type))
         nodes = self.informers.of(core.NODES)
         key = Key("", name)
-        board = Board(self, name, await until(lambda: nodes.get(key) and nodes.get(key).spec.pod_cidr))
+        board = new_board(self, name, await until(lambda: nodes.get(key) and nodes.get(key).spec.pod_cidr))
         self.boards.append(board)
         board.start()
         await until(lambda: board.condition()[0] == "True")

@@ -1,0 +1,237 @@
+"""The actions of the owner. An action with a lasting effect takes it back after `step.seconds`."""
+
+import asyncio
+import math
+import time
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+
+import msgspec
+
+from edgekube.api.edge.staged_rollouts import abort_patch, pause_patch, resume_patch
+from edgekube.api.errors import NotFound
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
+from edgekube.api.resource import key_of
+from edgekube.apiserver.store.memory import MemoryStore
+from tests.support.simulation.determinism import now
+from tests.support.simulation.faults import on_nodes, time_of_day
+from tests.support.simulation.scenario import StepKinds, require
+from tests.support.simulation.versions import Behavior, Effect
+
+ACTIONS = StepKinds()
+
+
+@ACTIONS.add(weight=8, is_release=True)
+async def update_image(world, step):
+    await _release(world, step, "image", image_name=world.apps[step.app].image_name(step.index + 1))
+
+
+@ACTIONS.add(weight=2, is_release=True)
+async def update_env(world, step):
+    await _release(world, step, "env")
+
+
+@ACTIONS.add(weight=3, is_release=True)
+async def push_tag_again(world, step):
+    await _release(world, step, "image")
+
+
+@ACTIONS.add(weight=2, is_release=True)
+async def edit_config_map(world, step):
+    await _release(world, step, "config")
+
+
+@ACTIONS.add(weight=1, is_release=True)
+async def edit_secret(world, step):
+    await _release(world, step, "secret")
+
+
+@ACTIONS.add(weight=2, is_release=True)
+async def rename_config_map(world, step):
+    await _release(world, step, "config", config_name=f"{step.app}-{step.index + 1}")
+
+
+@ACTIONS.add(weight=1, is_release=True)
+async def rename_secret(world, step):
+    await _release(world, step, "secret", secret_name=f"{step.app}-{step.index + 1}")
+
+
+async def _release(world, step, field, **names):
+    app = world.apps[step.app]
+    is_impossible = step.behavior.effect is Effect.MISSING and "image_name" not in names
+    part = app.new_part(field, step.index + 1, Behavior() if is_impossible else step.behavior)
+    async with world.owner(f"{step.kind}: {part} ({part.behavior})"):
+        version = app.release.version._replace(**{field: part})
+        await app.upgrade(replace(app.release, version=version, **names))
+    world.counts["version", part.behavior.category] += 1
+
+
+@ACTIONS.add(weight=4)
+async def undo(world, step):
+    """Apply the previous release again, as `helm rollback` does."""
+    app = world.apps[step.app]
+    async with world.owner(f"returns to the previous release of {app.name}"):
+        require(len(app.releases) > 1)
+        previous = app.releases[-2]
+        require(previous.version.image.behavior.effect is not Effect.MISSING)
+        await app.upgrade(previous)
+
+
+@ACTIONS.add(weight=2)
+async def restart(world, step):
+    """Do what `kubectl rollout restart` does."""
+    app = world.apps[step.app]
+    metadata = {"annotations": {"kubectl.kubernetes.io/restartedAt": str(step.index)}}
+    async with world.owner(f"restarts {app.name}") as client:
+        app.attempt_at = now()
+        await client.patch(app.resource, app.key, {"spec": {"template": {"metadata": metadata}}})
+
+
+@ACTIONS.add(weight=3)
+async def scale(world, step):
+    app = world.apps[step.app]
+    require(app.spec.kind != "DaemonSet" and not app.has("volume"))
+    await set_replicas(world, app, min(len(step.nodes), len(world.hosts(app))))
+
+
+async def set_replicas(world, app, replicas):
+    async with world.owner(f"scales {app.name} to {replicas}") as client:
+        world.expect_moves()
+        app.replicas = replicas
+        await client.patch(app.resource, app.key, {"spec": {"replicas": replicas}})
+
+
+@ACTIONS.add(weight=2)
+async def delete_pods(world, step):
+    await _delete_pods(world, step.node, [world.apps[step.app]])
+
+
+async def _delete_pods(world, node, apps):
+    async with world.owner(f"deletes the pods of {[app.name for app in apps]} on {node}") as client:
+        world.expect_moves()
+        for pod in [pod for app in apps for pod in world.server.pods(app.name) if pod.spec.node_name == node]:
+            with suppress(NotFound):
+                await client.delete(core.PODS, key_of(pod))
+
+
+@ACTIONS.add(weight=2)
+async def cordon(world, step):
+    async with _restricted(world, step.node, "cordon"):
+        await asyncio.sleep(step.seconds)
+
+
+@ACTIONS.add(weight=2)
+async def taint(world, step):
+    async with _restricted(world, step.node, "taint"):
+        await asyncio.sleep(step.seconds)
+
+
+@ACTIONS.add(weight=2)
+async def drain(world, step):
+    async with _restricted(world, step.node, "cordon"):
+        apps = [app for app in world.apps.values() if app.spec.kind != "DaemonSet"]
+        await _delete_pods(world, step.node, apps)
+        await asyncio.sleep(step.seconds)
+
+
+@asynccontextmanager
+async def _restricted(world, name, restriction):
+    node = world.nodes[name]
+    async with world.owner(f"puts a {restriction} on {name}"):
+        require(restriction not in node.restrictions and not node.is_removed)
+        node.restrictions[restriction] = now()
+        await world.configure_node(node)
+    with node.fault("restricted"):
+        yield
+        async with world.owner(f"removes the {restriction} from {name}"):
+            del node.restrictions[restriction]
+            await world.configure_node(node)
+
+
+@ACTIONS.add(weight=2)
+async def remove_node(world, step):
+    node = world.nodes[step.node]
+    async with world.owner(f"switches {node.name} off and removes it"):
+        require(not node.faults["power"] and all(len(world.hosts(app)) > 1 for app in world.apps.values()))
+        world.expect_moves()
+        node.is_removed = True
+        await node.power_off()
+        await world.configure_node(node)
+
+
+@ACTIONS.add(weight=2)
+async def pause(world, step):
+    app = world.apps[step.app]
+    async with world.owner(f"pauses {app.name}") as client:
+        require(app.rollout)
+        await client.patch(STAGED_ROLLOUTS, app.rollout_key, pause_patch())
+        app.paused_at = min(app.paused_at, now())
+    await asyncio.sleep(step.seconds)
+    await resume(world, step)
+
+
+@ACTIONS.add(weight=1)
+async def resume(world, step):
+    app = world.apps[step.app]
+    async with world.owner(f"resumes {app.name}") as client:
+        require(app.rollout)
+        app.attempt_at = now()
+        app.paused_at = math.inf
+        app.is_aborted = False
+        await client.patch(STAGED_ROLLOUTS, app.rollout_key, resume_patch(app.rollout))
+
+
+@ACTIONS.add(weight=2)
+async def abort(world, step):
+    app = world.apps[step.app]
+    async with world.owner(f"aborts the rollout of {app.name}") as client:
+        require(app.rollout and app.rollout.status.phase not in {"Complete", "RolledBack"})
+        app.paused_at = math.inf
+        app.is_aborted = True
+        await client.patch(STAGED_ROLLOUTS, app.rollout_key, abort_patch(app.rollout))
+
+
+@ACTIONS.add(weight=4)
+async def close_window(world, step):
+    """Set a maintenance window that opens in a few minutes."""
+    app = world.apps[step.app]
+    minutes = 2 + step.seconds // 60
+    async with world.owner(f"closes the maintenance window of {app.name} for {minutes} minutes") as client:
+        require(app.policy and app.window_closed[1] < now())
+        window = {"hours": f"{time_of_day(minutes)}-23:00"}
+        await client.patch(ROLLOUT_POLICIES, app.key, {"spec": {"maintenanceWindow": window}})
+        app.window_closed = (now(), now() + minutes * 60 - time.time() % 60)
+    await asyncio.sleep(app.window_closed[1] - now())
+
+
+@ACTIONS.add(weight=2)
+async def restore_server(world, step):
+    """Take a snapshot, and restore it later. The owner accepts the loss of the releases in between."""
+    server = world.server
+    async with world.owner("takes a snapshot of the server"):
+        snapshot = await server.store.list("")
+        saved = [(app, app.release, app.replicas, app.stable, app.is_aborted) for app in world.apps.values()]
+    await asyncio.sleep(step.seconds)
+    async with world.owner("has restored the snapshot"):
+        with on_nodes(world, world.nodes, "server"), on_nodes(world, world.nodes, "restore"):
+            await server.halt()
+            await asyncio.sleep(5)
+            world.expect_moves()
+            for app, release, replicas, stable, is_aborted in saved:
+                app.releases.append(release)
+                app.replicas = replicas
+                app.stable = stable
+                app.is_aborted = is_aborted
+                app.paused_at = math.inf
+                app.window_closed = (math.inf, app.window_closed[1])
+            jump = int(now()) * 10**9
+            records = [
+                msgspec.structs.replace(each, revision=each.revision + jump) for each in snapshot.records
+            ]
+            await server.boot_from(MemoryStore(records))
+            for node in world.nodes.values():
+                await world.configure_node(node)
+            for app in world.apps.values():
+                if app.rollout:
+                    await server.client.patch(STAGED_ROLLOUTS, app.rollout_key, {"spec": {"paused": None}})

@@ -1,0 +1,174 @@
+"""Applies the owner's releases of an app, and keeps the facts about it that the invariants need."""
+
+import base64
+import math
+from dataclasses import replace
+
+from edgekube.api.edge.pushed_images import pushed_image_name
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.resource import Key
+from tests.support.rollouts import KINDS
+from tests.support.simulation import manifests
+from tests.support.simulation.determinism import now
+from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Version
+
+
+class App:
+    """One workload.
+
+    Attributes:
+        releases: What the owner has applied, oldest first.
+        runs: The app's containers on all nodes, in the order in which they started.
+        stable: The version of the last rollout that the server has reported as complete.
+        accepted: The parts of all such versions. Their failures only need to be reported.
+        attempt_at: When the owner last did something that justifies a new first wave.
+        moved_at: When something other than a rollout last had a reason to stop a pod.
+    """
+
+    def __init__(self, spec, server, registry):
+        self.spec = spec
+        self.name = spec.name
+        self.policy = spec.policy
+        self.resource = KINDS[spec.kind]
+        self.key = Key("default", spec.name)
+        self.rollout_key = Key("default", rollout_name(spec.kind, spec.name))
+        self.replicas = spec.replicas
+        self.parts = {}
+        self.releases = []
+        self.runs = []
+        self.stable = self.good_version("0")
+        self.released_at = dict.fromkeys(self.stable, 0.0)
+        self.accepted = set(self.stable)
+        self.completed_revision = None
+        self.attempt_at = 0.0
+        self.upgraded_at = 0.0
+        self.moved_at = -math.inf
+        self.paused_at = math.inf
+        self.is_aborted = False
+        self.window_closed = (-math.inf, -math.inf)
+        self._server = server
+        self._registry = registry
+
+    @property
+    def release(self):
+        return self.releases[-1]
+
+    @property
+    def rollout(self):
+        return self._server.informers.of(STAGED_ROLLOUTS).get(self.rollout_key)
+
+    def has(self, trait):
+        return trait in self.spec.traits
+
+    def selects(self, node):
+        return not (self.has("avoids-first-node") and node == "n0")
+
+    def working(self, node=None):
+        return [run for run in self.runs if run.is_working and node in {None, run.node}]
+
+    def bound_pods(self, node):
+        """Return the UIDs of the pods that are bound to a node and are not being deleted."""
+        return {
+            pod.metadata.uid
+            for pod in self._server.pods(self.name)
+            if pod.spec.node_name == node
+            and not pod.metadata.deletion_timestamp
+            and pod.status.phase not in {"Failed", "Succeeded"}
+        }
+
+    def desired_versions(self):
+        """Return the versions that satisfy the owner's last release.
+
+        A cluster cannot notice a push to a registry, so any build of the tag counts. Without a policy,
+        the same applies to pushed images, ConfigMaps and Secrets, because their changes restart no pod.
+        """
+        latest = self.release
+        images = {each.version.image for each in self.releases if each.image_name == latest.image_name}
+        if self.policy is None:
+            ran = (run.version for run in self.runs)
+            return {each for each in ran if each.image in images and each.env == latest.version.env}
+        if self.has("pushed"):
+            return {latest.version}
+        return {latest.version._replace(image=each) for each in self._registry.builds_of(latest.image_name)}
+
+    def new_part(self, field, label, behavior):
+        """Return a new part. It crashes if the cluster would have no means to handle its behavior."""
+        is_unsuitable = (behavior.effect is Effect.UNREADY and not self.has("probe")) or (
+            behavior.effect in DISCONNECTING and self.policy is None
+        )
+        if is_unsuitable:
+            behavior = replace(behavior, effect=Effect.CRASH)
+        part = Part(f"{self.name}-{field}{label}", behavior)
+        self.parts[part.image_id if field == "image" else part.content] = part
+        return part
+
+    def good_version(self, label):
+        return Version(*(self.new_part(field, label, Behavior()) for field in Version._fields))
+
+    def image_name(self, tag):
+        return f"{self.name}:{tag}" if self.has("pushed") else f"registry.example/{self.name}:{tag}"
+
+    async def install(self):
+        release = manifests.Release(
+            version=self.stable,
+            image_name=self.image_name("latest"),
+            config_name=self.name,
+            secret_name=self.name,
+        )
+        self.releases.append(release)
+        await self._publish(release)
+        if self.has("volume"):
+            await self._create_volume()
+        if self.policy:
+            await self._server.apply(ROLLOUT_POLICIES, self.key, spec=manifests.policy_spec(self.policy))
+        await self._server.create(
+            self.resource,
+            self.name,
+            metadata={"annotations": {POLICY_ANNOTATION: self.name} if self.policy else {}},
+            spec=manifests.workload_spec(self.spec, release),
+        )
+
+    async def upgrade(self, release):
+        """Apply a release in Helm's order: the settings, the workload, and then the deletions."""
+        old = self.release
+        self.releases.append(release)
+        self.attempt_at = now()
+        self.upgraded_at = now()
+        self.released_at = dict.fromkeys(release.version, now()) | self.released_at
+        await self._publish(release)
+        template = {"spec": manifests.pod_spec(self.spec, release)}
+        await self._server.apply(self.resource, self.key, spec={"template": template})
+        if old.config_name != release.config_name:
+            await self._server.client.delete(core.CONFIG_MAPS, Key("default", old.config_name))
+        if old.secret_name != release.secret_name:
+            await self._server.client.delete(core.SECRETS, Key("default", old.secret_name))
+
+    async def _publish(self, release):
+        version = release.version
+        apply = self._server.apply
+        if version.image.behavior.effect is not Effect.MISSING:
+            await self._push(release.image_name, version.image)
+        config = {"config": version.config.content}
+        await apply(core.CONFIG_MAPS, Key("default", release.config_name), data=config)
+        secret = {"secret": base64.b64encode(version.secret.content.encode()).decode()}
+        await apply(core.SECRETS, Key("default", release.secret_name), data=secret)
+
+    async def _push(self, name, image):
+        if self.has("pushed"):
+            spec = {"image": name, "digest": f"sha256:{image.image_id}", "platforms": ["linux/arm64"]}
+            await self._server.apply(PUSHED_IMAGES, Key("default", pushed_image_name(name)), spec=spec)
+        else:
+            self._registry.push(name, image)
+
+    async def _create_volume(self):
+        common = {"accessModes": ["ReadWriteOncePod"], "storageClassName": "manual"}
+        size = {"storage": "1Gi"}
+        folder = self._server.folder / f"{self.name}-data"
+        folder.mkdir()
+        volume = {**common, "capacity": size, "hostPath": {"path": str(folder)}}
+        await self._server.apply(core.PERSISTENT_VOLUMES, Key("", self.name), spec=volume)
+        claim = {**common, "resources": {"requests": size}}
+        await self._server.apply(core.PERSISTENT_VOLUME_CLAIMS, self.key, spec=claim)

@@ -1,0 +1,111 @@
+"""Derives the facts that several invariants need from the records of the fake machines."""
+
+from tests.support.simulation.determinism import now
+
+OUTAGES = ("power", "link", "server-link", "server", "agent")
+"""The injected faults that separate a node from the server."""
+RECONNECT_SECONDS = 70
+"""The time that a node gets to be in sync again. The hub holds back a node that reconnects often."""
+DISK_PRESSURE_SECONDS = 330
+"""The time for which a node rejects pods after its disk was full, as in Kubernetes."""
+REACTION_SECONDS = 15
+"""The time in which a probe notices a failure, and a decision of the server reaches a node."""
+
+
+def calm_since(node):
+    """Return the time, possibly in the future, from which the server can fully manage a node."""
+    return max(
+        node.last_fault(*OUTAGES, "app", "app-until-reboot") + RECONNECT_SECONDS,
+        node.last_fault("full-disk") + DISK_PRESSURE_SECONDS,
+    )
+
+
+def is_fleet_calm(world, app):
+    return all(calm_since(node) < now() for node in world.hosts(app))
+
+
+def first_runs(app, part):
+    """Return the first run of a part on each node, oldest first."""
+    found = {}
+    for run in app.runs:
+        if part in run.version:
+            found.setdefault(run.node, run)
+    return list(found.values())
+
+
+def switches(world, app, part):
+    """Return the runs with which the current attempt has brought a part to further nodes.
+
+    A node does not count if its app was down anyway, if the server may have released it in an earlier
+    attempt, or if an injected outage may have moved its pod to another node.
+    """
+    found = []
+    for run in first_runs(app, part):
+        node = world.nodes[run.node]
+        was_down = run.previous is not None and run.previous.culprit is not None
+        is_leftover = run.started_at < app.attempt_at or _may_be_leftover(world, app, run, part)
+        has_moved = app.has("evictable") and node.last_fault(*OUTAGES) > run.started_at
+        if not (was_down or is_leftover or has_moved):
+            found.append(run)
+    return found
+
+
+def _may_be_leftover(world, app, run, part):
+    if app.released_at.get(part) == app.attempt_at:
+        return False
+    was_delayed = world.nodes[run.node].last_fault(*OUTAGES) > app.attempt_at
+    return was_delayed or run.started_at < app.attempt_at + REACTION_SECONDS
+
+
+def soaked_nodes(app, part):
+    """Return the nodes on which a part has worked for a whole soak, as far as a probe can show."""
+    seconds = app.policy.soak - (REACTION_SECONDS if app.has("probe") else 2)
+    return {run.node for run in app.runs if part in run.version and run.seconds_worked(now()) >= seconds}
+
+
+def harmed_nodes(app, part):
+    return {run.node for run in app.runs if run.culprit and part in run.version}
+
+
+def unproven_parts(app):
+    """Return the parts that have run, and that belong to no completed rollout."""
+    parts = dict.fromkeys(part for run in app.runs for part in run.version)
+    return [part for part in parts if part not in app.accepted]
+
+
+def ongoing_failure(app, node):
+    """Return the run with which an app's current failure on a node began, or None if it does not fail."""
+    run = next((each for each in reversed(app.runs) if each.node == node), None)
+    if run is None or run.culprit is None or app.working(node):
+        return None
+    while run.previous and run.previous.culprit == run.culprit:
+        run = run.previous
+    return run
+
+
+def replaced_working_pod(run):
+    """Return whether a run took over from a container of another version that worked until then."""
+    old = run.previous
+    return bool(old and not old.culprit and old.version != run.version and old.ended_at > run.started_at - 3)
+
+
+def desired_count(world, app):
+    return len(world.hosts(app)) if app.spec.kind == "DaemonSet" else app.replicas
+
+
+def is_up_to_date(world, app):
+    """Return whether exactly the desired containers run, and all of them work."""
+    running = [run for run in app.runs if run.is_running]
+    if len(running) != desired_count(world, app) or not all(run.is_working for run in running):
+        return False
+    if app.spec.kind == "DaemonSet" and len({run.node for run in running}) < len(running):
+        return False
+    return {run.version for run in running} <= app.desired_versions()
+
+
+def is_reported(world, app):
+    """Return whether the list of problems names an app, or a node that really has a fault."""
+    troubled = {node.name for node in world.nodes.values() if calm_since(node) > now()}
+    return any(
+        app.name in each.subject.name or each.subject.name in troubled for each in world.server.problems()
+    )

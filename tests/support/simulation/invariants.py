@@ -1,0 +1,362 @@
+"""The promises, as checks of what the fake machines really run.
+
+A status or a list of problems is only ever the claim that is checked. Each invariant yields one sentence for
+each violation. It must allow everything that a correct cluster cannot avoid, as its comments explain.
+The checks after the last fault are in `runner`.
+"""
+
+import base64
+import math
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from edgekube.lib.clock import parse_time
+from tests.support.simulation import evidence
+from tests.support.simulation.determinism import START_TIME, now
+from tests.support.simulation.evidence import OUTAGES, REACTION_SECONDS, calm_since
+from tests.support.simulation.nodes import DAMAGED, received_version
+from tests.support.simulation.versions import DISCONNECTING, Effect
+
+UNDO_SECONDS = 60
+REPORT_SECONDS = 120
+BOOT_SECONDS = 40
+
+
+class When(Enum):
+    PERIODICALLY = auto()
+    CONTAINER_STARTED = auto()
+    """The invariant also receives the new run."""
+    ROLLOUT_COMPLETED = auto()
+    """The invariant also receives a new part of the version that the server reports as stable."""
+
+
+class Invariant(NamedTuple):
+    check: Callable
+    when: When
+    needs_policy: bool
+
+
+INVARIANTS = []
+
+
+def invariant(when, *, needs_policy=False):
+    def register(check):
+        INVARIANTS.append(Invariant(check, when, needs_policy))
+        return check
+
+    return register
+
+
+# Secrets and volumes reach only the nodes that may run their pod.
+
+
+@invariant(When.PERIODICALLY)
+def secret_reaches_only_allowed_nodes(world, app):
+    for node in world.nodes.values():
+        since = _forbidden_since(app, node)
+        for secret in node.link.cache.secrets if since < now() else ():
+            part = app.parts.get(base64.b64decode(secret.data.get("secret", "")).decode())
+            # The pods that are already on the node may receive new contents of their own Secret.
+            names = {each.secret_name for each in app.releases if each.version.secret == part}
+            first = next((each.version.secret for each in app.releases if each.secret_name in names), None)
+            if first and app.released_at[first] > since:
+                yield f"{node.name} has received {part}, although it may not get new pods."
+
+
+@invariant(When.CONTAINER_STARTED)
+def new_pod_obeys_the_scheduler(world, app, run):
+    since = _forbidden_since(app, world.nodes[run.node])
+    earlier = [each for each in app.runs if each.node == run.node and each.started_at < run.started_at]
+    is_known = any(each.pod_uid == run.pod_uid or each.version == run.version for each in earlier)
+    pod = next((each for each in world.server.pods() if each.metadata.uid == run.pod_uid), None)
+    if pod and not is_known and parse_time(pod.metadata.creation_timestamp) - START_TIME > since:
+        yield f"{run.node} runs a new pod, although it is cordoned, tainted or not selected."
+
+
+def _forbidden_since(app, node):
+    if not app.selects(node.name):
+        return -math.inf
+    kinds = ("taint",) if app.spec.kind == "DaemonSet" else ("taint", "cordon")
+    return max(min(node.restrictions.get(kind, math.inf) for kind in kinds), node.last_fault("restore")) + 1
+
+
+@invariant(When.CONTAINER_STARTED)
+def exclusive_volume_has_one_user(world, app, run):
+    # A restored server does not know the pods that were created after its snapshot.
+    if app.has("volume") and world.nodes[run.node].last_fault("restore") < 0:
+        for other in app.runs:
+            if other.started_at < run.started_at < other.ended_at and other.node == run.node:
+                yield f"Two pods on {run.node} use a ReadWriteOncePod volume."
+
+
+# "Everything is all right" is true.
+
+
+@invariant(When.PERIODICALLY)
+def outage_is_reported(world, app):
+    for node in world.hosts(app):
+        is_down = not (node.is_reachable and app.working(node.name)) and app.bound_pods(node.name)
+        is_hidden = is_down and world.server.is_up and not evidence.is_reported(world, app)
+        if world.duration(("hidden", app.name, node.name, app.attempt_at), is_hidden) > REPORT_SECONDS:
+            yield f"The app has been down or unreachable on {node.name} for two minutes without a problem."
+
+
+@invariant(When.PERIODICALLY)
+def missing_pods_are_reported(world, app):
+    is_tainted = any(node.restrictions for node in world.hosts(app))
+    desired = 0 if is_tainted and app.spec.kind == "DaemonSet" else evidence.desired_count(world, app)
+    is_hidden = len(app.working()) < desired and world.server.is_up and not evidence.is_reported(world, app)
+    if world.duration(("missing", app.name, app.attempt_at), is_hidden) > REPORT_SECONDS:
+        yield f"Fewer than {desired} pods have worked for two minutes without a problem."
+
+
+@invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
+def complete_needs_a_success_in_each_wave(world, app, part):
+    # Only the nodes that had a pod during the whole rollout are certain to belong to a wave.
+    members = [
+        node
+        for node in world.hosts(app)
+        if app.bound_pods(node.name)
+        and node.last_fault("restricted", "full-disk") < 0
+        and any(run.node == node.name and run.started_at < app.released_at[part] for run in app.runs)
+    ]
+    sizes = app.policy.wave_sizes(len(world.nodes))
+    waves = sum(sum(sizes[:index]) < len(members) for index in range(len(sizes)))
+    tested = evidence.soaked_nodes(app, part) | evidence.harmed_nodes(app, part)
+    if app.stable.is_good and len(tested) < waves:
+        yield f"The rollout is Complete, but only {sorted(tested)} tested {part} for its {waves} waves."
+
+
+@invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
+def complete_respects_the_failure_budget(world, app, part):
+    failed = []
+    for node in world.hosts(app):
+        run = evidence.ongoing_failure(app, node.name)
+        if run and run.culprit == part and app.bound_pods(node.name):
+            # A node that has passed its soak can fail unnoticed while it is offline.
+            is_visible = max(run.failed_at, calm_since(node)) < now() - REACTION_SECONDS
+            if is_visible or not part.behavior.after:
+                failed.append(node.name)
+    if app.stable.is_good and len(failed) > app.policy.max_failures:
+        yield f"The rollout is Complete, but {part} ({part.behavior}) is failing on {failed}."
+
+
+# A bad change reaches only its wave, and is undone.
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def harm_stays_within_the_budget(world, app):
+    at_once = app.spec.at_once
+    if app.spec.strategy == "recreate":
+        at_once = max(app.policy.wave_sizes(len(world.nodes)))
+    limit = app.policy.max_failures + at_once
+    for part in dict.fromkeys(run.culprit for run in app.runs if run.culprit):
+        # A version that fails after its trial can reach its whole wave.
+        if part.behavior.after:
+            continue
+        # A pod that is created for another reason gets the stable version, even where that fails.
+        if part in app.accepted and (app.has("evictable") or app.moved_at > 0):
+            continue
+        harmed = [run.node for run in evidence.switches(world, app, part) if run.culprit == part]
+        if len(harmed) > limit:
+            yield f"{part} ({part.behavior}) has harmed {harmed}, but the limit is {limit}."
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def wave_waits_for_the_soak(world, app, run):
+    sizes = app.policy.wave_sizes(len(world.nodes))
+    for part in set(run.version) - app.accepted if app.stable.is_good else ():
+        reached = [each.node for each in evidence.switches(world, app, part)]
+        soaked = evidence.soaked_nodes(app, part)
+        # Another node may take the place of a failure that the policy tolerates.
+        tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part)))
+        finished_waves = len(soaked) + tolerated if soaked else 0
+        if len(reached) > sum(sizes[: finished_waves + 1]) + tolerated:
+            yield f"{part} has reached {reached} in waves of {sizes}, but only {sorted(soaked)} soaked it."
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def late_failure_stops_further_waves(world, app, run):
+    decided_at = run.started_at - (REACTION_SECONDS if app.has("probe") else 4)
+    if max(calm_since(world.nodes[run.node]), app.window_closed[1]) > decided_at:
+        return
+    for part in set(run.version) - app.accepted:
+        switches = evidence.switches(world, app, part)
+        if run not in switches[1:] or run.started_at - switches[-2].started_at < app.policy.soak:
+            continue
+        dead = [
+            each.node
+            for each in switches
+            if each.culprit == part
+            and part.behavior.after
+            and max(each.failed_at, calm_since(world.nodes[each.node])) < decided_at
+            and not app.working(each.node)
+        ]
+        if len(dead) > app.policy.max_failures:
+            yield f"{run.node} has switched to {part}, which had already died on {dead}."
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def failure_is_undone(world, app):
+    for node in world.hosts(app) if app.stable.is_good else ():
+        run = evidence.ongoing_failure(app, node.name)
+        if run is None or run.culprit in app.accepted or not app.bound_pods(node.name):
+            continue
+        behavior = run.culprit.behavior
+        limit = UNDO_SECONDS
+        if behavior.effect is not Effect.CRASH:
+            limit += max(app.policy.ready_timeout, 4 * behavior.after)
+        if now() - max(run.failed_at, calm_since(node), app.attempt_at) > limit:
+            yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def node_goes_back_by_itself(world, app):
+    for node in world.hosts(app):
+        run = evidence.ongoing_failure(app, node.name)
+        if run is None or run.culprit.behavior.after or not _is_trial(app, run):
+            continue
+        # A node that was already offline has no reason to blame the new version for that.
+        if run.culprit.behavior.effect in DISCONNECTING and (
+            node.is_immune or node.last_fault(*OUTAGES) > run.started_at - evidence.RECONNECT_SECONDS
+        ):
+            continue
+        limit = app.policy.ready_timeout + 2 * UNDO_SECONDS
+        since = max(run.failed_at, node.last_fault("power", "agent"), app.attempt_at)
+        if now() - since > limit and run.previous.pod_uid in app.bound_pods(node.name):
+            yield f"{node.name} has not left {run.culprit} ({run.culprit.behavior}) after {limit} s."
+
+
+def _is_trial(app, run):
+    if not evidence.replaced_working_pod(run) or not run.previous.version.is_good:
+        return False
+    is_recreated = app.spec.kind == "StatefulSet" and run.pod_uid != run.previous.pod_uid
+    return not is_recreated and app.moved_at < run.previous.started_at
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def rollback_needs_no_download(world, app):
+    for node in world.hosts(app):
+        runs = [run for run in app.runs if run.node == node.name]
+        if not runs or not runs[-1].is_running or runs[-1].version.image in app.accepted:
+            continue
+        has_stayed = any(run.version == app.stable and run.ended_at > app.moved_at + 5 for run in runs)
+        is_missing = has_stayed and app.stable.image.image_id not in node.machine.images
+        if world.duration(("collected", app.name, node.name), is_missing) > REACTION_SECONDS:
+            yield f"{node.name} has deleted {app.stable.image}, which a rollback would need."
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def switch_respects_window_and_pause(world, app, run):
+    node = world.nodes[run.node]
+    if not evidence.replaced_working_pod(run) or set(run.version) <= app.accepted:
+        return
+    if any(each.version == run.version for each in app.runs if each.node == run.node and each is not run):
+        return
+    decided_at = run.started_at - 2 * REACTION_SECONDS
+    if max(calm_since(node), node.last_fault("clock"), app.moved_at) > decided_at:
+        return
+    closed_at, opens_at = app.window_closed
+    if closed_at < decided_at and run.started_at < opens_at:
+        yield f"{run.node} has switched to {run.version} outside the maintenance window."
+    if app.paused_at < decided_at:
+        yield f"{run.node} has switched to {run.version} although the rollout is paused."
+
+
+# A node that boots alone runs what it ran before.
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def restart_keeps_the_version(_world, app, run):
+    first = next(
+        each for each in app.runs if (each.pod_uid, each.image_name) == (run.pod_uid, run.image_name)
+    )
+    # A StatefulSet's pod gets new images in place.
+    expected = (
+        first.version._replace(image=run.version.image) if app.spec.kind == "StatefulSet" else first.version
+    )
+    if run.version != expected:
+        yield f"A pod on {run.node} ran {first.version}, and has restarted with {run.version}."
+
+
+@invariant(When.CONTAINER_STARTED)
+def settings_are_intact(_world, _app, run):
+    if DAMAGED in run.version:
+        yield f"A container on {run.node} has started with {run.version}."
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def mounted_settings_do_not_change(world, app):
+    if app.has("files") and now() - app.attempt_at < REACTION_SECONDS:
+        for run in app.working():
+            found = received_version(app, world.nodes[run.node].containers_of[run])
+            if found != run.version:
+                yield f"A container on {run.node} started with {run.version}, and now has {found}."
+
+
+@invariant(When.PERIODICALLY)
+def boot_restores_the_pods(world, app):
+    for node in world.hosts(app):
+        if node.faults["power"] or not BOOT_SECONDS < now() - node.booted_at < 2 * BOOT_SECONDS:
+            continue
+        if node.last_fault("full-disk", "restore") > 0:
+            continue
+        has_started = any(run.node == node.name and run.started_at > node.booted_at for run in app.runs)
+        for run in () if has_started else node.before_power_cut:
+            # Without a policy, the owner's change may have removed something that the pod needs.
+            is_protected = app.policy or app.attempt_at < run.started_at
+            # A pod that is only seconds old may not have reached the disk.
+            if is_protected and run.seconds_worked(now()) > 5 and run.pod_uid in app.bound_pods(node.name):
+                yield f"{node.name} ran {run.version} before its power cut, and has not started it again."
+
+
+# edgekube does not harm the apps.
+
+
+@invariant(When.PERIODICALLY)
+def download_comes_before_the_stop(world, app):
+    if app.policy is None and app.spec.kind == "Deployment" and app.spec.strategy != "recreate":
+        return
+    for node in world.hosts(app):
+        download = next((each for each in reversed(node.downloads) if app.name in each.name), None)
+        # Kubernetes' Conformance tests require pods with an image that does not exist.
+        if download is None or download.at < now() - 5 or not (download.exists or app.policy):
+            continue
+        runs = [run for run in app.runs if run.node == node.name and run.started_at < download.at]
+        last = max(runs, key=lambda run: run.ended_at, default=None)
+        if not (last and last.was_stopped and last.version.is_good and 0 <= download.at - last.ended_at < 5):
+            continue
+        may_have_moved = app.moved_at > last.started_at - REACTION_SECONDS or (
+            app.has("evictable") and calm_since(node) > last.started_at
+        )
+        if not may_have_moved and last.seconds_worked(now()) > REACTION_SECONDS:
+            yield f"{node.name} has stopped a working pod before it downloaded {download.name}."
+
+
+@invariant(When.PERIODICALLY)
+def unchanged_app_keeps_running(_world, app):
+    if app.attempt_at == 0 and not app.has("evictable"):
+        for run in app.runs:
+            if run.was_stopped:
+                yield f"{run.node} has stopped a pod of an app that the owner has not changed."
+
+
+# Everything resumes.
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def fix_reaches_an_app_that_is_down(world, app):
+    is_waiting = (
+        not app.working()
+        and app.release.version.is_good
+        and all(version.is_good for version in app.desired_versions())
+        and not (app.is_aborted or app.paused_at < now())
+        and evidence.is_fleet_calm(world, app)
+        # The delay between two pulls grows to five minutes.
+        and all(
+            node.last_fault("metered", "registry", "restricted") < now() - 300 for node in world.hosts(app)
+        )
+    )
+    if world.duration(("down", app.name, app.attempt_at), is_waiting) > 1.5 * UNDO_SECONDS:
+        yield f"No pod works, although the owner has released {app.release.version}, which is good."

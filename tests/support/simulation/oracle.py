@@ -1,0 +1,99 @@
+"""Calls the invariants at the right moments, and collects their violations."""
+
+import asyncio
+import logging
+
+from tests.support.simulation.determinism import now
+from tests.support.simulation.invariants import INVARIANTS, When
+
+CHECK_SECONDS = 2
+
+
+class Oracle(logging.Handler):
+    """Watches a world. As a log handler, it also treats each unexpected exception as a violation.
+
+    Attributes:
+        violations: The time and the message of each invariant's first violation.
+    """
+
+    def __init__(self, world, *, is_verbose):
+        super().__init__(logging.INFO if is_verbose else logging.ERROR)
+        self.violations = {}
+        self._world = world
+        self._is_verbose = is_verbose
+        self._checked_runs = dict.fromkeys(world.apps, 0)
+        self._claims = {}
+
+    @property
+    def has_seen_enough(self):
+        """Whether the consequences of a violation have had time to appear."""
+        return any(at < now() - 120 for at, _ in self.violations.values())
+
+    def fail(self, name, message):
+        self.violations.setdefault(name, (now(), message))
+
+    def emit(self, record):
+        self._world.record(f"log: {self.format(record)}")
+        if record.exc_info and record.levelno >= logging.ERROR:
+            self.fail("no_unexpected_exception", f"{record.getMessage()}: {record.exc_info[1]!r}")
+
+    async def run(self):
+        while True:
+            await asyncio.sleep(CHECK_SECONDS)
+            self.check()
+
+    def check(self):
+        server = self._world.server
+        for app in self._world.apps.values():
+            if server.is_up and app.rollout:
+                self._follow_rollout(app)
+            for run in app.runs[self._checked_runs[app.name] :]:
+                self._call(When.CONTAINER_STARTED, app, run)
+            self._checked_runs[app.name] = len(app.runs)
+            self._call(When.PERIODICALLY, app)
+        problems = sorted(f"{each.reason}({each.subject.name})" for each in server.problems())
+        self._record_claim("problems", " ".join(problems) or "none")
+        if self._is_verbose:
+            for pod in server.pods():
+                self._record_claim(f"pod {pod.metadata.name}/{pod.metadata.uid[:4]}", _describe_pod(pod))
+
+    def _call(self, when, app, *arguments):
+        for each in INVARIANTS:
+            if each.when is when and (app.policy or not each.needs_policy):
+                for message in each.check(self._world, app, *arguments):
+                    self.fail(each.check.__name__, f"{app.name}: {message}")
+
+    def _follow_rollout(self, app):
+        status = app.rollout.status
+        self._record_claim(f"rollout of {app.name}", f"{status.phase} {status.revision} {status.message}")
+        if self._is_verbose:
+            states = (f"{node.name}={node.state}({node.reason})" for node in status.nodes)
+            self._record_claim(f"nodes of {app.name}", " ".join(states))
+        if status.phase != "Complete" or status.revision == app.completed_revision:
+            return
+        # Directly after a release, the status still describes the previous one.
+        if now() - app.upgraded_at < 1:
+            return
+        app.completed_revision = status.revision
+        desired = app.desired_versions()
+        ran = (run.version for run in reversed(app.runs) if run.version in desired)
+        version = next(ran, app.release.version)
+        for part in set(version) - app.accepted:
+            self._call(When.ROLLOUT_COMPLETED, app, part)
+        app.accepted.update(version)
+        app.stable = version
+
+    def _record_claim(self, subject, text):
+        if self._claims.get(subject) != text:
+            self._claims[subject] = text
+            self._world.record(f"{subject}: {text}")
+
+
+def _describe_pod(pod):
+    conditions = [f"{each.type}={each.reason}" for each in pod.status.conditions if each.reason]
+    states = (each.state for each in pod.status.container_statuses)
+    waiting = [
+        f"{state.waiting.reason} {state.waiting.message}" for state in states if state and state.waiting
+    ]
+    phase = "Terminating" if pod.metadata.deletion_timestamp else pod.status.phase
+    return " ".join((pod.spec.node_name, phase, *conditions, *waiting))

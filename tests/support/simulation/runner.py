@@ -1,0 +1,183 @@
+"""Runs one scenario in four phases, while the oracle checks the invariants.
+
+1. The apps are installed.
+2. The steps are performed, until the last fault has ended.
+3. Each app must recover by itself, or the list of problems must name it.
+4. The owner releases a good version. It must reach every node, and the list of problems must become empty.
+"""
+
+import asyncio
+import hashlib
+import logging
+import os
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from edgekube.api.errors import NotFound
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES
+from edgekube.api.resource import key_of
+from edgekube.testing import transport
+from tests.support.simulation import evidence, manifests
+from tests.support.simulation.actions import ACTIONS, set_replicas
+from tests.support.simulation.determinism import now
+from tests.support.simulation.faults import FAULTS
+from tests.support.simulation.oracle import CHECK_SECONDS, Oracle
+from tests.support.simulation.scenario import NotApplicable
+from tests.support.simulation.world import World
+
+RESUME_SECONDS = 1500
+"""The bound for recovery. It covers all soaks, and several of the five-minute delays of Kubernetes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Result:
+    violations: dict[str, tuple[float, str]]
+    history: list[tuple[float, str]] = field(default_factory=list)
+    counts: Counter = field(default_factory=Counter)
+    virtual_seconds: float = 0.0
+    fingerprint: str = ""
+    """A hash of the history, and of the time and topic of every MQTT message."""
+
+
+async def simulate(scenario, folder, *, records, is_verbose=False):
+    """Run a scenario until the end of the first phase in which an invariant is violated."""
+    world = World(scenario, folder, records)
+    oracle = Oracle(world, is_verbose=is_verbose)
+    logging.basicConfig(handlers=[oracle], level=oracle.level, force=True)
+    transport.RECONNECT_SECONDS = 3.0
+    os.fsync = world.page_cache.fsync
+    os.fdatasync = world.page_cache.fsync
+    trace = hashlib.sha256()
+    world.server.broker.taps.append(lambda _, message: trace.update(f"{now()} {message.topic}".encode()))
+    await world.start()
+    async with asyncio.TaskGroup() as group:
+        checking = group.create_task(oracle.run())
+        for phase in (_wait_for_apps, _perform_steps, _wait_for_recovery, _release_good_versions):
+            if not oracle.violations:
+                await phase(world, oracle)
+        checking.cancel()
+    for part in (world.server, *world.nodes.values()):
+        for task in part.tasks:
+            if task.done() and not task.cancelled():
+                task.result()
+    trace.update(repr(world.history).encode())
+    return Result(
+        violations=oracle.violations,
+        history=world.history,
+        counts=world.counts,
+        virtual_seconds=now(),
+        fingerprint=trace.hexdigest()[:16],
+    )
+
+
+async def _wait_for_apps(world, oracle):
+    for app in world.apps.values():
+        world.counts[
+            "app", f"{app.spec.kind} {app.spec.strategy}{'' if app.policy else ' without policy'}"
+        ] += 1
+    if not await _eventually(
+        oracle, lambda: all(_is_done(world, app) for app in world.apps.values()), hold=12
+    ):
+        oracle.fail("apps_start", "The first version has not started everywhere.")
+
+
+async def _perform_steps(world, oracle):
+    async def perform(step):
+        await asyncio.sleep(step.at)
+        oracle.check()
+        try:
+            await (ACTIONS | FAULTS)[step.kind].perform(world, step)
+        except NotApplicable:
+            return
+        world.counts["action" if step.kind in ACTIONS else "fault", step.kind] += 1
+
+    await asyncio.gather(*map(perform, world.scenario.steps))
+
+
+async def _wait_for_recovery(world, oracle):
+    world.record("All faults have ended.")
+    for app in world.apps.values():
+        if not await _eventually(oracle, lambda app=app: _has_settled(world, app), hold=20):
+            running = [f"{run.node}={run.version}" for run in app.working()]
+            oracle.fail(
+                "everything_resumes", f"{app.name} should run {app.release.version}, but runs {running}."
+            )
+
+
+def _is_done(world, app):
+    is_complete = app.policy is None or (app.rollout and app.rollout.status.phase == "Complete")
+    return is_complete and evidence.is_up_to_date(world, app)
+
+
+def _has_settled(world, app):
+    """Return whether an app runs the owner's release, or has a good reason not to."""
+    if _is_done(world, app):
+        return True
+    is_reported = evidence.is_reported(world, app)
+    working = app.working()
+    is_whole = len(working) == evidence.desired_count(world, app)
+    if app.rollout and app.rollout.status.phase == "RolledBack" and is_whole:
+        return (is_reported or app.is_aborted) and all(set(run.version) <= app.accepted for run in working)
+    # Any other problem may be temporary. It counts only after the other invariants have had time to fail.
+    patience = 150 + (app.policy.ready_timeout if app.policy else 0)
+    return world.duration(("reported", app.name), is_reported) > patience and _needs_owner(world, app)
+
+
+def _needs_owner(world, app):
+    has_bad_release = any(
+        not each.version.is_good for other in world.apps.values() for each in other.releases
+    )
+    was_evicted = any(node.last_fault("full-disk") > 0 for node in world.nodes.values())
+    return has_bad_release or was_evicted or len(world.hosts(app)) < evidence.desired_count(world, app)
+
+
+async def _release_good_versions(world, oracle):
+    apps = world.apps.values()
+    for app in apps:
+        await _repair(world, app)
+    for node in world.nodes.values():
+        node.is_immune = True
+        node.apply_faults()
+    if not await _eventually(oracle, lambda: all(_is_done(world, app) for app in apps), hold=4):
+        running = [f"{run.node}={run.version}" for app in apps for run in app.working()]
+        oracle.fail("good_version_reaches_every_node", f"The working containers are {running}.")
+    elif not await _eventually(oracle, lambda: not world.server.problems(), hold=4):
+        problems = [f"{each.reason}: {each.message}" for each in world.server.problems()]
+        oracle.fail("healthy_cluster_has_no_problem", f"The list still has {problems}.")
+
+
+async def _repair(world, app):
+    if len(world.hosts(app)) < evidence.desired_count(world, app):
+        await set_replicas(world, app, len(world.hosts(app)))
+    async with world.owner(f"releases a good version of {app.name}") as client:
+        if app.policy and app.policy.canary and world.nodes[app.policy.canary].is_removed:
+            spec = manifests.policy_spec(replace(app.policy, canary=""))
+            await client.patch(ROLLOUT_POLICIES, app.key, {"spec": spec})
+        if _is_done(world, app) and all(version.is_good for version in app.desired_versions()):
+            return
+        pods = world.server.pods(app.name)
+        app.is_aborted = False
+        await app.upgrade(
+            replace(app.release, version=app.good_version("F"), image_name=app.image_name("final"))
+        )
+        if app.policy is None and app.spec.kind == "StatefulSet":
+            # As in Kubernetes, a StatefulSet waits for its broken pods until the owner deletes them.
+            world.expect_moves()
+            for pod in pods:
+                with suppress(NotFound):
+                    await client.delete(core.PODS, key_of(pod))
+
+
+async def _eventually(oracle, condition, *, hold):
+    """Return whether a condition became true in time, and stayed true for `hold` seconds."""
+    deadline = now() + RESUME_SECONDS
+    false_at = now()
+    while now() < deadline:
+        await asyncio.sleep(CHECK_SECONDS)
+        if not condition():
+            false_at = now()
+        if now() - false_at >= hold or oracle.has_seen_enough:
+            return True
+    return False
