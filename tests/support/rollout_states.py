@@ -18,6 +18,7 @@ from edgekube.server.controllers.controller_revisions import REVISION_LABEL
 from edgekube.server.controllers.rollouts.health import observe_health
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.workload import Workload
+from tests.support.controllers.placement import ALLOCATABLE
 from tests.support.pods import build_pod
 
 TIME = "2026-01-01T00:00:00Z"
@@ -31,6 +32,7 @@ NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
 
 def node(name, *, ready=True, taints=(), **metadata):
     status = {
+        "allocatable": ALLOCATABLE,
         "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
     }
     tree = {"metadata": {"name": name, **metadata}, "spec": {"taints": taints}, "status": status}

@@ -75,7 +75,11 @@ class Fleet:
 
     async def update(self, **container):
         """Change the workload's container, and wait until its rollout has started, if it has a policy."""
-        patch = {"spec": {"template": {"spec": {"containers": [{"name": "main", **container}]}}}}
+        await self.change({"containers": [{"name": "main", **container}]})
+
+    async def change(self, spec, **metadata):
+        """Patch the pod template, and wait as `update` does."""
+        patch = {"spec": {"template": {"metadata": metadata, "spec": spec}}}
         changed = await self.cluster.client.patch(self.resource, APP, patch, kind=STRATEGIC_MERGE_PATCH)
         if POLICY_ANNOTATION in changed.metadata.annotations:
             await until(lambda: self.status.workload_generation == changed.metadata.generation)
@@ -150,4 +154,16 @@ async def start_fleet(cluster, kind, *, boards=3, policy=None, **spec):
     await fleet.add_boards(boards)
     await fleet.create_policy(**(policy or {}))
     await fleet.deploy(**spec)
+    return fleet
+
+
+async def start_app(fleet, **pod):
+    """Start one pod that tolerates no taint and has no host port. A fleet without boards gets one."""
+    if not fleet.boards:
+        await fleet.add_boards(1)
+    await fleet.create_policy(soakSeconds=20)
+    spec = {"selector": {"matchLabels": {"app": "app"}}, "template": template("app", image=OLD, **pod)}
+    metadata = {"annotations": {POLICY_ANNOTATION: "careful"}}
+    await fleet.cluster.create(fleet.resource, "app", metadata=metadata, spec=spec)
+    await until(lambda: fleet.cluster.ready("app"))
     return fleet

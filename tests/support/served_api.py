@@ -162,12 +162,16 @@ async def controlled(cluster):
     """Run every controller, the scheduler, and one fake node whose pods run once they are bound."""
     client = cluster.client
     informers = Informers(client)
+    scheduler = Scheduler(client, informers)
     # The fake kubelet renews no Lease. The long grace period keeps its node Ready, however long the test
     # takes.
     options = ControllerOptions(
-        root_ca=cluster.ca.certificate.decode(), cluster_cidr="10.42.0.0/16", node_monitor_grace_seconds=86400
+        placement=scheduler.placement,
+        root_ca=cluster.ca.certificate.decode(),
+        cluster_cidr="10.42.0.0/16",
+        node_monitor_grace_seconds=86400,
     )
-    parts = (*build_controllers(client, informers, options), Scheduler(client, informers), informers)
+    parts = (*build_controllers(client, informers, options), scheduler, informers)
     async with tasks_of(*(part.run() for part in parts), kubelet(client, informers)):
         await add_node(client, "pi-1")
         yield cluster

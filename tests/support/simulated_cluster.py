@@ -238,7 +238,9 @@ class Cluster:
             clients=lambda name: Client(self.api.local(node_user(name))),
             system_clock=FakeClock(synchronized=True),
         )
+        scheduler = Scheduler(self.client, informers)
         options = ControllerOptions(
+            placement=scheduler.placement,
             clock=self.clock,
             tick=now,
             is_connected=hub.presence.is_connected,
@@ -246,7 +248,7 @@ class Cluster:
             root_ca="a stand-in for the CA certificate",
         )
         boards = self.dashboard = BoardController(informers, clock=self.clock)
-        parts = [*self.new_controllers(options), Scheduler(self.client, informers), hub]
+        parts = [*self.new_controllers(options), scheduler, hub]
         self.history = UsageHistory(boards.boards, clock=self.clock)
         hub.summaries.subscribe(boards.observe_summary)
         hub.requests.register(HISTORY_REQUEST, self.history.fill_in)

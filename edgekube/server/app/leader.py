@@ -176,6 +176,7 @@ class Leader:
                 controller_options(options, secret, api.scheme),
                 is_connected=hub.presence.is_connected,
                 pod_lease_age=hub.pod_leases.age,
+                placement=self._scheduler.placement,
                 problems=objects.reported,
                 on_object_change=objects.inspector.observe,
             ),

@@ -1,7 +1,7 @@
 """Defines the API client, informers and options that every controller receives when it is created."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import tzinfo
 from typing import Any
@@ -16,6 +16,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.cloud.base import CloudProvider
+from edgekube.server.scheduler.placement import Placement, no_scheduler
 
 SignCertificate = Callable[[str, Sequence[str], float], bytes]
 """A function that signs a certificate request and returns the PEM certificate.
@@ -75,6 +76,8 @@ class ControllerOptions:
     """
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
     """Returns the seconds since a node last renewed the lease of any pod with `when-offline: stop`."""
+    placement: Callable[[], Awaitable[Placement]] = field(default=no_scheduler)
+    """Returns the scheduler's rules and its view of the cluster."""
     problems: dict[Subject, Problem] = field(default_factory=dict)
     """The lasting failures that no object's status shows. A controller removes an entry when it succeeds."""
     on_object_change: Callable[[AnyResource, Any, Any], None] = field(default=lambda _kind, _old, _new: None)

@@ -4,7 +4,7 @@
 The loop in `scheduler` takes the next pod from the queue. `schedule_pod` runs the filter and score plugins
 listed in `plugins` against a snapshot of the cache, and selects a node. The loop then binds the pod's volumes
 and devices, and finally the pod itself. If no node is feasible, `preemption` looks for lower-priority pods to
-evict.
+evict. `placement` offers the same filters to rollouts and standby copies.
 
 Read `scheduler` first, then `schedule_pod`.
 """

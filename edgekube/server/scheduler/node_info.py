@@ -275,6 +275,8 @@ class Snapshot:
     devices: DeviceState = field(default_factory=DeviceState)
     has_anti_affinity: bool = True
     """False if no pod has required anti-affinity, which lets plugins skip the search."""
+    ended: frozenset[str] = frozenset()
+    """The UIDs of the pods that a dry run has removed from `nodes`. Their devices count as free."""
 
     def pods_with_anti_affinity(self) -> Iterable[tuple[NodeInfo, PodInfo]]:
         """Yield (node, pod) for each pod that has required anti-affinity terms."""

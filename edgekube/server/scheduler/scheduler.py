@@ -31,6 +31,7 @@ from edgekube.server.scheduler.devices.selectors import precompile_selectors
 from edgekube.server.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.server.scheduler.event_handlers import EventHandlers
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo
+from edgekube.server.scheduler.placement import Placement
 from edgekube.server.scheduler.plugins import Plugins, installed_plugins
 from edgekube.server.scheduler.preemptor import Preemptor
 from edgekube.server.scheduler.profiles import DEFAULT_SCHEDULER
@@ -88,6 +89,11 @@ class Scheduler:
         """Schedule pods until the task is canceled."""
         await self._event_handlers.start()
         await supervise(Component("events", self._sink.run), Component("pods", self._schedule_pods))
+
+    async def placement(self) -> Placement:
+        """Return the current view of the cluster, after the caches have synced."""
+        await self._event_handlers.start()
+        return Placement(self.cache.snapshot(), self._profiles)
 
     async def _schedule_pods(self) -> None:
         # The previous run may have ended in the middle of some attempts.

@@ -8,6 +8,7 @@ from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.volumes.local_path_provisioner import new_volume
 from edgekube.server.controllers.volumes.local_volumes.state import VolumeState
+from tests.support.controllers.placement import ALLOCATABLE, placement_of
 from tests.support.pods import build_pod
 
 TIME = "2026-01-01T00:00:00Z"
@@ -24,6 +25,7 @@ def node(name, *, ready=True, labels=(("edgekube.io/fencing", "process"),), path
         "metadata": {"name": name, "labels": dict(labels), "annotations": {"edgekube.io/storage-path": path}},
         "spec": spec,
         "status": {
+            "allocatable": ALLOCATABLE,
             "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
         },
     }
@@ -75,11 +77,15 @@ def volume(*, roles=(), reports=(), copy=(), **spec):
     return msgspec.convert(tree, LocalVolume)
 
 
-def state(current=None, *, a=(), b=(), c=(), **fields):
+def state(current=None, *, a=(), b=(), c=(), other_pods=(), **fields):
     """Return the state ten minutes after the last copy. `a`, `b` and `c` are the settings of the nodes."""
     nodes = {"a": node("a", **dict(a)), "b": node("b", **dict(b)), "c": node("c", **dict(c))}
     return VolumeState(
-        volume=current or volume(), nodes=nodes, now=parse_time(TIME) + 600, **{"persistent": None} | fields
+        volume=current or volume(),
+        nodes=nodes,
+        placement=placement_of(nodes.values(), other_pods),
+        now=parse_time(TIME) + 600,
+        **{"persistent": None} | fields,
     )
 
 

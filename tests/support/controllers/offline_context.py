@@ -2,8 +2,10 @@
 
 from unittest.mock import AsyncMock, Mock
 
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.client.control.informer import Informers
 from edgekube.server.controllers.context import ControllerContext, ControllerOptions
+from tests.support.controllers.placement import placement_of
 
 
 def offline_context(objects, **options):
@@ -13,8 +15,12 @@ def offline_context(objects, **options):
     for resource, items in objects.items():
         for each in items:
             informers.of(resource).set(each)
+    placement = AsyncMock(side_effect=lambda: placement_of(informers.of(NODES)))
     return ControllerContext(
-        client=client, informers=informers, options=ControllerOptions(**options), events=Mock()
+        client=client,
+        informers=informers,
+        options=ControllerOptions(placement=placement, **options),
+        events=Mock(),
     )
 
 

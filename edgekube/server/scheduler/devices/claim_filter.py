@@ -61,7 +61,7 @@ def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilte
                 ),
             )
         # During preemption, `node` is a copy from which the victims have been removed.
-        victims = actual_nodes[node.name].pods.keys() - node.pods.keys()
+        victims = (actual_nodes[node.name].pods.keys() - node.pods.keys()) | snapshot.ended
         try:
             if allocator.allocate(*state.of_node(node.name, node.labels, without=victims)) is not None:
                 return FITS

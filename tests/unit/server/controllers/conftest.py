@@ -1,6 +1,7 @@
 """Fixtures for controller tests: a factory for API objects, and a running control plane."""
 
 import asyncio
+import dataclasses
 import time
 from itertools import count
 
@@ -270,6 +271,7 @@ async def control_plane(api_server, api_client, api_transport, cloud, controller
     informers = Informers(api_client)
     control_plane = ControlPlane(api_client, api_transport, informers, options)
     scheduler = Scheduler(api_client, informers)
+    options = dataclasses.replace(options, placement=scheduler.placement)
     parts = [*build_controllers(api_client, informers, options), scheduler, informers]
     tasks = [asyncio.create_task(part.run()) for part in parts]
     tasks.append(asyncio.create_task(control_plane.kubelet()))

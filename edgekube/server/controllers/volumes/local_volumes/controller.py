@@ -24,6 +24,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
 from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name
 from edgekube.server.controllers.volumes.local_volumes.transitions import step_error
+from edgekube.server.scheduler.placement import Placement
 
 RECHECK_SECONDS = 5.0
 
@@ -100,6 +101,7 @@ class LocalVolumeReconciler:
 
     async def reconcile(self, key: Key) -> float | None:
         """Take the next step for the volume with this name."""
+        placement = await self._options.placement()
         self._volumes.require_readable(key)
         self._persistent.require_readable(key)
         persistent = self._persistent.get(key)
@@ -112,7 +114,7 @@ class LocalVolumeReconciler:
             if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
                 await self._writer.create(created)
             return None
-        state = self._read_state(volume, persistent, claim=claim)
+        state = self._read_state(volume, persistent, claim=claim, placement=placement)
         planned = plan(state)
         await self._apply(state, planned)
         if claim and planned.event:
@@ -122,12 +124,12 @@ class LocalVolumeReconciler:
         return RECHECK_SECONDS if depends_on_time(state) else None
 
     def _read_state(
-        self, volume: LocalVolume, persistent: Volume | None, *, claim: Claim | None
+        self, volume: LocalVolume, persistent: Volume | None, *, claim: Claim | None, placement: Placement
     ) -> VolumeState:
         key = key_of(volume)
         # A quarantined Node must not count as removed, and a quarantined pod must not count as stopped.
-        for placement in volume.spec.placements:
-            self._nodes.require_readable(Key("", placement.node))
+        for each in volume.spec.placements:
+            self._nodes.require_readable(Key("", each.node))
         if claim and volume.spec.copies > 1:
             self._all_pods.require_complete(claim.metadata.namespace)
         users = self._pods_by_claim.of(key_of(claim)) if claim else ()
@@ -140,6 +142,7 @@ class LocalVolumeReconciler:
             volume=volume,
             persistent=persistent,
             nodes=nodes,
+            placement=placement,
             claim=claim,
             storage_class=self._classes.get(Key("", storage_class_name(persistent))) if persistent else None,
             pods=pods,

@@ -16,7 +16,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
     new_local_volume,
     on_primary,
 )
-from edgekube.server.controllers.volumes.local_volumes.standbys import plan_standbys, with_roles
+from edgekube.server.controllers.volumes.local_volumes.standbys import awaits_pod, plan_standbys, with_roles
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
 from edgekube.server.controllers.volumes.local_volumes.transitions import (
     plan_transition,
@@ -75,7 +75,15 @@ def depends_on_time(state: VolumeState) -> bool:
     """Return whether the plan can change although no object changes."""
     standbys = standby_names(state.volume)
     has_offline_node = bool(standbys) and not all(map(state.is_online, (state.primary, *standbys)))
-    return has_offline_node or bool(step_error(state.volume)) or current_fencing(state) != state.spec.fencing
+    # A drain may be waiting for room on another node, and the controller does not watch the pods there.
+    is_draining = bool(standbys) and any(not pod.spec.node_name for pod in state.pods)
+    return (
+        has_offline_node
+        or is_draining
+        or awaits_pod(state)
+        or bool(step_error(state.volume))
+        or current_fencing(state) != state.spec.fencing
+    )
 
 
 def _plan_protection(state: VolumeState) -> Plan:

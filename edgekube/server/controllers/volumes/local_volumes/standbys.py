@@ -6,9 +6,10 @@ from pathlib import PurePosixPath
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import LocalVolumeSpec, VolumePlacement, VolumeRole
-from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.helpers.persistent_volumes import can_provision
-from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
+from edgekube.api.types import core_v1
+from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.rollouts.workload import without_successors
 from edgekube.server.controllers.volumes.local_path_provisioner import storage_directory
 from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
@@ -22,6 +23,11 @@ REPLACE_OFFLINE_SECONDS = 600.0
 SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
 """The labels that a standby shares with the primary. Images and database files depend on the architecture."""
 MAX_DIRECTORY_LENGTH = 512
+POD_GAP_SECONDS = 60.0
+"""How long a volume without pods gets no new standby, because its next pod may exclude some nodes."""
+_CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
+_IGNORED_FILTERS = ("DynamicResources",)
+"""A pod's devices are allocated on the primary. Allocatable resources still cover board devices."""
 
 
 def with_roles(state: VolumeState, roles: Mapping[str, VolumeRole]) -> LocalVolumeSpec:
@@ -39,23 +45,47 @@ def with_roles(state: VolumeState, roles: Mapping[str, VolumeRole]) -> LocalVolu
 
 def target_refusal(state: VolumeState, name: str) -> str:
     """Return why a node cannot take the volume and its pods now, such as "is cordoned", or "" if it can."""
+    return _copy_refusal(state, name) or _room_refusal(state, name)
+
+
+def _copy_refusal(state: VolumeState, name: str) -> str:
+    """Return why a node must not receive the data. A node that is only busy still protects it."""
     if not state.is_online(name):
         return "is not Ready" if name in state.nodes else "does not exist"
     node = state.nodes[name]
-    if node.spec.unschedulable:
-        return "is cordoned"
-    for pod in state.pods:
-        if taint := find_untolerated_taint(node.spec.taints, pod.spec.tolerations, (NO_SCHEDULE, NO_EXECUTE)):
-            return f"has the taint {taint.key}"
-    return _configuration_refusal(state, name)
+    return "is cordoned" if node.spec.unschedulable else _configuration_refusal(state, node)
 
 
-def _configuration_refusal(state: VolumeState, name: str) -> str:
-    node = state.nodes[name]
+def _room_refusal(state: VolumeState, name: str) -> str:
+    placement = state.placement.without(state.pods)
+    replicas = without_successors(state.pods)
+    for pod in list(filter(is_active, replicas)) or replicas:
+        moved = _after_move(state, pod)
+        if refusal := placement.refusal(moved, name, ignoring=_IGNORED_FILTERS):
+            return f"cannot run the pod now ({refusal.message})"
+        placement = placement.with_pod(moved, name)
+    return ""
+
+
+def _after_move(state: VolumeState, pod: core_v1.Pod) -> core_v1.Pod:
+    """Return a pod without its node, and without the volumes that would move with it."""
+    moving = {each.spec.claim_name for each in (state.volume, *state.siblings)}
+    volumes = tuple(
+        each
+        for each in pod.spec.volumes
+        if each.persistent_volume_claim and each.persistent_volume_claim.claim_name not in moving
+    )
+    return replace(pod, spec=replace(pod.spec, node_name="", volumes=volumes))
+
+
+def _configuration_refusal(state: VolumeState, node: core_v1.Node) -> str:
     if state.storage_class and not can_provision(state.storage_class, node.metadata.labels):
         return "is not in the allowedTopologies of the StorageClass"
-    if not all(matches_node(pod.spec, name, node.metadata.labels) for pod in state.pods):
-        return "does not match the pod's node selector or affinity"
+    # Another volume that ties the pod to its node prevents a move, but a copy still protects the data.
+    ignoring = (*_IGNORED_FILTERS, "VolumeBinding")
+    for pod in state.pods:
+        if refusal := state.placement.lasting_refusal(_after_move(state, pod), node, ignoring=ignoring):
+            return f"cannot run the pod ({refusal.message})"
     # A node sets its own directory. An invalid one would make every update of the LocalVolume fail.
     directory = storage_directory(state.storage_class, node)
     is_valid = directory.startswith("/") and directory.isprintable() and ".." not in directory.split("/")
@@ -72,7 +102,7 @@ def _label_refusal(state: VolumeState, name: str) -> str:
 
 
 def _candidate_refusal(state: VolumeState, name: str) -> str:
-    return target_refusal(state, name) or _label_refusal(state, name)
+    return _copy_refusal(state, name) or _label_refusal(state, name) or _room_refusal(state, name)
 
 
 def candidates(state: VolumeState) -> list[str]:
@@ -122,7 +152,29 @@ def _can_stay(state: VolumeState, name: str) -> bool:
         return False
     if not state.is_online(name) and state.now - state.readiness_changed_at(name) > REPLACE_OFFLINE_SECONDS:
         return False
-    return not (_configuration_refusal(state, name) or _label_refusal(state, name))
+    node = state.nodes[name]
+    taints = tuple(each for each in node.spec.taints if not each.key.startswith(_CONDITION_TAINT_PREFIX))
+    recovered = replace(node, spec=replace(node.spec, unschedulable=False, taints=taints))
+    return not (_configuration_refusal(state, recovered) or _label_refusal(state, name))
+
+
+def awaits_pod(state: VolumeState) -> bool:
+    """Return whether the pod of a volume with standbys may just be being replaced."""
+    return state.spec.copies > 1 and not state.pods and state.same_pods_seconds < POD_GAP_SECONDS
+
+
+def _new_standbys(state: VolumeState) -> set[str]:
+    """Return the nodes that may receive a copy. Busy nodes are included only if there are too few others."""
+    names = set(candidates(state))
+    others = set(state.nodes)
+    if len(names) >= state.spec.copies - 1:
+        # The volumes of a pod must agree on their standbys, even if those are busy.
+        others &= {name for each in state.siblings for name in standby_names(each)}
+    return names | {
+        name
+        for name in others - {state.primary}
+        if not (_label_refusal(state, name) or _copy_refusal(state, name))
+    }
 
 
 def plan_standbys(state: VolumeState) -> Plan:
@@ -132,7 +184,11 @@ def plan_standbys(state: VolumeState) -> Plan:
     """
     count = state.spec.copies - 1
     staying = {name for name in standby_names(state.volume) if _can_stay(state, name)}
-    chosen = _ranked(state, staying.union(candidates(state)))[:count] if count else []
+    # Checking every node is expensive. Only another volume of the same pod can displace a useful standby.
+    is_settled = len(staying) >= count and not (count and state.siblings)
+    chosen = _ranked(state, staying if is_settled else staying | _new_standbys(state))[:count]
+    if awaits_pod(state) and not staying.issuperset(chosen):
+        return Plan(spec=state.spec, message=state.volume.status.message)
     roles: dict[str, VolumeRole] = dict.fromkeys(chosen, "Standby")
     if len(chosen) < count:
         message = f"The volume has {len(chosen)} of {count} standby nodes: {shortage_reason(state)}."

@@ -19,6 +19,7 @@ from edgekube.client.control.events import EventToRecord
 from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pod_gc import is_out_of_service
+from edgekube.server.scheduler.placement import Placement
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,6 +29,7 @@ class VolumeState:
     volume: LocalVolume
     persistent: Volume | None
     nodes: Mapping[str, core_v1.Node]
+    placement: Placement
     claim: Claim | None = None
     storage_class: storage_v1.StorageClass | None = None
     pods: Sequence[core_v1.Pod] = ()

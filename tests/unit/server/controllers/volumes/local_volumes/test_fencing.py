@@ -65,4 +65,4 @@ def test_pods_have_stopped_only_with_proof(recorded, fields, expected):
     ("fields", "expected"), [({}, False), ({"a": OFFLINE}, True), ({"pods": [pod(lease=30)]}, True)]
 )
 def test_volume_is_checked_again_while_it_waits_for_a_lease(fields, expected):
-    assert depends_on_time(state(volume(fencing=UNFENCED), **fields)) is expected
+    assert depends_on_time(state(volume(fencing=UNFENCED), same_pods_seconds=600, **fields)) is expected

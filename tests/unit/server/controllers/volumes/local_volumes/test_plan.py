@@ -24,6 +24,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
 from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
 from edgekube.server.controllers.volumes.local_volumes.state import VolumeState, primary_name, standby_names
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH
+from tests.support.controllers.placement import ALLOCATABLE, placement_of
 
 START = 1_800_000_000
 
@@ -91,6 +92,7 @@ class Cluster:
                 "taints": [{"key": taint, "effect": "NoExecute"}] if taint else [],
             },
             "status": {
+                "allocatable": ALLOCATABLE,
                 "conditions": [condition | {"lastTransitionTime": format_time(self.times["now"])}],
             },
         }
@@ -144,6 +146,7 @@ class Cluster:
             volume=self.volumes[index],
             persistent=self.persistent.get(index),
             nodes=self.nodes,
+            placement=placement_of(self.nodes.values()),
             storage_class=self.classes.get(index),
             pods=self.pods,
             siblings=[each for other, each in self.volumes.items() if other != index],
@@ -281,7 +284,7 @@ def test_only_a_new_volume_starts_empty(make):
     [
         ({"ready": False}, "b is not Ready"),
         ({"cordoned": True}, "b is cordoned"),
-        ({"taint": "camera"}, "b has the taint camera"),
+        ({"taint": "camera"}, "untolerated taint {camera"),
         ({"path": "../etc"}, "b has an invalid storage directory"),
         ({"labels": {"topology.kubernetes.io/zone": "shop"}}, "label topology.kubernetes.io/zone"),
         ({"labels": {"kubernetes.io/arch": "arm"}}, "label kubernetes.io/arch"),

@@ -26,7 +26,7 @@ TOLERANT = pod(tolerations=[{"operator": "Exists"}])
 @cases(
     "fields, reason",
     {
-        "selector of the second pod": ({"pods": [pod(), pod(nodeSelector={"usb": "yes"})]}, "node selector"),
+        "selector of the second pod": ({"pods": [pod(), pod(nodeSelector={"usb": "yes"})]}, "selector"),
         "taint for the second pod": (
             {"pods": [TOLERANT, pod()], "b": {"taints": [{"key": "x", "effect": "NoSchedule"}]}},
             "taint",
@@ -110,7 +110,43 @@ def test_standby_with_a_complete_copy_stays_when_fewer_copies_are_required():
 
 @pytest.mark.parametrize(("status", "is_replaced"), [("True", False), ("Unknown", True)])
 def test_cordoned_standby_is_replaced_only_after_a_long_outage(status, is_replaced):
-    found = state(b={"unschedulable": True})
+    found = state(same_pods_seconds=600, b={"unschedulable": True})
     ready = core_v1.NodeCondition(type="Ready", status=status, last_transition_time="2025-01-01T00:00:00Z")
     found.nodes["b"] = replace(found.nodes["b"], status=core_v1.NodeStatus(conditions=(ready,)))
     assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced
+
+
+def needing(**container):
+    return pod(containers=[{"name": "main", "image": "db", **container}])
+
+
+def test_node_that_lacks_a_device_of_the_pod_gets_no_copy():
+    alone = volume(placements=volume().spec.placements[:1])
+    camera = needing(resources={"requests": {"edgekube.io/camera": "1"}})
+    assert roles_in(plan_standbys(state(alone, pods=[camera])).spec) == {"a": "Primary"}
+    assert "b" in roles_in(plan_standbys(state(alone, pods=[pod()])).spec)
+
+
+@pytest.mark.parametrize(
+    ("key", "is_replaced"), [("node.kubernetes.io/memory-pressure", False), ("stolen", True)]
+)
+def test_standby_is_replaced_after_an_administrator_has_tainted_it(key, is_replaced):
+    found = state(pods=[pod()], b={"taints": [{"key": key, "effect": "NoSchedule"}]})
+    assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced
+
+
+@pytest.mark.parametrize(("seconds", "roles"), [(5, 1), (600, 2)])
+def test_no_standby_is_chosen_in_the_gap_between_two_pods(seconds, roles):
+    alone = volume(placements=volume().spec.placements[:1])
+    assert len(plan_standbys(state(alone, same_pods_seconds=seconds)).spec.placements) == roles
+
+
+def test_busy_node_keeps_its_copy_but_cannot_take_the_pod():
+    user = needing(ports=[{"containerPort": 53, "hostPort": 53}])
+    other = replace(
+        user, metadata=replace(user.metadata, uid="other"), spec=replace(user.spec, node_name="b")
+    )
+    found = state(pods=[user], other_pods=[other])
+    assert "free ports" in target_refusal(found, "b")
+    assert target_refusal(found, "c") == ""
+    assert roles_in(plan_standbys(found).spec) == {"a": "Primary", "b": "Standby"}

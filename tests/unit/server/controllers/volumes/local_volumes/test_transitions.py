@@ -112,7 +112,9 @@ def test_promotion_waits_for_the_only_good_data_until_the_owner_gives_up(request
 
 @pytest.mark.parametrize("error", ["", "failed"])
 def test_failing_step_is_checked_again_until_its_time_limit(error):
-    assert depends_on_time(state(volume(transition=MOVE, copy={"error": error}))) is bool(error)
+    assert depends_on_time(
+        state(volume(transition=MOVE, copy={"error": error}), same_pods_seconds=600)
+    ) is bool(error)
 
 
 @cases(
