@@ -33,6 +33,7 @@ from edgekube.server.controllers.context import ControllerOptions
 from edgekube.server.scheduler.scheduler import Scheduler
 from tests.support import waiting
 from tests.support.apiserver.bootstrapped_store import bootstrapped_store
+from tests.support.downloads import finish_download
 
 ADMIN = User("admin", ("system:masters", "system:authenticated"))
 JOE = User("joe", ("system:authenticated",))
@@ -196,6 +197,7 @@ async def kubelet(client, informers):
             if pod.spec.node_name:
                 with contextlib.suppress(Conflict, NotFound):
                     await _sync_pod(client, pod, addresses)
+                    await finish_download(client, pod)
         await asyncio.sleep(0.01)
 
 

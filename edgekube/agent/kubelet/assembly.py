@@ -454,6 +454,7 @@ class KubeletAssembly:
             imported=self._imported,
             pulled=self._pulled,
             pushed=self._images.pushed,
+            handovers=self._images.handovers,
             containers=self._containers,
             pods=self._known.image_users_if_loaded,
             events=self._events,

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from edgekube.api import quantity
+from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
 
 DATA_BUDGET = "edgekube.io/data-budget"
 FLASH_BUDGET = "edgekube.io/flash-budget"
@@ -88,3 +89,8 @@ def read_budgets(annotations: Mapping[str, str]) -> Budgets:
         if name in annotations:
             values[field] = parse(annotations[name])
     return Budgets(**values)
+
+
+def is_metered(annotations: Mapping[str, str]) -> bool:
+    """Return whether the annotations of a node mark its connection as metered, or give it a budget."""
+    return annotations.get(CONNECTION_ANNOTATION) == "metered" or any(name in annotations for name in PARSERS)

@@ -15,11 +15,12 @@ docs/development/agent-protocol.md. The functions in this module do no I/O.
 """
 
 import time
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from edgekube.api.edge.budgets import parse_hours
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, parse_digests
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 
@@ -29,15 +30,21 @@ REPLACES_ANNOTATION = "edgekube.io/replaces"
 """The annotation of a successor that holds a `Replacement` as JSON."""
 IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
 """The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
-ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION)
+ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION, IMAGES_ANNOTATION)
 
 UPDATE_READY = "edgekube.io/UpdateReady"
 """The condition in which a node answers a `PodUpdate`. Its status is True only with the reason Downloaded."""
 DOWNLOADING = "Downloading"
+DOWNLOAD_BLOCKED = "DownloadBlocked"
+"""Repeated attempts have failed for a reason that may pass, such as an unreachable registry."""
 DOWNLOAD_DEFERRED = "DownloadDeferred"
 DOWNLOAD_FAILED = "DownloadFailed"
 OUTSIDE_WINDOW = "OutsideWindow"
 DOWNLOADED = "Downloaded"
+DOWNLOAD_CAUSE = "edgekube.io/DownloadCause"
+"""The condition that explains a blocked or failed download with a problem reason and the image's name."""
+UPDATE_DIGESTS = "edgekube.io/UpdateDigests"
+"""The condition in which a node reports the digests that it has downloaded for a `PodUpdate` with pins."""
 
 SWITCHED = "edgekube.io/Switched"
 """The condition in which a node reports a trial. Its status is True only with the reason Committed."""
@@ -88,7 +95,7 @@ class PodUpdate(_Value, frozen=True, kw_only=True):
     """The request to download the images of a pod's next version."""
 
     id: str
-    """An opaque value that changes with the revision and with each retry."""
+    """The revision, a hyphen, and a number that changes with each retry."""
     images: tuple[str, ...]
     """The images of the containers, init containers and image volumes."""
     always_pull: tuple[str, ...] = ()
@@ -97,6 +104,18 @@ class PodUpdate(_Value, frozen=True, kw_only=True):
     """The images whose pull policy is Never."""
     pull_secrets: tuple[str, ...] = ()
     window: MaintenanceWindow | None = None
+    pins: tuple[ImagePin, ...] = ()
+    is_recovery: bool = False
+    """Whether the update ends a failure. Metered hours and budgets then do not delay it."""
+    keeps_node: bool = False
+    """Whether the scheduler must place the next version on this node if it fits there."""
+    requested_at: str = ""
+    """The server's time of the request, in RFC 3339 format."""
+
+    @property
+    def revision(self) -> str:
+        """The revision to which the pod is updated."""
+        return self.id.rpartition("-")[0]
 
 
 class Replacement(_Value, frozen=True, kw_only=True):
@@ -151,9 +170,15 @@ def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
 
 
 def takes_part_in_update(pod: core_v1.Pod) -> bool:
-    """Return whether a pod has one of the annotations of this module."""
+    """Return whether a pod has one of the annotations of this module, or pinned images."""
     annotations = pod.metadata.annotations
     return any(name in annotations for name in ANNOTATIONS)
+
+
+def labeled_revision(pod: core_v1.Pod) -> str:
+    """Return the revision in the labels of a pod of a Deployment, DaemonSet or StatefulSet, or else ""."""
+    labels = pod.metadata.labels
+    return labels.get("pod-template-hash") or labels.get("controller-revision-hash", "").rpartition("-")[2]
 
 
 def is_replaced_by(pod: core_v1.Pod, successor: core_v1.Pod) -> bool:
@@ -178,6 +203,31 @@ def update_message(update: PodUpdate | InPlaceUpdate, text: str) -> str:
 def update_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:
     """Return a pod's `UPDATE_READY` condition, or None unless it answers the pod's current update."""
     return _answer(pod, UPDATE_READY, update_of(pod))
+
+
+class DownloadFailure(NamedTuple):
+    """The problem reason that a node reports for a blocked or failed download, and the affected image."""
+
+    cause: str
+    image: str
+
+
+def download_failure(pod: core_v1.Pod) -> DownloadFailure | None:
+    """Return why the download for a pod's current update is blocked or has failed, or else None."""
+    update = update_of(pod)
+    condition = update_condition(pod)
+    if update is None or condition is None or condition.reason not in {DOWNLOAD_BLOCKED, DOWNLOAD_FAILED}:
+        return None
+    cause = find_condition(pod.status.conditions, DOWNLOAD_CAUSE)
+    # The image becomes part of a command that the owner runs, so a node must not choose it freely.
+    if cause is None or cause.message not in update.images:
+        return DownloadFailure("", "")
+    return DownloadFailure(cause.reason, cause.message)
+
+
+def downloaded_digests(pod: core_v1.Pod) -> dict[str, str]:
+    """Return the digests that a pod's node has downloaded for its current update, by image name."""
+    return parse_digests(_answer(pod, UPDATE_DIGESTS, update_of(pod)))
 
 
 def in_place_condition(pod: core_v1.Pod) -> core_v1.PodCondition | None:

@@ -7,6 +7,7 @@ from the image name, so every component finds it without a search.
 
 import hashlib
 import re
+from collections.abc import Iterable
 
 import msgspec
 
@@ -65,6 +66,8 @@ class PushedImageStatus(_Value, frozen=True, kw_only=True):
     """One entry for each server."""
     unused_since: str = ""
     """The time since which no pod, workload or revision has named the image. It is empty while one does."""
+    retained_digests: tuple[str, ...] = ()
+    """The pushes that belong to a revision of a workload. Servers keep them, and nodes may download them."""
 
 
 class PushedImage(_Value, frozen=True, kw_only=True):
@@ -99,6 +102,16 @@ def pushed_image_name(image: str) -> str:
     return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:10]}".lstrip("-")
 
 
+def missing_push_message(image: str, pushed: Iterable[PushedImage]) -> str:
+    """Return a sentence about an image of which only other tags were pushed, or "" for any other image."""
+    name = short_image_name(image)
+    names = sorted(short_image_name(each.spec.image) for each in pushed)
+    tags = [each for each in names if each.rpartition(":")[0] == name.rpartition(":")[0]]
+    if not tags or name in tags:
+        return ""
+    return f'The image "{image}" was not pushed to this namespace, which has only {", ".join(tags)}.'
+
+
 def pod_spec_images(spec: core_v1.PodSpec) -> set[str]:
     """Return the images of all kinds of containers and of the image volumes."""
     images = {container.image for container in (*spec.init_containers, *spec.containers)}
@@ -124,5 +137,9 @@ def pushed_image_names(pod: core_v1.Pod) -> set[str]:
 
 def local_reference(pushed: PushedImage) -> str:
     """Return the name under which a node stores the newest push of an image."""
-    meta = pushed.metadata
-    return f"{PUSHED_HOST}/{meta.namespace}/{meta.name}:{pushed.spec.digest.replace(':', '-')}"
+    return push_reference(pushed.metadata.namespace, pushed.metadata.name, digest=pushed.spec.digest)
+
+
+def push_reference(namespace: str, name: str, *, digest: str) -> str:
+    """Return the name under which a node stores one push. `name` is the name of the PushedImage."""
+    return f"{PUSHED_HOST}/{namespace}/{name}:{digest.replace(':', '-')}"

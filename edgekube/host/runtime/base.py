@@ -171,7 +171,8 @@ class ImageInfo:
     """An image that is stored on the node.
 
     `names` holds the image's tags, `digests` its repository digests, and `user` the USER from its
-    configuration.
+    configuration. The digest of an index precedes that of a single architecture. An image may lose its
+    digests when its tag moves to another image.
     """
 
     id: str

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
-from edgekube.api.edge.pod_rollouts import DOWNLOAD_FAILED
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
@@ -216,9 +215,9 @@ def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem
 
 
 def unapplied_update(pod: core_v1.Pod) -> Problem | None:
-    """Return a problem if a pod keeps running because its node cannot resize it or download its update."""
+    """Return a problem if a pod keeps running because its node cannot resize it."""
     for each in pod.status.conditions:
-        if each.reason == DOWNLOAD_FAILED or each.type in {"PodResizePending", "PodResizeInProgress"}:
+        if each.type in {"PodResizePending", "PodResizeInProgress"}:
             message = f"Pod {pod.metadata.name}: {each.message or each.type}"
             return Problem(subject=workload_of(pod), reason="UpdateNotApplied", message=message)
     return None

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.pushed_images import PushedImage, short_image_name
+from edgekube.api.edge.pushed_images import PushedImage, missing_push_message, short_image_name
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.pod_failures import restated
 
@@ -27,17 +27,16 @@ def with_pushes(failure: Problem, pushed: Iterable[PushedImage]) -> Problem:
     image = failure.values.get("image", "")
     if not (name := short_image_name(image)):
         return failure
-    names = sorted(short_image_name(each.spec.image) for each in pushed)
-    if name in names:
+    pushed = tuple(pushed)
+    if any(short_image_name(each.spec.image) == name for each in pushed):
         return replace(failure, reason="PushedImageUnavailable") if failure.reason in _NO_SOURCE else failure
-    other_tags = [each for each in names if each.rpartition(":")[0] == name.rpartition(":")[0]]
+    wrong_tag = missing_push_message(image, pushed)
     # Docker Hub denies access to names that do not exist, and none of its official images is private.
     is_unknown = "/" not in name and failure.reason == "ImageAccessDenied"
     is_local = image.startswith("localhost/")
-    if not (is_local or is_unknown or (other_tags and failure.reason in _NO_SOURCE)):
+    if not (is_local or is_unknown or (wrong_tag and failure.reason in _NO_SOURCE)):
         return failure
-    known = f", which has only {', '.join(other_tags)}" if other_tags else ""
-    message = f'The image "{image}" was not pushed to this namespace{known}.'
+    message = wrong_tag or f'The image "{image}" was not pushed to this namespace.'
     return restated(failure, "ImageNotPushed", message if is_local else f"{message} {failure.message}")
 
 

@@ -10,7 +10,10 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
-from edgekube.api.edge.pod_rollouts import DOWNLOAD_DEFERRED, DOWNLOADING, update_condition
+from edgekube.api.edge.pod_rollouts import (
+    DOWNLOAD_BLOCKED,
+    update_of,
+)
 from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
@@ -32,6 +35,7 @@ from edgekube.server.health.container_failures import (
     slow_start,
 )
 from edgekube.server.health.cron_failures import of_cron_job
+from edgekube.server.health.download_failures import download_problem
 from edgekube.server.health.image_failures import image_subject, with_pushes
 from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import (
@@ -103,7 +107,7 @@ class ObservedWorkload(ObservedCluster):
     def is_settled(self) -> bool:
         """Return whether no problem can appear unless the workload or one of its pods changes."""
         ready, desired = self.counts()
-        is_changing = any(pod.metadata.deletion_timestamp or update_condition(pod) for pod in self.pods)
+        is_changing = any(pod.metadata.deletion_timestamp or update_of(pod) for pod in self.pods)
         lacks_nodes = isinstance(self.owner, apps_v1.DaemonSet) and not self.pods
         cannot_create = any(map(_cannot_create, self.replica_sets))
         return ready >= max(desired, len(self.active_pods)) and not (
@@ -217,6 +221,8 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     if rollout is None or workload.owner is None:
         return None
     status = rollout.status
+    if status.reason == DOWNLOAD_BLOCKED:
+        return None  # The problem of the pod has the exact cause.
     is_current = status.workload_generation == workload.owner.metadata.generation
     is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
     is_blocked = status.phase == "Blocked" or status.reason == "PolicyNotFound"
@@ -480,17 +486,7 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod, *, failing: Container[s
         return None
     if failure := slow_start(pod, workload.warnings(pod.metadata.uid), failing=failing, now=workload.now):
         return failure.with_values(node=pod.spec.node_name)
-    update = update_condition(pod)
-    if update and update.reason in {DOWNLOADING, DOWNLOAD_DEFERRED}:
-        since = update.last_transition_time
-        if workload.now - parse_time(since) > STARTUP_GRACE_SECONDS:
-            return Problem(
-                reason="UpdateDownloading",
-                message=update.message,
-                since=since,
-                values={"pod": pod.metadata.name},
-            )
-    return None
+    return download_problem(pod, node, now=workload.now) if node else None
 
 
 def _missing_pods(workload: ObservedWorkload) -> Problem | None:

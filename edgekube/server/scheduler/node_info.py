@@ -17,6 +17,7 @@ from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.server.scheduler.devices.state import DeviceState
+from edgekube.server.scheduler.downloads import Downloads
 from edgekube.server.scheduler.pod_resize import effective_spec
 
 Resources = Mapping[str, int]
@@ -277,6 +278,7 @@ class Snapshot:
     """False if no pod has required anti-affinity, which lets plugins skip the search."""
     ended: frozenset[str] = frozenset()
     """The UIDs of the pods that a dry run has removed from `nodes`. Their devices count as free."""
+    downloads: Downloads = field(default_factory=Downloads)
 
     def pods_with_anti_affinity(self) -> Iterable[tuple[NodeInfo, PodInfo]]:
         """Yield (node, pod) for each pod that has required anti-affinity terms."""

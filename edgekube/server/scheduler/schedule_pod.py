@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.server.scheduler.equivalence_cache import EquivalenceCache, Evaluation, NodeEvaluator
 from edgekube.server.scheduler.filters import (
     NodeFilter,
@@ -85,6 +86,8 @@ def schedule_pod(
     nominated_node = _nominated_node(pod, snapshot, checks)
     if nominated_node is not None:
         return ScheduleResult(nominated_node.name, 0)
+    if (prepared := _node_with_download(pod, snapshot, checks)) is not None:
+        return prepared
     found = _find_feasible_nodes(pod, snapshot, checks, evaluator, rest=rest, start=start)
     if not found.feasible:
         failure = _unschedulable(pod, len(snapshot.nodes), found.rejected)
@@ -219,6 +222,29 @@ def _nominated_node(pod: PodInfo, snapshot: Snapshot, checks: NodeFilters) -> No
         return None
     node = next((node for node in snapshot.nodes if node.name == name), None)
     return node if node is not None and run_filters(pod, node, checks, snapshot) is None else None
+
+
+def _node_with_download(
+    pod: PodInfo, snapshot: Snapshot, checks: NodeFilters
+) -> ScheduleResult | Unschedulable | None:
+    """Select a node that has downloaded the pod's images for an update, or wait until it has room."""
+    downloads = snapshot.downloads.nodes_for(pod.pod)
+    if not downloads:
+        return None
+    nodes = {node.name: node for node in snapshot.nodes}
+    places = [(nodes[name], nodes[name].pods.get(uid)) for uid, name in downloads.items() if name in nodes]
+    waiting = None
+    # A node whose old pod is gone comes first, which keeps the pods spread as they were.
+    for node, old in sorted(places, key=lambda place: place[1] is not None):
+        rejection = run_filters(pod, node, checks, snapshot)
+        if rejection is None:
+            return ScheduleResult(node.name, 0)
+        if old is None or not old.pod.metadata.deletion_timestamp or outage_of(node.node):
+            continue
+        if run_filters(pod, node.with_changes(removed=(old.uid,)), checks, snapshot) is None:
+            message = f"Node {node.name} has the images, and its pod {old.pod.metadata.name} is terminating."
+            waiting = Unschedulable(message, frozenset({rejection[0].name}))
+    return waiting
 
 
 def _unschedulable(

@@ -9,7 +9,7 @@ import asyncio
 import fnmatch
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
@@ -17,9 +17,12 @@ from edgekube.agent.kubelet.common.pod_spec import image_references
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.signals import image_disk
+from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
 from edgekube.agent.kubelet.images.pull_records import PulledImages
-from edgekube.agent.kubelet.images.pushed import PushedImages
+from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
+from edgekube.api.edge.image_pins import pod_images_of
+from edgekube.api.edge.pod_rollouts import update_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.config.kubelet import ImageGcSettings
@@ -142,6 +145,7 @@ class ImageGc:
         imported: ImportedImages,
         pulled: PulledImages,
         pushed: PushedImages,
+        handovers: Handovers,
         containers: ContainerCache,
         pods: Callable[[], Iterable[core_v1.Pod] | None],
         events: EventRecorder,
@@ -155,6 +159,7 @@ class ImageGc:
         self._imported = imported
         self._pulled = pulled
         self._pushed = pushed
+        self._handovers = handovers
         self._containers = containers
         self._pods = pods
         self._events = events
@@ -186,7 +191,7 @@ class ImageGc:
             ContainerRuntimeError: A runtime request failed.
         """
         async with self._lock:
-            found = await self._candidates()
+            found = await self._candidates(keeps_spares=True)
             now = self._clock()
             old = expired_images(found, self._records, self._settings, now)
             for image in old:
@@ -218,9 +223,20 @@ class ImageGc:
         """
         async with self._lock:
             await self._images.remove_partial_downloads()
-            await self._free(await self._candidates(), math.inf)
+            await self._free(await self._candidates(keeps_spares=False), math.inf)
 
-    async def _candidates(self) -> list[ImageInfo]:
+    def _revision_images(self, pod: core_v1.Pod, *, keeps_spares: bool) -> Iterator[str]:
+        """Yield the names or IDs of the images of a pod's revision, its next one and those for going back."""
+        images = pod_images_of(pod)
+        update = update_of(pod)
+        spares = images.spares if keeps_spares else ()
+        for pin in (*images.pins, *images.fallbacks, *spares, *(update.pins if update else ())):
+            if pin.source == "Push":
+                yield pinned_reference(pod.metadata.namespace, pin)
+            else:
+                yield from self._pulled.ids_of(pin.image, pin.digest) or (pin.image,)
+
+    async def _candidates(self, *, keeps_spares: bool) -> list[ImageInfo]:
         now = self._clock()
         images = await self._images.list()
         pods = self._pods()
@@ -228,10 +244,12 @@ class ImageGc:
             return []
         ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
         ids.update(self._imported.ids.values())
+        for handover in self._handovers:
+            ids.update(handover.image_ids.values(), handover.fallback_ids)
         names = self._pushed.references()
         for pod in pods:
             with self._errors.isolate(pod, component="image-gc"):
-                names.update(image_references(pod))
+                names.update(image_references(pod), self._revision_images(pod, keeps_spares=keeps_spares))
         used = in_use(images, ids, names)
         previous_records = self._records
         self._records = {}

@@ -5,16 +5,20 @@ This module handles pushed and imported images, pull policies, registry credenti
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.env.environment import secret_data
+from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
 from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
-from edgekube.agent.kubelet.images.pushed import PushedImages
+from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
+from edgekube.api.edge.image_pins import ImagePin, find_pin
 from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.api.helpers.pull_policy import default_pull_policy
 from edgekube.api.types import core_v1
@@ -36,6 +40,7 @@ from edgekube.lib.formats.duration import format_duration
 from edgekube.lib.oci.reference import parse_reference
 
 INVALID_NAME_RETRY_SECONDS = 60.0
+MOVED_TAG_RETRY_SECONDS = 300.0
 PREFETCH_TTL_SECONDS = 2.0
 """The time for which a prefetched image inspection stays valid."""
 MAX_LOGINS = 16
@@ -99,6 +104,22 @@ def pull_policy(container: core_v1.Container) -> str:
     return container.image_pull_policy or default_pull_policy(container.image)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateRules:
+    """The ways in which an update changes how an image is provided."""
+
+    pin: ImagePin | None = None
+    handed_over: str = ""
+    """The ID of the image that was just downloaded for this pod, or ""."""
+    is_download: bool = False
+    """Whether the image is for the next version of a pod that is still running."""
+    is_recovery: bool = False
+    """Whether metered hours and budgets must not delay a pull."""
+
+
+NO_UPDATE = UpdateRules()
+
+
 class NodeImages:
     """Provides images to the pod workers."""
 
@@ -109,6 +130,7 @@ class NodeImages:
         self._pulled = pulled
         self.imported = imported
         self.pushed = pushed
+        self.handovers = Handovers()
         self._pull_queue = PullQueue()
         self._deferral_reason = ""
         self._too_large: set[str] = set()
@@ -124,6 +146,7 @@ class NodeImages:
         before: Collection[str] = (),
         namespace: str = "",
         is_static: bool = False,
+        rules: UpdateRules = NO_UPDATE,
     ) -> ImageInfo:
         """Return the container's image, and pull it first if necessary.
 
@@ -140,6 +163,7 @@ class NodeImages:
             namespace: The pod's namespace. Pulls are queued fairly between namespaces.
             is_static: Whether the pod is a static pod. It never uses a pushed image, because the users of its
                 namespace must not be able to change it.
+            rules: A pin or a handover takes precedence over the newest push and the pull policy.
 
         Raises:
             ImageUnavailable: The image cannot be provided now.
@@ -152,24 +176,92 @@ class NodeImages:
                 f'couldn\'t parse image name "{image}": {problem}'
             )
             raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_NAME_RETRY_SECONDS)
-        pushed_to = "" if is_static else namespace
+        pin = None if is_static else rules.pin
+        ensure_pushed = partial(
+            self._ensure_pushed,
+            container,
+            report_event=report_event,
+            before=before,
+            namespace=namespace,
+            rules=rules,
+        )
+        if pin is not None and pin.source == "Push":
+            return await ensure_pushed(pinned_reference(namespace, pin))
+        # The first push of a name must not change a revision that takes this image from a registry.
+        pushed_to = "" if is_static or pin is not None else namespace
         found: ImageInfo | None = None
         # A new push cancels the pull, which may be waiting for a registry that the node cannot reach.
         while found is None:
             if name := self.pushed.resolve(pushed_to, image):
-                work = self._ensure_pushed(
-                    container, name, report_event=report_event, before=before, namespace=namespace
+                found = await race(
+                    ensure_pushed(name), self.pushed.wait_for_change(pushed_to, image, resolved=name)
                 )
-                found = await race(work, self.pushed.wait_for_change(pushed_to, image, resolved=name))
             else:
-                found = await self._use_local(container, logins, report_event=report_event) or await race(
-                    self._from_registry(
-                        container, logins, report_event=report_event, before=before, namespace=namespace
+                found = await self._use_local(
+                    container, logins, report_event=report_event, rules=rules
+                ) or await race(
+                    self._pull_revision(
+                        container,
+                        logins,
+                        report_event=report_event,
+                        before=before,
+                        namespace=namespace,
+                        rules=rules,
                     ),
                     # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
                     self._wait_for_import(image, report_event),
                     self.pushed.wait_for_change(pushed_to, image, resolved=""),
                 )
+        if rules.is_download and pin is None and pull_policy(container) == "Always":
+            await self._pulled.mark_prepared(found.id, namespace)
+        return found
+
+    def registry_digests(self, image_ids: Mapping[str, str], pins: tuple[ImagePin, ...]) -> dict[str, str]:
+        """Return the digests of those pinned images that came from a registry. All keys are image names."""
+        found = {}
+        for image, image_id in image_ids.items():
+            pin = find_pin(pins, image)
+            if pin is None or pin.source == "Push" or self.imported.name_for(image):
+                continue
+            if digests := self._pulled.digests_of(image, image_id):
+                found[image] = pin.digest if pin.digest in digests else digests[0]
+        return found
+
+    async def _pull_revision(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        *,
+        report_event: Callable[[str, str], None],
+        before: Collection[str],
+        namespace: str,
+        rules: UpdateRules,
+    ) -> ImageInfo:
+        """Pull an image from its registry, and make sure that it has the digest of its pin, if any."""
+        image = container.image
+        pin = rules.pin
+        pull = partial(
+            self._from_registry, logins=logins, report_event=report_event, namespace=namespace, rules=rules
+        )
+        if pin is None:
+            return await pull(container, before=before)
+        by_tag = replace(container, image_pull_policy="Always")
+        if not pin.digest:
+            needs_registry = pull_policy(container) == "Always" and not rules.is_recovery
+            local = None if needs_registry else await self._usable(image, logins)
+            return await pull(by_tag, before={local.id} if local else before)
+        if pin.source == "Digest":
+            try:
+                return await pull(replace(by_tag, image=f"{image}@{pin.digest}"), before=())
+            except ImageUnavailable as error:
+                # The registry does not know the digest of a manifest that the nodes had to convert.
+                if isinstance(error.__cause__, RegistryUnavailable | PullTooLarge):
+                    raise
+        found = await pull(by_tag, before=())
+        if pin.digest not in self._pulled.digests_of(image, found.id):
+            message = f"the tag does not point to {pin.digest}, which this revision uses on another node"
+            cause = ImagePullError(message, problem_reason="ImageTagMoved")
+            raise ImageUnavailable("ErrImagePull", message, retry_after=MOVED_TAG_RETRY_SECONDS) from cause
         return found
 
     async def _ensure_pushed(
@@ -180,6 +272,7 @@ class NodeImages:
         report_event: Callable[[str, str], None],
         before: Collection[str],
         namespace: str,
+        rules: UpdateRules,
     ) -> ImageInfo:
         """Return the pushed image with the local name `name`, or else one that the container ran before."""
         image = container.image
@@ -194,7 +287,7 @@ class NodeImages:
         resolved = replace(container, image=name, image_pull_policy="IfNotPresent")
         try:
             return await self._from_registry(
-                resolved, (), report_event=report_with_pod_name, before=(), namespace=namespace
+                resolved, (), report_event=report_with_pod_name, before=(), namespace=namespace, rules=rules
             )
         except ImageUnavailable as error:
             message = str(error).replace(name, f"pushed image {image}")
@@ -211,13 +304,14 @@ class NodeImages:
         logins: Sequence[PullLogin],
         *,
         report_event: Callable[[str, str], None],
+        rules: UpdateRules,
     ) -> ImageInfo | None:
         """Return the imported or present image that a container may use, or None if it needs a pull."""
         image = container.image
         policy = pull_policy(container)
         if (found := await self._use_imported(image, report_event)) is not None:
             return found
-        if policy != "Always" and (found := await self._usable(image, logins)) is not None:
+        if (found := await self._present(container, logins, rules=rules)) is not None:
             report_event(
                 "Pulled",
                 f'Container image "{image}" already present on machine and can be accessed by the pod',
@@ -236,6 +330,27 @@ class NodeImages:
                 )
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
         return None
+
+    async def _present(
+        self, container: core_v1.Container, logins: Sequence[PullLogin], *, rules: UpdateRules
+    ) -> ImageInfo | None:
+        """Return the image that a container may use without contacting the registry, if there is one."""
+        image = container.image
+        policy = pull_policy(container)
+        pin = rules.pin
+        fixed = self._pulled.ids_of(image, pin.digest) if pin and pin.digest else [rules.handed_over]
+        for image_id in filter(None, fixed):
+            if await self._pulled.may_use(image, image_id, logins) and (
+                found := await self._find_local(image_id)
+            ):
+                return found
+        if policy == "Always":
+            return None
+        found = await self._usable(image, logins)
+        if found is None or pin is None or policy == "Never" or not self._pulled.digests_of(image, found.id):
+            return found
+        # The tag may have moved since it was pulled, and the first download sets the digest for all nodes.
+        return None if pin.digest or rules.is_download else found
 
     async def _use_imported(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo | None:
         try:
@@ -266,6 +381,7 @@ class NodeImages:
         report_event: Callable[[str, str], None],
         before: Collection[str],
         namespace: str,
+        rules: UpdateRules,
     ) -> ImageInfo:
         image = container.image
         policy = pull_policy(container)
@@ -283,26 +399,31 @@ class NodeImages:
             report_event("Pulling", f'Pulling image "{image}"')
             public = await self._usable(image, ())
             try:
-                await self._pull(image, logins, public=public, on_fallback=on_fallback)
+                info = await self._pull(
+                    image, logins, public=public, on_fallback=on_fallback, is_urgent=rules.is_recovery
+                )
             except ImageUnavailable as error:
                 found = (
                     await self._find_local(image)
                     if isinstance(error.__cause__, RegistryUnavailable)
                     else None
                 )
-                if found is None or found.id not in before:
+                if found is None:
                     raise
+                is_prepared = not rules.is_download and self._pulled.is_prepared(found.id, namespace)
+                if found.id not in before and not (is_prepared and await self._usable(image, logins)):
+                    raise
+                origin = "the container ran before" if found.id in before else "was downloaded for an update"
                 report_event(
                     "Pulled",
                     (
                         f'Cannot check the registry for container image "{image}": {error}; using '
-                        "the image that the container ran before"
+                        f"the image that {origin}"
                     ),
                 )
                 return found
             finally:
                 self._pulled.end(image)
-        info = await self._images.inspect(image)
         pull_seconds = clock() - started_at
         total_seconds = clock() - queued_at
         durations = f"in {format_duration(pull_seconds)} ({format_duration(total_seconds)} including waiting)"
@@ -364,7 +485,8 @@ class NodeImages:
         *,
         public: ImageInfo | None,
         on_fallback: Callable[[str], None],
-    ) -> None:
+        is_urgent: bool,
+    ) -> ImageInfo:
         try:
             await self._pulled.begin(image, public=public)
         except OSError as error:
@@ -376,7 +498,9 @@ class NodeImages:
             if login is None and is_unavailable:
                 break  # An anonymous request would only add to the load of a busy registry.
             try:
-                identity = await self._pull_within_budget(image, login, on_fallback=on_fallback)
+                identity = await self._pull_within_budget(
+                    image, login, on_fallback=on_fallback, is_urgent=is_urgent
+                )
             except PullTooLarge as error:
                 self._too_large.add(image)
                 message = (
@@ -391,18 +515,19 @@ class NodeImages:
                 failures.append(error.with_traceback(None))
                 is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
             else:
-                await self._pulled.add(image, identity, login)
+                info = await self._images.inspect(image)
+                await self._pulled.add(image, identity, login, digests=info.digests)
                 self._backoff.forget(image)
-                return
+                return info
         error_type = RegistryUnavailable if is_unavailable else ImagePullError
         cause = combine_attempts(failures, error_type, least_relevant=("ImageAccessDenied",))
         raise ImageUnavailable("ErrImagePull", str(cause), retry_after=self._backoff.next(image)) from cause
 
     async def _pull_within_budget(
-        self, image: str, login: PullLogin | None, *, on_fallback: Callable[[str], None]
+        self, image: str, login: PullLogin | None, *, on_fallback: Callable[[str], None], is_urgent: bool
     ) -> str:
         credentials = login.credentials if login else None
-        if not self._deferral_reason:
+        if is_urgent or not self._deferral_reason:
             return await self._images.pull(image, credentials, on_fallback=on_fallback)
         if image in self._too_large:
             raise PullTooLarge(image)

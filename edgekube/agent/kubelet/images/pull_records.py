@@ -56,6 +56,8 @@ class RepositoryAccess(msgspec.Struct, frozen=True):
 
     As in Kubernetes, rotating a password does not require a new pull.
     """
+    digests: tuple[str, ...] = ()
+    """The registry's digests for the image, newest first. The runtime drops them when the tag moves."""
 
 
 class PulledImage(msgspec.Struct, frozen=True):
@@ -66,6 +68,8 @@ class PulledImage(msgspec.Struct, frozen=True):
 
     time: float
     access: dict[str, RepositoryAccess] = {}
+    prepared_for: frozenset[str] = frozenset()
+    """The namespaces for whose updates the image was downloaded in advance."""
 
 
 class _Records(msgspec.Struct):
@@ -112,6 +116,28 @@ class PulledImages:
         found = self._records.images.get(image)
         return found.time if found else None
 
+    def digests_of(self, image: str, identity: str) -> tuple[str, ...]:
+        """Return the digests that the image with this ID had in the repository of `image`, newest first."""
+        record = self._records.images.get(identity)
+        access = record.access.get(parse_reference(image).repository) if record else None
+        return access.digests if access else ()
+
+    def ids_of(self, image: str, digest: str) -> list[str]:
+        """Return the IDs of the images that were pulled from the repository of `image` with this digest."""
+        return [each for each in self._records.images if digest in self.digests_of(image, each)]
+
+    def is_prepared(self, identity: str, namespace: str) -> bool:
+        """Return whether an image was downloaded in advance for an update in a namespace."""
+        return identity in self and namespace in self._records.images[identity].prepared_for
+
+    async def mark_prepared(self, identity: str, namespace: str) -> None:
+        """Record that an image was downloaded in advance for an update in a namespace."""
+        record = self._records.images.get(identity)
+        if record is not None and namespace not in record.prepared_for:
+            namespaces = record.prepared_for | {namespace}
+            self._records.images[identity] = msgspec.structs.replace(record, prepared_for=namespaces)
+            await self._try_write()
+
     async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
         """Return whether a pod may use a local image without pulling it again.
 
@@ -156,7 +182,9 @@ class PulledImages:
                 self._records.names.discard(name)
                 raise
 
-    async def add(self, image: str, identity: str, login: PullLogin | None) -> None:
+    async def add(
+        self, image: str, identity: str, login: PullLogin | None, *, digests: Iterable[str] = ()
+    ) -> None:
         """Record a successful pull and the credentials that it used.
 
         If the disk is full, the record stays in memory, and `keep` writes it later.
@@ -165,6 +193,7 @@ class PulledImages:
             image: The name that was pulled.
             identity: The ID of the pulled image.
             login: The credentials, or None for an anonymous pull.
+            digests: The repository digests that the runtime reports for the image.
         """
         reference = parse_reference(image)
         identity = identity.removeprefix("sha256:")
@@ -178,7 +207,11 @@ class PulledImages:
                 logins=access.logins | {await self._hash(login.credentials)},
                 secrets=access.secrets | {login.secret} - {""},
             )
-        updated = PulledImage(record.time, record.access | {reference.repository: access})
+        found = (reference, *map(parse_reference, digests))
+        own = dict.fromkeys(each.digest for each in found if each.repository == reference.repository)
+        added = (digest for digest in own if digest and digest not in access.digests)
+        access = msgspec.structs.replace(access, digests=(*added, *access.digests))
+        updated = msgspec.structs.replace(record, access=record.access | {reference.repository: access})
         if self._records.images.get(identity) != updated:
             self._records.images[identity] = updated
             await self._try_write()

@@ -1,6 +1,13 @@
 """Finds the images that users have pushed to the cluster for the pods on this node."""
 
-from edgekube.api.edge.pushed_images import PushedImage, local_reference, pushed_image_name, short_image_name
+from edgekube.api.edge.image_pins import ImagePin
+from edgekube.api.edge.pushed_images import (
+    PushedImage,
+    local_reference,
+    push_reference,
+    pushed_image_name,
+    short_image_name,
+)
 from edgekube.api.resource import Key
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.aio import Signal
@@ -29,3 +36,8 @@ class PushedImages:
     async def wait_for_change(self, namespace: str, image: str, *, resolved: str) -> None:
         """Wait until `resolve` returns something other than `resolved`."""
         await self._changed.until_changed(lambda: self.resolve(namespace, image), resolved)
+
+
+def pinned_reference(namespace: str, pin: ImagePin) -> str:
+    """Return the local name of the push that a revision contains."""
+    return push_reference(namespace, pushed_image_name(pin.image), digest=pin.digest)

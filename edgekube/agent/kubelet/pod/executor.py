@@ -24,7 +24,7 @@ from edgekube.agent.kubelet.common.pod_priority import is_static
 from edgekube.agent.kubelet.common.pod_spec import container_named, full_name, grace_of, target_of
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.env.environment import ConfigError
-from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages, logins_for
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages, UpdateRules, logins_for
 from edgekube.agent.kubelet.log.files import remove_logs
 from edgekube.agent.kubelet.pod import backoff
 from edgekube.agent.kubelet.pod.allocation import with_granted_resources
@@ -51,6 +51,7 @@ from edgekube.agent.kubelet.pod.state import (
     WorkerState,
 )
 from edgekube.agent.kubelet.volumes.image import images_of
+from edgekube.api.edge.image_pins import find_pin, pod_images_of
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
@@ -136,7 +137,6 @@ class PodImages:
         self._failures = failures
         self._events = events
         self._ensured: dict[str, ImageInfo] = {}
-        self._volume_image_ids: dict[str, dict[str, str]] = {}
 
     async def ensure(self, pod: core_v1.Pod, step: EnsureImage) -> bool:
         """Make the images of a container and its image volumes available. Return False if that failed."""
@@ -150,7 +150,7 @@ class PodImages:
         def record_event(reason: str, message: str) -> None:
             self._events.pod_event(pod, reason, message, container=container.name)
 
-        volume_image_ids = self._volume_image_ids.setdefault(container.name, {})
+        volume_image_ids = self._worker_state.volume_image_ids.setdefault(container.name, {})
         try:
             for volume_container in images_of(pod, container):
                 image = volume_container.image
@@ -160,6 +160,7 @@ class PodImages:
                     record_event,
                     namespace=pod.metadata.namespace,
                     is_static=is_static(pod),
+                    rules=self._rules(pod, image),
                 )
                 volume_image_ids[image] = info.id
             image = container.image
@@ -175,6 +176,7 @@ class PodImages:
                 before=previous_image_ids,
                 namespace=pod.metadata.namespace,
                 is_static=is_static(pod),
+                rules=self._rules(pod, image),
             )
         except ImageUnavailable as error:
             if len(secrets) < len(pod.spec.image_pull_secrets):
@@ -196,6 +198,14 @@ class PodImages:
             )
         self._ensured[container.name] = info
         return True
+
+    def _rules(self, pod: core_v1.Pod, image: str) -> UpdateRules:
+        images = pod_images_of(pod)
+        return UpdateRules(
+            pin=find_pin(images.pins, image),
+            handed_over=self._images.handovers.image_for(pod, image),
+            is_recovery=images.is_recovery,
+        )
 
     def mismatch(self, container: core_v1.Container, image: ImageInfo) -> str:
         """Explain that a container's image is built for another processor, or return "" if it is not."""
@@ -223,7 +233,7 @@ class PodImages:
 
     def volume_image_ids(self, container: core_v1.Container) -> Mapping[str, str]:
         """Return the image IDs of a container's image volumes, keyed by image reference."""
-        return self._volume_image_ids.get(container.name, {})
+        return self._worker_state.volume_image_ids.get(container.name, {})
 
 
 class ContainerCreator:

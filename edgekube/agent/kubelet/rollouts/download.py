@@ -6,9 +6,17 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgekube.agent.kubelet.common.pod_spec import all_containers
-from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages, logins_for, pull_policy
+from edgekube.agent.kubelet.images.manager import (
+    ImageUnavailable,
+    NodeImages,
+    UpdateRules,
+    logins_for,
+    pull_policy,
+)
 from edgekube.agent.kubelet.volumes.image import images_of
+from edgekube.api.edge.image_pins import ImagePin, find_pin, pod_images_of
 from edgekube.api.edge.pod_rollouts import (
+    DOWNLOAD_BLOCKED,
     DOWNLOAD_DEFERRED,
     DOWNLOAD_FAILED,
     DOWNLOADED,
@@ -20,6 +28,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.runtime.base import ContainerRuntimeError, PullTooLarge, RegistryUnavailable
 from edgekube.lib.aio import wait_for_event
+from edgekube.lib.errors import problem_reason_of
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
 
 CONFIRMATION_SECONDS = 2.0
@@ -27,7 +36,12 @@ CONFIRMATION_SECONDS = 2.0
 
 A connection that breaks during a pull can look like a refusal. The next attempt shows the real cause.
 """
+BLOCKED_AFTER_SECONDS = 20.0
+"""The time for which attempts must keep failing before a download counts as blocked."""
+RESUMED_AFTER_SECONDS = 300.0
+"""The duration of an attempt after which a blocked download counts as running again."""
 RUNTIME_RETRY_SECONDS = 10.0
+_DEFAULT_CAUSES = {"ErrImageNeverPull": "ImageNotImported", "InvalidImageName": "InvalidImageName"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +52,8 @@ class DownloadRequest:
     namespace: str
     images: tuple[tuple[str, str], ...]
     pull_secrets: tuple[str, ...]
+    pins: tuple[ImagePin, ...]
+    is_recovery: bool
 
 
 class DownloadProgress(NamedTuple):
@@ -45,6 +61,13 @@ class DownloadProgress(NamedTuple):
 
     reason: str
     message: str
+    cause: str = ""
+    """The problem reason of a blocked or failed download."""
+    image: str = ""
+    """The image that `cause` is about."""
+
+
+_RUNNING = DownloadProgress(DOWNLOADING, "The node is downloading the images.")
 
 
 def announced_images(pod: core_v1.Pod, update: PodUpdate) -> DownloadRequest:
@@ -55,10 +78,12 @@ def announced_images(pod: core_v1.Pod, update: PodUpdate) -> DownloadRequest:
         namespace=pod.metadata.namespace,
         images=tuple((image, policies.get(image, "IfNotPresent")) for image in update.images),
         pull_secrets=update.pull_secrets,
+        pins=update.pins,
+        is_recovery=update.is_recovery,
     )
 
 
-def own_images(pod: core_v1.Pod, update_id: str) -> DownloadRequest:
+def own_images(pod: core_v1.Pod, update_id: str, *, update: PodUpdate | None) -> DownloadRequest:
     """Return the images of a pod's containers, init containers and image volumes."""
     containers = (each for own in all_containers(pod) for each in (*images_of(pod, own), own))
     return DownloadRequest(
@@ -66,6 +91,8 @@ def own_images(pod: core_v1.Pod, update_id: str) -> DownloadRequest:
         namespace=pod.metadata.namespace,
         images=tuple(dict.fromkeys((each.image, pull_policy(each)) for each in containers)),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
+        pins=(*pod_images_of(pod).pins, *(update.pins if update else ())),
+        is_recovery=update is not None and update.is_recovery,
     )
 
 
@@ -78,14 +105,16 @@ def classify_error(error: ImageUnavailable, image: str, *, missing_secret: str) 
     detail = str(error)[: MAX_MESSAGE_LENGTH // 2]
     if isinstance(error.__cause__, PullTooLarge):
         return DownloadProgress(DOWNLOAD_DEFERRED, f'The image "{image}" is downloaded later: {detail}')
+    cause = problem_reason_of(error) or _DEFAULT_CAUSES.get(error.reason, "ImagePullFailed")
     if isinstance(error.__cause__, RegistryUnavailable):
-        return DownloadProgress(DOWNLOADING, f'The registry of the image "{image}" is unavailable: {detail}')
+        text = f'The registry of the image "{image}" is unavailable: {detail}'
+        return DownloadProgress(DOWNLOAD_BLOCKED, text, cause, image)
     if missing_secret and error.reason == "ErrImagePull":
         text = (
             f'The image "{image}" cannot be pulled, and the pull Secret {missing_secret} is missing: {detail}'
         )
-        return DownloadProgress(DOWNLOADING, text)
-    return DownloadProgress(DOWNLOAD_FAILED, f'The image "{image}" cannot be pulled: {detail}')
+        return DownloadProgress(DOWNLOAD_BLOCKED, text, "PullSecretMissing", image)
+    return DownloadProgress(DOWNLOAD_FAILED, f'The image "{image}" cannot be pulled: {detail}', cause, image)
 
 
 class ImageDownload:
@@ -106,7 +135,7 @@ class ImageDownload:
         on_progress: Callable[[], None],
     ) -> None:
         self.request = request
-        self.progress = DownloadProgress(DOWNLOADING, "The node is downloading the images.")
+        self.progress = _RUNNING
         self.image_ids: dict[str, str] = {}
         """The IDs of the images that are complete, by reference."""
         self._images = images
@@ -131,40 +160,58 @@ class ImageDownload:
         self._set_progress(DownloadProgress(DOWNLOADED, "The images are on the node."))
 
     async def _download(self, container: core_v1.Container) -> None:
-        reported: DownloadProgress | None = None
+        loop = asyncio.get_running_loop()
         was_refused = False
+        blocked_at: float | None = None
         while True:
             self._retry.clear()
-            failure = await self._attempt(container)
+            timer = loop.call_later(RESUMED_AFTER_SECONDS, self._report_resumed)
+            try:
+                failure = await self._attempt(container)
+            finally:
+                timer.cancel()
             if failure is None:
                 break
             progress, delay = failure
             is_refused = progress.reason == DOWNLOAD_FAILED
+            if progress.reason == DOWNLOAD_BLOCKED:
+                blocked_at = blocked_at or loop.time() + BLOCKED_AFTER_SECONDS
+                if (remaining := blocked_at - loop.time()) > 0:
+                    progress = DownloadProgress(DOWNLOADING, progress.message)
+                    delay = min(delay, remaining + CONFIRMATION_SECONDS)
             if is_refused and not was_refused:
                 delay = CONFIRMATION_SECONDS
-            elif reported is None or reported.reason not in {progress.reason, DOWNLOAD_FAILED}:
+            elif self.progress is _RUNNING or self.progress.reason not in {progress.reason, DOWNLOAD_FAILED}:
                 # Errors contain details that change, such as port numbers. Reporting each one would cause a
                 # write on the node and on the server.
-                reported = progress
                 self._set_progress(progress)
             was_refused = is_refused
             await wait_for_event(self._retry, delay)
-        if reported is not None and len(self.image_ids) < len(self.request.images):
-            self._set_progress(DownloadProgress(DOWNLOADING, "The node is downloading the remaining images."))
+        if len(self.image_ids) < len(self.request.images):
+            self._set_progress(_RUNNING)
+
+    def _report_resumed(self) -> None:
+        if self.progress.reason == DOWNLOAD_BLOCKED:
+            self._set_progress(_RUNNING)
 
     async def _attempt(self, container: core_v1.Container) -> tuple[DownloadProgress, float] | None:
         """Pull one image. Return None on success, or else the failure and the seconds until a retry."""
         namespace = self.request.namespace
         secrets = {name: self._secrets.get(Key(namespace, name)) for name in self.request.pull_secrets}
         logins = logins_for(container.image, filter(None, secrets.values()))
+        pin = find_pin(self.request.pins, container.image)
+        rules = UpdateRules(pin=pin, is_download=True, is_recovery=self.request.is_recovery)
         try:
-            info = await self._images.ensure(container, logins, self._record_event, namespace=namespace)
+            info = await self._images.ensure(
+                container, logins, self._record_event, namespace=namespace, rules=rules
+            )
         except ImageUnavailable as error:
             missing = next((name for name, secret in secrets.items() if secret is None), "")
             return classify_error(error, container.image, missing_secret=missing), error.retry_after
         except ContainerRuntimeError as error:
             text = f"The container runtime has failed: {error}"
-            return DownloadProgress(DOWNLOADING, text), RUNTIME_RETRY_SECONDS
+            progress = DownloadProgress(DOWNLOAD_BLOCKED, text, "ImagePullFailed", container.image)
+            return progress, RUNTIME_RETRY_SECONDS
         self.image_ids[container.image] = info.id
         return None
 

@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.common.loops import LoopSet
 from edgekube.agent.kubelet.common.pod_spec import grace_of
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.devices.manager import DeviceManager
+from edgekube.agent.kubelet.images.handovers import Handover
 from edgekube.agent.kubelet.images.manager import NodeImages
 from edgekube.agent.kubelet.pod.state import TerminationReason, UpdateState
 from edgekube.agent.kubelet.pod.worker import PodWorker
@@ -40,13 +41,16 @@ from edgekube.agent.kubelet.rollouts.plan import (
 from edgekube.agent.kubelet.rollouts.records import SwitchRecords
 from edgekube.agent.kubelet.rollouts.trial import TrialMeter, unready_cause
 from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.image_pins import IMAGE_DIGESTS, PodImages, format_digests, pod_images_of
 from edgekube.api.edge.pod_rollouts import (
     COMMITTED,
+    DOWNLOAD_CAUSE,
     DOWNLOADED,
     OUTSIDE_WINDOW,
     ROLLED_BACK,
     SWITCHED,
     TRIAL,
+    UPDATE_DIGESTS,
     UPDATE_READY,
     WAITING,
     InPlaceUpdate,
@@ -80,6 +84,7 @@ class _AnnotatedPod:
     """The pod as the server has sent it. During an in-place update, the worker may have other images."""
     update: PodUpdate | None = None
     request: switch.SwitchRequest | None = None
+    images: PodImages = field(default_factory=PodImages)
     meter: TrialMeter = field(default_factory=TrialMeter)
     phase: str = ""
     """The phase of the switch that was last acted on."""
@@ -144,13 +149,17 @@ class PodRollouts:
         uid = pod.metadata.uid
         update = update_of(pod)
         request = replacement_of(pod) or in_place_update_of(pod)
+        images = pod_images_of(pod)
         entry = self._pods.get(uid)
         if entry is not None and entry.worker is worker:
             entry.pod = pod
             entry.update = update
             entry.request = request
-        elif update or request:
-            self._pods[uid] = _AnnotatedPod(worker, pod, update, request)
+            if images != entry.images:
+                entry.images = images
+                worker.retry_images()
+        elif update or request or images.pins:
+            self._pods[uid] = _AnnotatedPod(worker, pod, update, request, images)
         # Even a pod without annotations may be the predecessor of another pod.
         self.sync()
         self.wake()
@@ -208,7 +217,7 @@ class PodRollouts:
         for uid, entry in tuple(self._pods.items()):
             with self._cache.errors.isolate(entry.pod, component="updates"):
                 self._sync_pod(entry, demands)
-            is_unused = not (entry.update or entry.request or entry.worker.state.update)
+            is_unused = not (entry.update or entry.request or entry.images.pins or entry.worker.state.update)
             if entry.worker.finished or is_unused:
                 del self._pods[uid]
         for key in self._downloads.keys() - demands.downloads:
@@ -225,29 +234,63 @@ class PodRollouts:
         elif entry.request is not None:
             state = self._sync_in_place(entry, entry.request, demands)
         if entry.update is not None and switch.activity_of(worker).is_wanted:
-            answer = {UPDATE_READY: self._sync_download(entry, entry.update, demands)}
+            answer = self._sync_download(entry, entry.update, demands)
             state = state._replace(conditions={**state.conditions, **answer})
+        elif entry.update is not None:
+            self._hand_over(entry, entry.update)
         # A download can move a tag such as `latest` to the next version, so the pod keeps its own images
-        # until the update is over and the pod is ready again.
+        # until the update is over and the pod is ready again. A pod with pins keeps them permanently.
         keeps_images = worker.state.update is not None and worker.state.update.image_ids and not worker.ready
-        if entry.update is not None or keeps_images:
+        if entry.update is not None or keeps_images or entry.images.pins:
             in_use = switch.images_in_use(self._containers.of_pod(entry.pod.metadata.uid))
-            state = state._replace(image_ids={**in_use, **state.image_ids})
+            conditions = {**state.conditions, **self._report_digests(entry, in_use)}
+            state = state._replace(image_ids={**in_use, **state.image_ids}, conditions=conditions)
         worker.set_update_state(state if any(state) else None)
+
+    def _report_digests(
+        self, entry: _AnnotatedPod, in_use: Mapping[str, str]
+    ) -> dict[str, tuple[bool, str, str]]:
+        """Return the condition `IMAGE_DIGESTS`. `in_use` has the image IDs of the pod's containers."""
+        image_ids = dict(in_use)
+        for volumes in entry.worker.state.volume_image_ids.values():
+            image_ids |= volumes
+        message = format_digests(self._images.registry_digests(image_ids, entry.images.pins))
+        return {IMAGE_DIGESTS: (True, "", message[:MAX_MESSAGE_LENGTH])} if message else {}
 
     # Downloading first.
 
+    def _hand_over(self, entry: _AnnotatedPod, update: PodUpdate) -> None:
+        """Leave the downloaded images of a terminating pod to the pod that replaces it."""
+        meta = entry.pod.metadata
+        download = self._downloads.get((meta.uid, announced_images(entry.pod, update)))
+        if download is None or not download.is_complete:
+            return
+        in_use = switch.images_in_use(self._containers.of_pod(meta.uid))
+        handover = Handover(
+            namespace=meta.namespace,
+            revision=update.revision,
+            image_ids=download.image_ids,
+            fallback_ids=set(in_use.values()) if update.pins else (),
+        )
+        self._images.handovers.add(handover, grace_seconds=grace_of(entry.pod))
+
     def _sync_download(
         self, entry: _AnnotatedPod, update: PodUpdate, demands: _Demands
-    ) -> tuple[bool, str, str]:
-        """Keep the download of an announced update running, and return the condition `UPDATE_READY`."""
+    ) -> dict[str, tuple[bool, str, str]]:
+        """Keep the download of an announced update running, and return the conditions that report it."""
         record_event = partial(self._events.pod_event, entry.pod)
         download = self._download(entry, announced_images(entry.pod, update), demands, record_event)
-        reason, message = download.progress
+        reason, message, cause, image = download.progress
         if download.is_complete and (obstacle := self._window_obstacle(update, demands)):
             reason = OUTSIDE_WINDOW
             message = f"{message} {obstacle}"
-        return reason == DOWNLOADED, reason, update_message(update, message)[:MAX_MESSAGE_LENGTH]
+        message = update_message(update, message)[:MAX_MESSAGE_LENGTH]
+        conditions = {UPDATE_READY: (reason == DOWNLOADED, reason, message)}
+        if cause:
+            conditions[DOWNLOAD_CAUSE] = (True, cause, image[:MAX_MESSAGE_LENGTH])
+        if digests := format_digests(self._images.registry_digests(download.image_ids, update.pins)):
+            conditions[UPDATE_DIGESTS] = (True, "", update_message(update, digests)[:MAX_MESSAGE_LENGTH])
+        return conditions
 
     def _download(
         self,
@@ -412,7 +455,7 @@ class PodRollouts:
             if update is None or update.id != request.id:
                 return f"The pod {predecessor.pod.metadata.name} is not marked for this update.", {}
         download = self._download(
-            entry, own_images(entry.pod, request.id), demands, lambda _reason, _text: None
+            entry, own_images(entry.pod, request.id, update=update), demands, lambda _reason, _text: None
         )
         if not download.is_complete:
             return download.progress.message, {}

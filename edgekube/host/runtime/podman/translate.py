@@ -196,10 +196,13 @@ def image(item: JsonObject) -> ImageInfo:
     Images from the list endpoint have no user.
     """
     names = item.get("RepoTags") or item.get("Names") or item.get("NamesHistory") or ()
+    # Podman lists the digests of the index and of this architecture's manifest in alphabetical order.
+    pulled = f"@{item.get('Digest')}"
+    digests = sorted(item.get("RepoDigests") or (), key=lambda each: not each.endswith(pulled))
     return ImageInfo(
         id=item["Id"].removeprefix("sha256:"),
         names=tuple(names),
-        digests=tuple(item.get("RepoDigests") or ()),
+        digests=tuple(digests),
         size=item["Size"],
         architecture=item.get("Architecture") or "",
         user=item.get("User") or (item.get("Config") or {}).get("User") or "",

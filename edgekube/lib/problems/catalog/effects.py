@@ -13,6 +13,7 @@ WITHOUT_EFFECTS = {
     "RolloutBlocked",
     "UpdateNotApplied",
     "UpdateDownloading",
+    "UpdateDownloadOverdue",
     "AnnotationIgnored",
     "PermissionMissing",
     "SubPathMissing",

@@ -98,6 +98,19 @@ ENTRIES = {
         command="edgekube image push {image} -n {namespace}",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
+    "ImageTagMoved": Entry(
+        summary="has an image whose tag has changed in the registry",
+        remedy="Start a new rollout, which uses the image that the tag points to now:",
+        command="kubectl -n {namespace} rollout restart {kind}/{name}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
+    "UpdateDownloadOverdue": Entry(
+        summary="has waited too long for the images of its update",
+        remedy="Check the connection, the metered hours and the budgets of the node, or undo the update. The "
+        "old pod keeps running. Show the node:",
+        command="kubectl describe node {node}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
     "ImagePullFailed": Entry(
         summary="cannot pull its image",
         remedy="Check the image name, the pull Secret and the node's registry access. Show the pod's events:",

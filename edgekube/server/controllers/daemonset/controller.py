@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable
 
+from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
@@ -68,8 +69,9 @@ class DaemonSetReconciler:
         history, collisions = await self.revisions.sync(owner, previous_collisions, self._writer)
         templates = RevisionTemplates(history)
         directions = Directions()
-        if self.rollouts.concerns(owner):
-            nodes = self.nodes if policy_name(owner) else ()
+        is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
+        if self.rollouts.concerns(owner, is_outdated=is_outdated):
+            nodes = self.nodes if policy_name(owner) or is_outdated else ()
             workload = describe(owner, pods, templates=templates, nodes=nodes)
             directions = await self.rollouts.reconcile(workload)
             pods = self.pods.by_owner.of(owner.metadata.uid)

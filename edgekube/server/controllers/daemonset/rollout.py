@@ -28,7 +28,7 @@ def describe(
     templates: RevisionTemplates,
     nodes: Iterable[core_v1.Node],
 ) -> Workload:
-    """Describe a DaemonSet and its pods for a rollout. Only a staged rollout needs `nodes`."""
+    """Describe a DaemonSet and its pods for a rollout. Only an update needs `nodes`."""
     occupied = {target_node(pod) for pod in pods}
     fits = ((node.metadata.name, node_fit(owner, node)) for node in nodes)
     daemon_nodes = {

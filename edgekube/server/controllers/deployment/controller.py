@@ -132,7 +132,11 @@ class DeploymentReconciler:
         self, deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
     ) -> tuple[Staging, float | None]:
         """Advance a staged rollout or a download, and return its constraints and its requeue delay."""
-        if deployment.metadata.deletion_timestamp or not sets or not self.rollouts.concerns(deployment):
+        if deployment.metadata.deletion_timestamp or not sets:
+            return UNSTAGED, None
+        new = find_new_replica_set(deployment, sets)
+        is_outdated = any(desired_replicas(rs) for rs in sets if rs is not new)
+        if not self.rollouts.concerns(deployment, is_outdated=is_outdated):
             return UNSTAGED, None
         directions = await self.rollouts.reconcile(staged.describe(deployment, sets, pods=self._pods(sets)))
         if directions.rollout is None:

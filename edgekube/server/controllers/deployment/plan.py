@@ -43,10 +43,10 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Staging:
-    """The constraints that a staged rollout, or a download on metered nodes, puts on a Deployment's plan."""
+    """The constraints that a staged rollout, or a download, puts on a Deployment's plan."""
 
     is_held: bool = False
-    """Whether the rollout must not continue, because metered nodes are downloading the images."""
+    """Whether the rollout must not continue, because nodes are downloading the images."""
     sizes: Mapping[str, int] | None = None
     """The sizes of the ReplicaSets by name, if a staged rollout decides them."""
     kept: Collection[str] = ()
@@ -256,7 +256,7 @@ def _report_waiting(olds: Sequence[apps_v1.ReplicaSet], *, staging: Staging, con
     elif staging.sizes is not None and any(map(replica_counts.status_replicas, olds)):
         conditions.set(status.PROGRESSING, "True", status.STAGED, "A staged rollout is replacing the pods.")
     elif staging.is_held:
-        message = "Waiting until the metered nodes have downloaded the new images."
+        message = "Waiting until the nodes have downloaded the new images."
         conditions.set(status.PROGRESSING, "True", status.DOWNLOADING_FIRST, message)
     else:
         current = conditions.get(status.PROGRESSING)

@@ -7,7 +7,7 @@ Only one task therefore changes a workload's pods at a time.
 - If the workload names a RolloutPolicy, `plan` decides which revision each node must run. It uses `members`
   to find the failed and offline nodes, `waves` to group them, and `steps` to move each pod toward its
   revision. `progress` and `summary` compute the StagedRollout's status, which is the only durable state.
-- Otherwise, `download_first` only delays the update of pods on metered nodes until their images are there.
+- Otherwise, `download_first` only delays the update of pods until their images are there.
 
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.
 """

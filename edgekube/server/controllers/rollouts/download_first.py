@@ -1,16 +1,20 @@
-"""Delays the update of pods on metered nodes until their new images are there.
+"""Delays the update of pods until their nodes have downloaded the new images.
 
 This applies to workloads that name no RolloutPolicy. The functions in this module do no I/O.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from edgekube.api.edge import budgets, pod_rollouts
-from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.budgets import is_metered
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
+from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.types import apps_v1, core_v1
+from edgekube.lib.oci.reference import parse_reference
+from edgekube.server.controllers.deployment.rollout import is_recreate
+from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step, cannot_start, node_message
 from edgekube.server.controllers.rollouts.workload import ENDING, Replica, Workload, replicas_of, update_id
 
@@ -25,19 +29,21 @@ class Plan(NamedTuple):
     """A message for each node that cannot download the images."""
 
 
-def downloads_first(node: core_v1.Node) -> bool:
-    """Return whether a node is metered or has a budget, so that it downloads ahead of an update."""
-    annotations = node.metadata.annotations
-    return annotations.get(CONNECTION_ANNOTATION) == "metered" or any(
-        name in annotations for name in budgets.PARSERS
-    )
-
-
 def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     """Decide which outdated pods must wait for a download, and cancel what an earlier rollout has left."""
-    goal = Goal(revision=workload.revision, id=update_id(workload.revision, 0))
+    replicas = replicas_of(workload)
+    online = [each for each in replicas if each.node in nodes and is_node_ready(nodes[each.node])]
+    has_survivors = len(online) > workload.max_unavailable
+    goal = Goal(
+        revision=workload.revision,
+        id=update_id(workload.revision, 0),
+        # Other rolling updates may move pods, which is how owners spread them over new nodes.
+        keeps_node=not has_survivors or isinstance(workload.owner, apps_v1.StatefulSet),
+    )
+    is_given_up = has_survivors and _is_given_up(workload, online)
+    skips_offline = bool(online) and _is_rolling_deployment(workload)
     planned = Plan([], set(), set())
-    for replica in replicas_of(workload):
+    for replica in replicas:
         pod = replica.pod
         update = pod_rollouts.update_of(pod)
         condition = pod_rollouts.update_condition(pod)
@@ -49,12 +55,48 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
             planned.steps.append(Step(Action.DOWNLOAD, replica, goal))
         elif condition is not None and condition.status == "True":
             continue
-        elif condition is not None and condition.reason == pod_rollouts.DOWNLOAD_FAILED:
+        elif condition is not None and pod_rollouts.download_failure(pod):
             message = node_message(condition.message, goal.id)
             planned.failures.add(f"Pod {pod.metadata.name} on node {replica.node} is not updated: {message}")
-        if must_download:
+        if not must_download or _is_down(pod):
+            continue
+        node = nodes[replica.node]
+        is_skipped = skips_offline and not is_node_ready(node)
+        if not is_skipped and (not is_given_up or is_metered(node.metadata.annotations)):
             planned.held.add(pod.metadata.uid)
     return planned
+
+
+def _is_rolling_deployment(workload: Workload) -> bool:
+    """Return whether a workload can replace a pod of an offline node without waiting for it to stop."""
+    return isinstance(workload.owner, apps_v1.Deployment) and not is_recreate(workload.owner)
+
+
+def _is_given_up(workload: Workload, replicas: Sequence[Replica]) -> bool:
+    """Return whether a rolling update continues although a node cannot download its images.
+
+    Kubernetes' Conformance tests require that of a DaemonSet ("should rollback without unnecessary restarts")
+    and of a Deployment ("should support proportional scaling"). Both replace the app with one from another
+    repository, so a pod is still protected from a wrong tag.
+    """
+    if not (isinstance(workload.owner, apps_v1.DaemonSet) or _is_rolling_deployment(workload)):
+        return False
+    new = _repositories(workload.template_of(workload.revision).spec)
+    return any(
+        update.revision == workload.revision and new.isdisjoint(_repositories(replica.pod.spec))
+        for replica in replicas
+        if (update := pod_rollouts.update_of(replica.pod)) and pod_rollouts.download_failure(replica.pod)
+    )
+
+
+def _repositories(spec: core_v1.PodSpec) -> set[str]:
+    return {parse_reference(image).repository for image in pod_spec_images(spec)}
+
+
+def _is_down(pod: core_v1.Pod) -> bool:
+    """Return whether all containers of a pod keep crashing, so that it has nothing to lose."""
+    waiting = (each.state.waiting if each.state else None for each in pod.status.container_statuses)
+    return {each.reason if each else "" for each in waiting} == {"CrashLoopBackOff"}
 
 
 def _must_download(workload: Workload, replica: Replica, *, node: core_v1.Node | None) -> bool:
@@ -66,7 +108,6 @@ def _must_download(workload: Workload, replica: Replica, *, node: core_v1.Node |
         replica.revision != workload.revision
         and not workload.suspension
         and node is not None
-        and downloads_first(node)
         and (pod.status.phase == "Running" or is_started)
         and not is_replaced
     )

@@ -291,6 +291,7 @@ def _goal(
         revision=revision,
         id=update_id(revision, status.attempt),
         window=None if is_urgent else observed.rules.maintenance_window,
+        is_recovery=is_urgent,
         may_start=member.outage is None and (is_urgent or halt is None),
     )
 

@@ -31,10 +31,12 @@ class StepWriter:
         workload: Workload,
         ready_timeout_seconds: int,
         min_ready_seconds: int,
+        timestamp: str = "",
     ) -> None:
         self._client = client
         self._writer = ObjectWriter(client, pods)
         self._workload = workload
+        self._timestamp = timestamp
         self._ready_timeout_seconds = ready_timeout_seconds
         self._min_ready_seconds = min_ready_seconds
         self._previews: dict[str, core_v1.Pod] = {}
@@ -48,7 +50,7 @@ class StepWriter:
         action, replica, goal = step
         match action:
             case Action.DOWNLOAD:
-                update = pod_update(await self._preview(replica, goal), goal)
+                update = pod_update(await self._preview(replica, goal), goal, timestamp=self._timestamp)
                 await self._patch(replica.pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
             case Action.SWITCH:
                 await self._writer.create(self._successor(replica, goal))
@@ -151,7 +153,7 @@ class StepWriter:
         await self._writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH)
 
 
-def pod_update(pod: core_v1.Pod, goal: Goal) -> PodUpdate:
+def pod_update(pod: core_v1.Pod, goal: Goal, *, timestamp: str = "") -> PodUpdate:
     """Return the request to download the images of a new pod."""
     pulls = list(_images(pod.spec))
     return PodUpdate(
@@ -161,6 +163,9 @@ def pod_update(pod: core_v1.Pod, goal: Goal) -> PodUpdate:
         never_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Never")),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
         window=goal.window,
+        is_recovery=goal.is_recovery,
+        keeps_node=goal.keeps_node,
+        requested_at=timestamp,
     )
 
 

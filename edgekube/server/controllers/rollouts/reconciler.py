@@ -1,5 +1,6 @@
 """Runs the rollouts of one kind of workload, on behalf of that workload's controller."""
 
+import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -15,8 +16,10 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRollout,
     StagedRolloutStatus,
 )
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.index import namespace_of
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.clock import format_time
@@ -30,6 +33,7 @@ from edgekube.server.controllers.controller_refs import (
 )
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts import download_first
+from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.plan import plan
@@ -94,7 +98,7 @@ class RolloutReconciler:
         self._policies = context.informers.of(ROLLOUT_POLICIES)
         self._nodes = context.informers.of(core.NODES)
         self._pods = context.informers.of(core.PODS)
-        self._metered = context.informers.index(core.NODES, _if_metered)
+        self._pushed = context.informers.index(PUSHED_IMAGES, namespace_of)
         self._updating = context.informers.index(core.PODS, _namespace_if_updating)
         self._writer = ObjectWriter(context.client, self._rollouts)
         self._events = context.events.recorder("rollout-controller")
@@ -108,11 +112,15 @@ class RolloutReconciler:
         controller.watch(self._policies, lambda _policy: self._staged_keys())
         controller.watch(self._nodes, lambda _node: self._staged_keys(), size=lambda _key: len(self._nodes))
 
-    def concerns(self, owner: Owner) -> bool:
-        """Return whether `reconcile` may have work for a workload. This check is cheap."""
+    def concerns(self, owner: Owner, *, is_outdated: bool) -> bool:
+        """Return whether `reconcile` may have work for a workload. This check is cheap.
+
+        Args:
+            is_outdated: Whether the workload has a pod of an earlier revision.
+        """
         return bool(
             policy_name(owner)
-            or self._metered.count(True)
+            or is_outdated
             or self._updating.count(owner.metadata.namespace)
             or self._rollouts.get(_rollout_key(owner))
         )
@@ -138,11 +146,16 @@ class RolloutReconciler:
         owner = workload.owner
         planned = download_first.plan(workload, nodes)
         writer = StepWriter(
-            self._client, self._pods, workload=workload, ready_timeout_seconds=0, min_ready_seconds=0
+            self._client,
+            self._pods,
+            workload=workload,
+            ready_timeout_seconds=0,
+            min_ready_seconds=0,
+            timestamp=format_time(self._clock()),
         )
         retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
         if any(step.action is Action.DOWNLOAD for step in planned.steps):
-            message = "Pods on metered nodes keep running until their nodes have downloaded the new images"
+            message = "The pods keep running until their nodes have downloaded the new images"
             self._events.normal(owner, "DownloadingFirst", message)
         for message in sorted(planned.failures - memory.download_failures):
             self._events.warning(owner, "UpdateDownloadFailed", message)
@@ -181,6 +194,10 @@ class RolloutReconciler:
             refusal=memory.refusal,
         )
         planned = plan(observed)
+        pushed = self._pushed.of(owner.metadata.namespace)
+        planned = dataclasses.replace(
+            planned, status=with_blocked_download(planned.status, workload.pods, pushed=pushed)
+        )
         status_delay = await self._write_status(owner, rollout, status=planned.status, memory=memory)
         writer = StepWriter(
             self._client,
@@ -188,6 +205,7 @@ class RolloutReconciler:
             workload=workload,
             ready_timeout_seconds=observed.rules.ready_timeout_seconds,
             min_ready_seconds=observed.min_ready_seconds,
+            timestamp=observed.timestamp,
         )
         retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
         return Directions(
@@ -290,10 +308,6 @@ def _requeue_after(*delays: float | None) -> float | None:
 
 def _rollout_key(owner: Owner) -> Key:
     return Key(owner.metadata.namespace, rollout_name(owner.kind, owner.metadata.name))
-
-
-def _if_metered(node: core_v1.Node) -> Iterable[bool]:
-    return (True,) if download_first.downloads_first(node) else ()
 
 
 def _namespace_if_updating(pod: core_v1.Pod) -> Iterable[str]:

@@ -62,6 +62,10 @@ class Goal:
     window: MaintenanceWindow | None = None
     may_start: bool = True
     """Whether a download or a replacement may start. Trials that have started always finish."""
+    is_recovery: bool = False
+    """Whether the pod leaves a revision that has failed. That waits for no window and no budget."""
+    keeps_node: bool = False
+    """Whether the scheduler must return the pod to the node that downloads its images."""
 
 
 class Step(NamedTuple):
@@ -121,7 +125,12 @@ def _decide_pending(pod: core_v1.Pod, *, is_overdue: bool) -> Decision:
 def _decide_running(workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node) -> Decision:
     update = pod_rollouts.update_of(replica.pod)
     condition = pod_rollouts.update_condition(replica.pod)
-    if update is None or update.window != goal.window:
+    is_downloaded = condition is not None and condition.status == "True"
+    if (
+        update is None
+        or update.window != goal.window
+        or (goal.is_recovery and not (update.is_recovery or is_downloaded))
+    ):
         return Decision("Downloading", "Requested", "The node has not answered yet.", Action.DOWNLOAD)
     if condition is None:
         return Decision("Downloading", "Requested", "The node has not answered yet.")
@@ -168,7 +177,11 @@ def _decide_download(condition: core_v1.PodCondition, update_id: str) -> Decisio
     message = node_message(condition.message, update_id)
     if condition.reason == pod_rollouts.DOWNLOAD_FAILED:
         return Decision("Failed", condition.reason, message)
-    if condition.reason in {pod_rollouts.DOWNLOAD_DEFERRED, pod_rollouts.OUTSIDE_WINDOW}:
+    if condition.reason in {
+        pod_rollouts.DOWNLOAD_BLOCKED,
+        pod_rollouts.DOWNLOAD_DEFERRED,
+        pod_rollouts.OUTSIDE_WINDOW,
+    }:
         return Decision("Waiting", condition.reason, message)
     return Decision("Downloading", pod_rollouts.DOWNLOADING, message)
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.errors import AlreadyExists, Conflict, StatusError
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused
 from edgekube.api.helpers.selectors import is_empty, matches
@@ -85,7 +86,8 @@ class StatefulSetReconciler:
         history, collisions = await self.revisions.sync(owner, old.collision_count or 0, self._writer)
         templates = RevisionTemplates(history)
         directions = Directions()
-        if self.rollouts.concerns(owner):
+        is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
+        if self.rollouts.concerns(owner, is_outdated=is_outdated):
             directions = await self.rollouts.reconcile(describe(owner, pods, templates=templates))
             pods = self.pods.by_owner.of(owner.metadata.uid)
         observed = self._observe(owner, pods, history, directions=directions)

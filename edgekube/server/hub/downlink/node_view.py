@@ -15,10 +15,11 @@ import msgspec
 
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
+from edgekube.api.edge.image_pins import IMAGE_DIGESTS
 from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
-from edgekube.api.edge.pod_rollouts import SWITCHED, UPDATE_READY
+from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, SWITCHED, UPDATE_DIGESTS, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.device_taints import device_id, results_of
@@ -44,6 +45,9 @@ KUBELET_CONDITIONS = frozenset(
         "PodResizeInProgress",
         "AllContainersRestarting",
         UPDATE_READY,
+        DOWNLOAD_CAUSE,
+        UPDATE_DIGESTS,
+        IMAGE_DIGESTS,
         SWITCHED,
         PORT_CLOSED,
     }

@@ -21,6 +21,7 @@ from edgekube.server.controllers.all_controllers import build_controllers
 from edgekube.server.controllers.context import ControllerOptions
 from edgekube.server.scheduler.scheduler import Scheduler
 from tests.support import cluster_logs, waiting
+from tests.support.downloads import finish_download
 from tests.support.pods import build_pod
 
 
@@ -196,6 +197,7 @@ class ControlPlane:
                     continue
                 try:
                     await self._kubelet(pod)
+                    await finish_download(self.client, pod)
                 except (Conflict, NotFound):
                     continue
             await asyncio.sleep(0.005)

@@ -315,6 +315,7 @@ async def test_image_gc_removes_only_as_many_unused_images_as_necessary(users, f
         "pushed": Mock(references=set),
         "containers": Mock(all=list),
         "pods": list,
+        "handovers": (),
     }
     await ImageGc(
         settings=SETTINGS,

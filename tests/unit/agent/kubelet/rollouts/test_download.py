@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from edgekube.agent.kubelet.kubelet import KubeletHooks
 from edgekube.api.edge.budgets import METERED_HOURS
-from edgekube.api.edge.pod_rollouts import UPDATE_READY, MaintenanceWindow
+from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, UPDATE_READY, MaintenanceWindow
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.config.kubelet import ImageGcSettings
 from edgekube.host.runtime.base import ImagePullError, RegistryCredentials
@@ -64,9 +64,10 @@ async def test_lost_connection_never_fails_the_download(node):
     node.put(announcing(POD, NEW))
     await node.until(lambda: "no route to host" in node.condition("old", UPDATE_READY)[2])
     await asyncio.sleep(100)
+    assert node.condition("old", DOWNLOAD_CAUSE) == ("True", "RegistryUnreachable", NEW)
     node.go_online()
     await node.reach("old", UPDATE_READY, "Downloaded")
-    assert reasons(node) == ["Downloading", "Downloaded"]
+    assert reasons(node) == ["Downloading", "DownloadBlocked", "Downloaded"]
 
 
 async def test_download_waits_for_its_pull_secret(node):
@@ -132,3 +133,15 @@ async def test_pod_keeps_its_own_image_after_the_download_has_moved_its_tag(node
     await node.reboot()
     await node.runs_only(OLD)
     assert {info.image_id for info in node.containers()} == {own_id}
+
+
+@pytest.mark.parametrize("is_downloaded", [True, False])
+async def test_downloaded_image_starts_without_its_registry_after_a_power_cut(node, is_downloaded):
+    container = replace(POD.spec.containers[0], image=NEW, image_pull_policy="Always")
+    await node.run_pod(announcing(POD, NEW, always_pull=(NEW,)) if is_downloaded else app_pod("old", NEW))
+    await asyncio.sleep(5)
+    node.go_offline()
+    await node.reboot()
+    node.put(replace(app_pod("new", NEW), spec=replace(POD.spec, containers=(container,))))
+    await asyncio.sleep(20)
+    assert node.reporter.statuses["new"][-1].phase == ("Running" if is_downloaded else "Pending")

@@ -1,13 +1,13 @@
-"""Tests that a pod on a metered node keeps running until the images of its replacement are there."""
+"""Tests that a pod keeps running until the images of its replacement are there."""
 
 import pytest
 
 from edgekube.api.edge.budgets import PARSERS
-from edgekube.server.controllers.rollouts.download_first import downloads_first, plan
+from edgekube.server.controllers.rollouts.download_first import plan
 from tests.support.rollout_states import WINDOW, actions, announced, node, owner, pod, successor, workload
 from tests.support.tables import cases
 
-NODES = {"a": node("a", annotations={"edgekube.io/connection": "metered"})}
+NODES = {"a": node("a")}
 REPLACEABLE = pod(
     "a", conditions=[{"type": "edgekube.io/NodeOffline", "status": "True", "reason": "Replaceable"}]
 )
@@ -26,6 +26,12 @@ REPLACEABLE = pod(
         "trial of a removed policy": ([announced("a"), successor("a")], {}, "CANCEL", True),
         "starting after a boot": ([announced("a", "", waiting="ContainerCreating")], {}, None, True),
         "cannot start": ([announced("a", "", waiting="ErrImagePull")], {}, "CANCEL", False),
+        "crashing": (
+            [pod("a", waiting="CrashLoopBackOff", status={"phase": "Running"})],
+            {},
+            "DOWNLOAD",
+            False,
+        ),
         "never started": ([pod("a", waiting="ContainerCreating")], {}, None, False),
         "current": ([pod("a", "new")], {}, None, False),
         "paused": ([pod("a")], {"suspension": "Paused."}, None, False),
@@ -44,7 +50,24 @@ def test_failed_download_is_reported(reason, count):
     assert len(plan(workload([announced("a", reason)]), NODES).failures) == count
 
 
-@pytest.mark.parametrize("budget", PARSERS)
-def test_node_with_any_budget_downloads_first(budget):
-    assert downloads_first(node("a", annotations={budget: "1"}))
-    assert not plan(workload([pod("a")]), {"a": node("a")}).held
+OTHER_APP = {"new_spec": {"containers": [{"name": "main", "image": "other:1"}]}}
+RECREATE = {"owner": owner(strategy={"type": "Recreate"})}
+
+
+@cases(
+    "reason, state, second_node, held",
+    {
+        "wrong tag": ("DownloadFailed", {}, {}, "ab"),
+        "other app is downloading": ("Downloading", OTHER_APP, {}, "ab"),
+        "Conformance of Deployments": ("DownloadFailed", OTHER_APP, {}, ""),
+        "Conformance of DaemonSets": ("DownloadBlocked", OTHER_APP | {"owner": owner("DaemonSet")}, {}, ""),
+        "StatefulSet": ("DownloadFailed", OTHER_APP | {"owner": owner("StatefulSet")}, {}, "ab"),
+        "no pod would remain": ("DownloadFailed", OTHER_APP | {"max_unavailable": 2}, {}, "ab"),
+        "offline": ("Downloaded", {}, {"ready": False}, ""),
+        "offline, and must stop first": ("Downloaded", RECREATE, {"ready": False}, "b"),
+        **{name: ("DownloadFailed", OTHER_APP, {"annotations": {name: "1"}}, "b") for name in PARSERS},
+    },
+)
+def test_pods_that_wait_in_a_workload_with_two_replicas(reason, state, second_node, held):
+    pods = [announced("a", reason), announced("b", "")]
+    assert plan(workload(pods, **state), NODES | {"b": node("b", **second_node)}).held == set(held)

@@ -37,11 +37,10 @@ async def test_bad_versions_are_rolled_back_and_a_good_one_is_rolled_out(cluster
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_pod_on_a_metered_node_keeps_running_until_its_new_image_is_there(cluster, kind):
+async def test_pod_without_a_policy_keeps_running_until_its_new_image_is_there(cluster, kind):
     fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
     await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
-    await fleet.boards["pi000"].annotate({"edgekube.io/connection": "metered"})
     before = fleet.containers()
     await fleet.update(image=MISTYPED)
     await asyncio.sleep(30)

@@ -165,9 +165,9 @@ async def test_orphaned_rollout_is_adopted_and_keeps_its_stable_revision(rollout
 async def test_workload_that_drops_its_policy_is_cleaned_up(rollout):
     plain = owner(policy="")
     rollout.informers.of(core.PODS).set(pod("b"))
-    assert not rollout.concerns(plain)
+    assert not rollout.concerns(plain, is_outdated=False)
     rollout.informers.of(core.PODS).set(announced("a"))
-    assert rollout.concerns(plain)
+    assert rollout.concerns(plain, is_outdated=False)
     await rollout.reconcile(PODS)
     assert not (await rollout.reconcile(PODS, owner=plain)).revisions_in_use()
     rollout.writer.delete.assert_called_once()

@@ -1,6 +1,7 @@
 """Test resumable image pulls from Debian's docker-registry over an unreliable connection."""
 
 import asyncio
+import gzip
 import hashlib
 import json
 import os
@@ -12,10 +13,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock, Mock
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages, UpdateRules
+from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
+from edgekube.agent.kubelet.images.pushed import PushedImages
+from edgekube.api.edge.image_pins import ImagePin
+from edgekube.api.types import core_v1
+from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.network.netns import run_inside
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
 from edgekube.host.runtime.image_archive import write_archive
@@ -473,5 +481,57 @@ def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
                 await images.pull(f"{EXPORTER}:{tag}", credentials)
             assert (failure.type, failure.value.problem_reason) == (ImagePullError, expected)
         assert ("linux/s390x" in str(failure.value)) is has_relay
+
+    run_in_machine(test)
+
+
+def upload_index(content):
+    """Upload an image for two architectures with the tag `moving`, and return the digest of its index."""
+    layer = tarfile.TarInfo(content).tobuf() + bytes(1024)
+    entries = []
+    for architecture in ("s390x", goarch()):
+        platform = {"os": "linux", "architecture": architecture}
+        settings = json.dumps({**platform, "rootfs": {"type": "layers", "diff_ids": [digest_of(layer)]}})
+        manifest = {
+            "config": upload(settings.encode(), f"{DOCKER}container.image.v1+json"),
+            "layers": [upload(gzip.compress(layer, mtime=0), f"{DOCKER}image.rootfs.diff.tar.gzip")],
+        }
+        entry = upload(manifest, f"{DOCKER}distribution.manifest.v2+json", tag=architecture)
+        entries.append({**entry, "platform": platform})
+    return upload({"manifests": entries}, f"{DOCKER}distribution.manifest.list.v2+json", tag="moving")[
+        "digest"
+    ]
+
+
+def test_pin_names_all_architectures_and_outlives_a_moved_tag(run_in_machine, tmp_path):
+    name = f"{EXPORTER}:moving"
+
+    async def test(runtime):
+        podman = runtime().images
+        imported = AsyncMock(find=AsyncMock(return_value=None), name_for=Mock(return_value=""))
+        imported.wait_for = lambda _image: asyncio.Event().wait()
+        records = PulledImages(tmp_path / "pulled", lambda: 0.0)
+        images = NodeImages(podman, records, imported=imported, pushed=PushedImages(ObjectCache()))
+        events = Mock()
+
+        async def ensure(**fields):
+            pin = ImagePin(image=name, **fields)
+            container = core_v1.Container(name="main", image=name, image_pull_policy="Always")
+            info = await images.ensure(
+                container, [PullLogin(CREDENTIALS)], events, rules=UpdateRules(pin=pin)
+            )
+            return info.id, images.registry_digests({name: info.id}, (pin,))[name]
+
+        first = upload_index("a")
+        first_id, reported = await ensure()
+        assert reported == first
+        assert upload_index("b") == (await ensure())[1]
+        assert await ensure(digest=first) == (first_id, first)
+        assert "already present" in events.call_args.args[1]
+
+        await podman.remove(first_id)
+        with pytest.raises(ImageUnavailable, match="does not point to"):
+            await ensure(digest=first)
+        assert await ensure(digest=first, source="Digest") == (first_id, first)
 
     run_in_machine(test)
