@@ -75,11 +75,11 @@ async def _compare(current: Address, others: Sequence[Address]) -> Address:
         await asyncio.sleep(pause)
         pause *= 2
         started = now()
-        current_probe = asyncio.create_task(_probe(current))
+        current_probe = asyncio.create_task(probe(current))
         try:
             with suppress(TimeoutError):
                 async with time_limit(PROBE_TIMEOUT_SECONDS):
-                    other = await race(*map(_probe, others))
+                    other = await race(*map(probe, others))
                 await asyncio.wait((current_probe,), timeout=RESPONSE_TIMEOUT_SECONDS + now() - started)
                 if not current_probe.done():
                     return other
@@ -87,7 +87,7 @@ async def _compare(current: Address, others: Sequence[Address]) -> Address:
             await cancel_and_wait(current_probe)
 
 
-async def _probe(address: Address) -> Address:
+async def probe(address: Address) -> Address:
     """Return the address if the broker responds, and otherwise wait forever.
 
     The probe connects, closes its own side, and waits for the broker to close the other side. Connecting

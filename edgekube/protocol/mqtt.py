@@ -34,7 +34,7 @@ from edgekube.protocol.base import (
     TransportError,
 )
 from edgekube.protocol.delivery import MessageDelivery
-from edgekube.protocol.failover import Address, BrokerWatch
+from edgekube.protocol.failover import Address, BrokerWatch, probe
 from edgekube.protocol.mqtt_client import MAX_PACKET_BYTES, MqttClient
 from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import matches
@@ -65,6 +65,7 @@ The broker detects a dead client after 1.5 intervals, which is within two minute
 """
 METERED_SILENCE_SECONDS = 110
 """The time without a response after which TCP keep-alive closes a metered connection."""
+PROBE_TIMEOUT_SECONDS = 10.0
 DEFAULT_PORTS = {"mqtts": 8883, "mqtt": 1883}
 
 Handler = Callable[[Message], None]
@@ -215,6 +216,16 @@ class MqttTransport:
     def reconnect(self) -> None:
         """Close the connection and reconnect immediately."""
         self._reconnect_requested.set()
+
+    async def can_reconnect(self) -> bool:
+        """Return whether the broker in use also responds on a new connection."""
+        probes = [probe(address) for address in self._addresses if address[1] == self.connected_host]
+        try:
+            async with time_limit(PROBE_TIMEOUT_SECONDS):
+                await race(*(probes or map(probe, self._addresses)))
+        except TimeoutError:
+            return False
+        return True
 
     async def _connect(self, address: Address) -> Address | None:
         client = self._create_client(*address)

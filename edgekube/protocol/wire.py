@@ -66,6 +66,8 @@ class MessageKind(IntEnum):
     """The hub requests a complete metrics summary, because it lacks the base of a delta."""
     POD_STATUS_WANTED = 22
     """The hub requests the status of some pods again, even if it has not changed."""
+    PING = 23
+    """The hub checks that a node is still there. The node responds with the same kind of message."""
     DUPLICATE_AGENT = 30
     """The hub reports that two agents use this node's key, and names the epoch of the rejected one."""
     USED_SERVICES = 40
@@ -284,6 +286,10 @@ class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
 
 class StatsWanted(msgspec.Struct, array_like=True, frozen=True):
     """An empty message with which the server requests a node's complete metrics summary."""
+
+
+class Ping(msgspec.Struct, array_like=True, frozen=True):
+    """An empty message that a node must send back to the server."""
 
 
 class PodStatusWanted(msgspec.Struct, array_like=True, frozen=True):

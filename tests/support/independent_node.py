@@ -52,6 +52,7 @@ class Kind(IntEnum):
     REPLY = 13
     WRITTEN = 14
     POD_STATUS_WANTED = 22
+    PING = 23
     BUNDLE = 41
 
 
@@ -334,6 +335,8 @@ class IndependentNode:
                 reply = self._replies.pop(request_id, None)
                 if reply is not None and not reply.done():
                     reply.set_result((error, result))
+            case Kind.PING, _:
+                self._send(Kind.PING, [])
             case Kind.POD_STATUS_WANTED, [uids, *_]:
                 for uid in self._reports.keys() & set(uids):
                     self._reports[uid].repeat()

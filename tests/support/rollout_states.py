@@ -30,9 +30,11 @@ NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
 """A change for which pods must be recreated."""
 
 
-def node(name, *, ready=True, taints=(), **metadata):
+def node(name, *, ready=True, taints=(), boot_id="", **metadata):
+    required = [each.encode_name for each in msgspec.structs.fields(core_v1.NodeSystemInfo) if each.required]
     status = {
         "allocatable": ALLOCATABLE,
+        "nodeInfo": dict.fromkeys(required, "") | {"bootID": boot_id},
         "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
     }
     tree = {"metadata": {"name": name, **metadata}, "spec": {"taints": taints}, "status": status}
@@ -181,6 +183,7 @@ def observe(pods, *, nodes=None, policy=(), spec=(), status=(), age=0, interrupt
         "revision": "new",
         "stable_revision": "old",
         "previous_revision": "old",
+        "tested_revision": "old",
     }
     return ObservedRollout(
         workload=described,
@@ -193,6 +196,7 @@ def observe(pods, *, nodes=None, policy=(), spec=(), status=(), age=0, interrupt
         now=age,
         timestamp=TIME,
         refusal=refusal,
+        responded=frozenset(found),
     )
 
 

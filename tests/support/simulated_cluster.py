@@ -138,6 +138,7 @@ class Board:
         hooks = KubeletHooks(
             fence=FenceDependencies(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
             services_ready=self.services_ready,
+            reaches_server=link.requests.is_answered,
             is_in_sync=lambda: link.in_sync,
             offline_run=autonomy.offline_run,
             on_summary=autonomy.backlog.record_usage,
@@ -244,6 +245,8 @@ class Cluster:
             clock=self.clock,
             tick=now,
             is_connected=hub.presence.is_connected,
+            ping=hub.messenger.ping,
+            message_count=hub.sessions.message_count,
             pod_lease_age=hub.pod_leases.age,
             root_ca="a stand-in for the CA certificate",
         )

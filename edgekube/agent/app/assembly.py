@@ -176,6 +176,7 @@ async def build_agent(
         prepare_claimed=board_devices.prepare,
         agent_metrics=renewal.metrics,
         is_clock_trusted=time_sync.is_trusted,
+        reaches_server=partial(_reaches_server, link, transport),
         is_in_sync=lambda: link.in_sync,
         volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
         problems=problems,
@@ -304,6 +305,14 @@ def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     port = urlsplit(facts.brokers[0]).port
     configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *configured)))
+
+
+async def _reaches_server(link: NodeLink, transport: MqttTransport) -> bool:
+    """Return whether the server responds, and whether the node could connect to it again.
+
+    An open connection survives a broken resolver and many firewall rules, but only until the next boot.
+    """
+    return await link.requests.is_answered() and await transport.can_reconnect()
 
 
 def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:

@@ -292,6 +292,7 @@ class KubeletAssembly:
             boot_id=self._facts.boot_id,
             clock=self._clock,
             is_clock_trusted=self._hooks.is_clock_trusted,
+            reaches_server=self._hooks.reaches_server,
         )
 
     # The components that the pod workers share.

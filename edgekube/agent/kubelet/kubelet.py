@@ -5,7 +5,7 @@ when it starts again.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,8 @@ class KubeletHooks:
     """Returns the values of the `/metrics` page that the agent measures outside the kubelet, by name."""
     is_clock_trusted: Callable[[], bool] = lambda: True
     """Returns whether the wall clock is reliable enough to open the maintenance window of an update."""
+    reaches_server: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, result=True)
+    """Returns whether the server responds to a request. The trial of an update requires that."""
     is_in_sync: Callable[[], bool] = lambda: True
     """Returns whether the node is connected and has the server's newest objects."""
     volume_features: "Callable[[Freezer, BudgetMeter], VolumeFeatures] | None" = None

@@ -36,6 +36,7 @@ from edgekube.protocol.wire import (
     Envelope,
     MessageKind,
     Objects,
+    Ping,
     PodStatusWanted,
     Reply,
     SnapshotEnd,
@@ -272,6 +273,7 @@ class NodeLink:
         register(MessageKind.WRITTEN, Written, lambda _, body: self._sender.confirm(body))
         register(MessageKind.REPLY, Reply, lambda _, body: self.requests.answer(body))
         register(MessageKind.DUPLICATE_AGENT, DuplicateAgent, self._duplicate_agent_found)
+        register(MessageKind.PING, Ping, lambda _, _body: self._sender.answer_ping())
         register(MessageKind.STATS_WANTED, StatsWanted, lambda _, _body: self._sender.repeat_full_stats())
         register(
             MessageKind.POD_STATUS_WANTED,

@@ -23,6 +23,7 @@ from edgekube.protocol.wire import (
     Bundle,
     LocalVolumeReport,
     MessageKind,
+    Ping,
     Request,
     StatsReport,
     Written,
@@ -97,6 +98,10 @@ class ReportSender:
     def send_ack(self, ack: Ack) -> None:
         """Queue an acknowledgment of the messages that the agent has received from the server."""
         self.send("ack", MessageKind.ACK, body=ack, needs_confirmation=False)
+
+    def answer_ping(self) -> None:
+        """Queue the response to the server's PING."""
+        self.send("ping", MessageKind.PING, body=Ping(), needs_confirmation=False)
 
     def send_request(self, request: Request) -> None:
         """Queue a request for the server. Raise Disconnected if no MQTT broker is connected."""

@@ -115,6 +115,10 @@ class Requests:
             return False
         return True
 
+    async def is_answered(self) -> bool:
+        """Return whether the server replies to a request that has no effect."""
+        return await self.deliver(TIME_REQUEST)
+
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
         """Request access to the WireGuard tunnel, and the public keys of this node's peers.
 

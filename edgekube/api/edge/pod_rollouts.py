@@ -50,6 +50,8 @@ SWITCHED = "edgekube.io/Switched"
 """The condition in which a node reports a trial. Its status is True only with the reason Committed."""
 WAITING = "Waiting"
 TRIAL = "Trial"
+POSTPONED = "Postponed"
+"""The node has gone back because it could not reach the server during the trial, and will try again."""
 COMMITTED = "Committed"
 ROLLED_BACK = "RolledBack"
 """The `status.reason` of a successor that failed its trial, or the reason of `SWITCHED` for failed images."""
@@ -127,6 +129,8 @@ class Replacement(_Value, frozen=True, kw_only=True):
     """The `id` of the predecessor's `PodUpdate`."""
     ready_timeout_seconds: int
     min_ready_seconds: int
+    checks_connection: bool = False
+    """Whether the node must reach the server before and after the trial. It need not for a rollback."""
     overlap: bool = False
     """Whether the predecessor should keep running during the trial, if the node has room for both pods."""
 
@@ -142,6 +146,8 @@ class InPlaceUpdate(_Value, frozen=True, kw_only=True):
     """The `id` of the pod's `PodUpdate`, which stays on the pod during the trial."""
     ready_timeout_seconds: int
     min_ready_seconds: int
+    checks_connection: bool = False
+    """Whether the node must reach the server before and after the trial. It need not for a rollback."""
     previous_images: dict[str, str] = msgspec.field(default_factory=dict)
     """The images that the server restores, by container name.
 

@@ -11,6 +11,8 @@ from edgekube.lib.json_types import JsonObject
 POLICY_ANNOTATION = "edgekube.io/rollout-policy"
 """The annotation of a DaemonSet, Deployment or StatefulSet that names its RolloutPolicy."""
 MAX_NAME_LENGTH = 253
+CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", "NodeLost", "Stalled"})
+"""The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
 
 
 def rollout_name(workload_kind: str, workload_name: str) -> str:
@@ -31,13 +33,22 @@ def resume_patch(rollout: StagedRollout) -> JsonObject:
     status = rollout.status
     has_failed_nodes = any(node.state == "Failed" for node in status.nodes)
     retries = status.phase == "RolledBack" or (has_failed_nodes and not rollout.spec.paused)
-    attempt = {"attempt": status.attempt + 1} if retries else {}
+    attempt = {"attempt": status.attempt + 1, "promotedRevision": None} if retries else {}
     return {"spec": {"paused": None, "abortedRevision": None, **attempt}}
 
 
 def abort_patch(rollout: StagedRollout) -> JsonObject:
     """Return the patch that rolls an unfinished rollout back. It does not affect later revisions."""
     return {"spec": {"paused": None, "abortedRevision": rollout.status.revision}}
+
+
+def promote_patch(rollout: StagedRollout) -> JsonObject:
+    """Return the patch that skips the waves and the maintenance window of the current rollout.
+
+    It names the revision by its number, which changes if the same revision is rolled out again later.
+    """
+    status = rollout.status
+    return {"spec": {"paused": None, "promotedRevision": status.revisions[status.revision]}}
 
 
 def pin_patch(node: str, revision: str | None) -> JsonObject:

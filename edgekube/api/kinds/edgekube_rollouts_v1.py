@@ -44,7 +44,10 @@ class RolloutPolicySpec(_Value, frozen=True, kw_only=True):
     soak_seconds: int = 300
     """The time for which a wave's pods must stay ready before the next wave starts. The default is 300."""
     max_failures: int | str = 0
-    """The number or percentage of nodes that may fail without causing a rollback. The default is 0."""
+    """The number or percentage of nodes that may fail without causing a rollback. The default is 0.
+
+    A node that is offline or unhealthy after its update counts too, but it only makes the rollout wait.
+    """
     ready_timeout_seconds: int = 300
     """The time in which a new pod must become ready, or its node counts as failed. The default is 300."""
     min_ready_seconds: int = 10
@@ -77,6 +80,8 @@ class StagedRolloutSpec(_Value, frozen=True, kw_only=True):
     """Whether the rollout is paused. A paused rollout updates no further pods, but it can still roll back."""
     aborted_revision: str = ""
     """The rollout is rolled back if this is the revision that it rolls out."""
+    promoted_revision: int = 0
+    """The rollout skips its waves and its maintenance window if this is the number of its revision."""
     attempt: int = 0
     """A counter. Increase it to retry a rollout that was rolled back, or the nodes that have failed."""
     pins: dict[str, str] = msgspec.field(default_factory=dict)
@@ -108,7 +113,7 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     state: NodeState
     """Pending, Downloading, Waiting, Switching, Updated, Failed, Reverting, Offline or Pinned."""
     wave: str = ""
-    """The name of the node's wave. A pinned node has none."""
+    """The name of the node's wave. A node has none if it is pinned, or if the change does not affect it."""
     revision: str = ""
     """The revision that the node runs. If its pods differ, this is the one that is being replaced."""
     reason: str = ""
@@ -117,6 +122,10 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """A sentence that explains the state."""
     soaked: bool = False
     """Whether the new revision has stayed ready on this node for the policy's soakSeconds."""
+    proven: bool = False
+    """Whether it has stayed ready for another hour. The node's outage then no longer delays the rollout."""
+    fallback_revision: str = ""
+    """The last stable revision that worked on this node. The node returns to it after a failure."""
 
 
 class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
@@ -143,9 +152,11 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     stable_revision: str = ""
     """The latest revision whose rollout has completed. A rollback returns to it."""
     previous_revision: str = ""
-    """The revision that was stable when this rollout started. A node that has failed returns to it."""
-    withdrawn_revision: str = ""
-    """The latest revision that was rolled back or undone. Nodes leave it without waiting for a window."""
+    """The revision that was stable when this rollout started."""
+    tested_revision: str = ""
+    """The latest stable revision that has worked on any node. It is the first fallback of a new node."""
+    withdrawn_revisions: tuple[str, ...] = ()
+    """The revisions that were rolled back or undone. Nodes leave them without waiting for a window."""
     revisions: dict[str, int] = msgspec.field(default_factory=dict)
     """The number that kubectl rollout history shows for each revision."""
     attempt: int = 0

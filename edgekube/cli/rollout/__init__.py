@@ -16,6 +16,7 @@ SUBCOMMANDS = (
     Command("undo", "return a workload to an earlier revision", "rollout.control", aliases=("rollback",)),
     Command("pause", "stop a rollout from updating further pods", "rollout.control"),
     Command("resume", "continue a paused rollout, or retry one that has failed", "rollout.control"),
+    Command("promote", "skip the remaining waves and the maintenance window", "rollout.control"),
     Command("abort", "roll a staged rollout back without changing the workload", "rollout.control"),
     Command("pin", "keep a node on one revision of a workload", "rollout.control"),
     Command("unpin", "let a pinned node follow the rollouts again", "rollout.control"),
@@ -29,7 +30,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         A rollout starts whenever the pod template of a DaemonSet, Deployment or StatefulSet changes. It is
         staged in waves if the workload names a RolloutPolicy in the annotation `edgekube.io/rollout-policy`.
-        Only `abort`, `pin` and `unpin` require a policy.
+        Only `promote`, `abort`, `pin` and `unpin` require a policy.
         """,
         examples="""
         # Follow a rollout until it is complete or rolled back

@@ -82,6 +82,22 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
     add_workload(parser)
 
 
+def add_promote(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube rollout promote`."""
+    describe(
+        parser,
+        """
+        All nodes get the current revision now, as fast as the workload's maxUnavailable allows. The rollout
+        is still rolled back if too many nodes fail. The command ends a pause. Later changes use waves.
+        """,
+        examples="""
+        # Release an urgent fix, or an undo, to all nodes
+        edgekube rollout promote daemonset/sensor
+        """,
+    )
+    add_workload(parser)
+
+
 def add_abort(parser: argparse.ArgumentParser) -> None:
     """Describe `edgekube rollout abort`."""
     describe(
@@ -201,6 +217,19 @@ def run_resume(session: Session, options: argparse.Namespace) -> None:
         _patch(session, target.rollout, patch)
         outcome = "is retried" if "attempt" in patch["spec"] else "is resumed"
     print(f"The rollout of {target.name} {outcome}.")
+
+
+def run_promote(session: Session, options: argparse.Namespace) -> None:
+    """Skip the waves and the maintenance window of a rollout."""
+    target = find(session, options.workload)
+    rollout = _staged(target)
+    status = rollout.status
+    if status.phase == "RolledBack" or status.reason == "TooManyFailures":
+        raise UsageError(f"the rollout has failed. To retry it, run: edgekube rollout resume {target.name}")
+    if obstacle := rollout_obstacle(target.workload):
+        raise UsageError(f"cannot promote {target.name}. {obstacle}")
+    _patch(session, rollout, staged_rollouts.promote_patch(rollout))
+    print(f"Revision {status.revision} of {target.name} is released to all nodes.")
 
 
 def run_abort(session: Session, options: argparse.Namespace) -> None:

@@ -147,7 +147,9 @@ def run_history(session: Session, options: argparse.Namespace) -> None:
 def state_of(target: workloads.Target) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
     if target.rollout:
-        return target.rollout.status.phase, target.rollout.status.message
+        staged = target.rollout.status
+        has_failed_later = (staged.phase, staged.reason) == ("Complete", "TooManyFailures")
+        return "Failed" if has_failed_later else staged.phase, staged.message
     workload = target.workload
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."

@@ -175,6 +175,8 @@ class Leader:
             replace(
                 controller_options(options, secret, api.scheme),
                 is_connected=hub.presence.is_connected,
+                ping=hub.messenger.ping,
+                message_count=hub.sessions.message_count,
                 pod_lease_age=hub.pod_leases.age,
                 placement=self._scheduler.placement,
                 problems=objects.reported,

@@ -74,6 +74,10 @@ class ControllerOptions:
 
     A connected node counts as alive even if its Lease renewal is late.
     """
+    ping: Callable[[str], None] = field(default=lambda _node: None)
+    """Makes a node send a message, if its connection works."""
+    message_count: Callable[[str], int] = field(default=lambda _node: 0)
+    """Returns the number of messages that a node has sent."""
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
     """Returns the seconds since a node last renewed the lease of any pod with `when-offline: stop`."""
     placement: Callable[[], Awaitable[Placement]] = field(default=no_scheduler)

@@ -15,7 +15,7 @@ from edgekube.api.edge.pod_rollouts import (
     update_of,
 )
 from edgekube.api.edge.pushed_images import PushedImage
-from edgekube.api.edge.staged_rollouts import rollout_name
+from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
@@ -225,7 +225,9 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
         return None  # The problem of the pod has the exact cause.
     is_current = status.workload_generation == workload.owner.metadata.generation
     is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
-    is_blocked = status.phase == "Blocked" or status.reason == "PolicyNotFound"
+    is_blocked = status.phase == "Blocked" or (
+        status.phase == "Complete" and status.reason in CATCH_UP_OBSTACLES
+    )
     if not is_current or is_aborted or not (is_blocked or status.phase == "RolledBack"):
         return None
     return Problem(

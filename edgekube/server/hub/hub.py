@@ -31,6 +31,7 @@ from edgekube.protocol.wire import (
     MessageKind,
     MirrorPod,
     NodeStatusReport,
+    Ping,
     PodStatusReport,
     PodTerminated,
     Request,
@@ -225,6 +226,7 @@ class Hub:
         register(MessageKind.USED_SERVICES, UsedServices, resync.used_services_received)
         register(MessageKind.ACK, Ack, resync.ack_received)
         register(MessageKind.DISCONNECT, None, lambda node, _, _body: self.presence.agent_stopped(node))
+        register(MessageKind.PING, Ping, lambda _node, _, _body: None)
         register(MessageKind.REQUEST, Request, request_server.request_received)
         register(MessageKind.STATS, StatsReport, self.summaries.report_received)
         register(MessageKind.STATS_DELTA, StatsDelta, self.summaries.delta_received)

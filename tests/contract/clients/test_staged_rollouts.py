@@ -138,6 +138,8 @@ async def test_command_shows_and_controls_a_rollout(cluster, command):
     assert "was aborted" in await command("status ds/app --watch", code=1)
     with pytest.raises(EdgekubeError, match="version that was rolled back"):
         await command("restart ds/app")
+    with pytest.raises(EdgekubeError, match="has failed"):
+        await command("promote ds/app")
     assert "retried" in await command("resume ds/app")
     assert "Progressing: " in await command("status ds/app -w=false")
     assert "daemonset/default/app careful Progressing" in await command("list")
@@ -151,6 +153,8 @@ async def test_command_shows_and_controls_a_rollout(cluster, command):
     with pytest.raises(EdgekubeError, match='pinned node "pi-1" not found'):
         await command("unpin ds/app pi-1")
 
+    await command("promote ds/app")
+    assert "pi-1 rest Downloading" in await command("status ds/app -w=false")
     await command("restart ds/app")
     assert "revision 1." in await command("undo ds/app")
     assert "Images: app:1" in await command("status ds/app")

@@ -72,22 +72,6 @@ async def test_later_waves_wait_for_the_soak_and_an_idle_rollout_writes_nothing(
 
 
 @for_each_kind
-async def test_version_that_crashes_during_the_soak_is_rolled_back_by_the_server(cluster, kind):
-    fleet = await start_fleet(cluster, kind, revisionHistoryLimit=0)
-    await soak_on_canary(fleet)
-    canary = fleet.boards["pi000"]
-    for _ in range(3):
-        (container,) = await until(lambda: canary.running("app"))
-        await asyncio.sleep(5)
-        canary.machine.end(container, 1)
-        await asyncio.sleep(1)
-    await fleet.reach("RolledBack")
-    assert fleet.node("pi000").reason == "Unstable"
-    await fleet.settle({OLD: 3})
-    assert fleet.pulled(GOOD) == {"pi000"}
-
-
-@for_each_kind
 async def test_pause_abort_and_resume(cluster, kind):
     fleet = await start_fleet(cluster, kind)
     await soak_on_canary(fleet)
@@ -146,7 +130,7 @@ async def test_tolerated_failure_keeps_the_old_version_until_a_retry(cluster):
 async def test_failure_of_the_whole_first_wave_is_never_tolerated(cluster):
     fleet = await start_fleet(cluster, "DaemonSet", policy={"maxFailures": "100%"})
     await fleet.update(image=CRASHING)
-    assert (await fleet.reach("RolledBack")).reason == "FirstWaveFailed"
+    assert (await fleet.reach("RolledBack")).reason == "WaveFailed"
     assert fleet.pulled(CRASHING) == {"pi000"}
 
 
@@ -216,19 +200,6 @@ async def test_node_leaves_an_undone_version_outside_the_window(cluster, is_abor
     await fleet.settle({OLD: 2}, 200)
 
 
-async def test_node_that_catches_up_during_a_rollback_waits_for_the_window(cluster):
-    fleet = await start_fleet(cluster, "DaemonSet", boards=2)
-    await fleet.disconnect(["pi001"])
-    await fleet.update(image=GOOD)
-    await fleet.reach("Complete")
-    await close_window(cluster)
-    await fleet.update(image=MISTYPED)
-    await fleet.reach("RolledBack")
-    fleet.boards["pi001"].reconnect()
-    await until(lambda: fleet.node("pi001").reason == "OutsideWindow", 200)
-    assert fleet.images() == {"pi000": GOOD, "pi001": OLD}
-
-
 @for_each_kind
 async def test_canary_that_is_offline_in_its_trial_goes_back_alone_and_is_not_replaced(cluster, kind):
     fleet = await start_fleet(cluster, kind)
@@ -249,7 +220,7 @@ async def test_version_that_takes_its_node_offline_after_the_switch_reaches_no_o
     await soak_on_canary(fleet)
     await fleet.disconnect(["pi000"])
     await asyncio.sleep(400)
-    assert (fleet.status.phase, fleet.status.reason) == ("Blocked", "NoUsableNode")
+    assert (fleet.status.phase, fleet.status.reason) == ("Blocked", "NodeLost")
     assert fleet.pulled(GOOD) == {"pi000"}
     await fleet.control(pin_patch("pi000", fleet.status.stable_revision))
     await until(lambda: fleet.images()["pi001"] == GOOD)

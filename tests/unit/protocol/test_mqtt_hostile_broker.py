@@ -58,6 +58,15 @@ async def test_mqtt_client_disconnects_from_a_broker_that_is_silent_or_sends_ove
             await cancel_and_wait(task)
 
 
+async def test_client_detects_that_it_could_not_connect_again(monkeypatch):
+    async with await asyncio.start_server(lambda _reader, writer: writer.close(), "127.0.0.1", 0) as broker:
+        url = f"mqtt://127.0.0.1:{broker.sockets[0].getsockname()[1]}"
+        transport = MqttTransport(TransportOptions(brokers=(url,), client_id="a"))
+        assert await transport.can_reconnect()
+    monkeypatch.setattr("edgekube.protocol.mqtt.PROBE_TIMEOUT_SECONDS", 0.05)
+    assert not await transport.can_reconnect()
+
+
 async def test_dashboard_publisher_tracks_a_limited_number_of_node_names_from_retained_mqtt_messages():
     publisher = RetainedPublisher(
         MemoryTransport(MemoryBroker(), client_id="a"),

@@ -5,8 +5,8 @@ defined in `edgekube.api.edge.pod_rollouts`. The kubelet imports this package wh
 annotation.
 
 `manager` follows the annotated pods. It starts a `download` for each announced update, and a *switch* for
-each pod that is to run a new version. `switch` and `trial` observe a switch, `plan` decides how it proceeds,
-and `records` saves these decisions, so that they survive a power cut.
+each pod that is to run a new version. `switch`, `trial` and `connection` observe a switch, `plan` decides how
+it proceeds, and `records` saves these decisions, so that they survive a power cut.
 
 Start with `plan`, and then read `manager`.
 """

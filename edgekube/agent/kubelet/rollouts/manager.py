@@ -5,8 +5,9 @@ new pod worker runs, so the wrong version of a pod never starts, not even direct
 """
 
 import asyncio
+import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from edgekube.agent.kubelet.images.manager import NodeImages
 from edgekube.agent.kubelet.pod.state import TerminationReason, UpdateState
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.rollouts import switch
+from edgekube.agent.kubelet.rollouts.connection import ConnectionChecks
 from edgekube.agent.kubelet.rollouts.download import (
     DownloadRequest,
     ImageDownload,
@@ -34,6 +36,7 @@ from edgekube.agent.kubelet.rollouts.plan import (
     ObservedSwitch,
     SwitchRecord,
     Trial,
+    connection_obstacle,
     effective_phase,
     plan,
     plan_holds,
@@ -47,6 +50,7 @@ from edgekube.api.edge.pod_rollouts import (
     DOWNLOAD_CAUSE,
     DOWNLOADED,
     OUTSIDE_WINDOW,
+    POSTPONED,
     ROLLED_BACK,
     SWITCHED,
     TRIAL,
@@ -88,6 +92,8 @@ class _AnnotatedPod:
     meter: TrialMeter = field(default_factory=TrialMeter)
     phase: str = ""
     """The phase of the switch that was last acted on."""
+    ran_at: float = -math.inf
+    """The monotonic time at which the new version was last on trial."""
 
 
 @dataclass(slots=True)
@@ -110,6 +116,7 @@ class PodRollouts:
         file: The file that stores the state of all switches.
         workers: A live view of the kubelet's pod workers, by pod UID.
         is_clock_trusted: Returns whether the wall clock is reliable enough to open a maintenance window.
+        reaches_server: Returns whether the server responds to a request.
     """
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
@@ -126,6 +133,7 @@ class PodRollouts:
         boot_id: str,
         clock: Clock,
         is_clock_trusted: Callable[[], bool],
+        reaches_server: Callable[[], Awaitable[bool]],
     ) -> None:
         self._records = SwitchRecords(file)
         self._cache = cache
@@ -142,6 +150,7 @@ class PodRollouts:
         self._downloads: dict[tuple[str, DownloadRequest], ImageDownload] = {}
         self._download_loops = LoopSet[tuple[str, DownloadRequest]]()
         self._wake = asyncio.Event()
+        self._connection = ConnectionChecks(reaches_server, self.wake)
 
     def pod_changed(self, worker: PodWorker) -> None:
         """Act on a new version of a pod. Call this as soon as its worker has received the version."""
@@ -193,7 +202,9 @@ class PodRollouts:
     async def run(self) -> None:
         """Advance all updates and save their state, until the task is canceled."""
         await supervise(
-            Component("downloads", self._download_loops.run), Component("switches", self._keep_in_sync)
+            Component("downloads", self._download_loops.run),
+            Component("switches", self._keep_in_sync),
+            Component("connection-checks", self._connection.run),
         )
 
     async def _keep_in_sync(self) -> None:
@@ -340,12 +351,13 @@ class PodRollouts:
             record, report = self._advance(entry, record, demands, predecessor=predecessor)
         else:
             report = switch.describe(record, self._phase_of(uid, record), obstacle="", write_error="")
-        phase = report.reason
+        phase = WAITING if report.reason == POSTPONED else report.reason
         if phase == ROLLED_BACK:
             worker.terminate(TerminationReason(reason=ROLLED_BACK, message=record.failure))
         if predecessor is not None:
             new = switch.activity_of(worker)
-            holds = plan_holds(phase, old=old, new=new, overlaps=record.overlaps and phase != WAITING)
+            overlaps = record.overlaps and (phase != WAITING or old.is_wanted)
+            holds = plan_holds(phase, old=old, new=new, overlaps=overlaps)
             demands.held.update(
                 each for each, is_held in ((request.uid, holds.old), (uid, holds.new)) if is_held
             )
@@ -390,6 +402,7 @@ class PodRollouts:
         infos = self._containers.of_pod(uid)
         obstacle = ""
         trial = Trial()
+        now = asyncio.get_running_loop().time()
         phase = self._phase_of(uid, record)
         if phase == WAITING:
             # The conditions for a trial must still hold when a delayed write finally succeeds.
@@ -397,7 +410,14 @@ class PodRollouts:
             obstacle, image_ids = self._prepare(entry, request, demands, predecessor=predecessor)
             record = replace(record, phase=WAITING, image_ids=record.image_ids | image_ids)
         elif record.phase == TRIAL:
-            trial = entry.meter.measure(worker, entry.pod, infos=infos, now=asyncio.get_running_loop().time())
+            trial = entry.meter.measure(worker, entry.pod, infos=infos, now=now)
+            entry.ran_at = now
+            demands.check_within(TRIAL_CHECK_SECONDS)
+        connection = None
+        is_undecided = record.phase in {WAITING, TRIAL}
+        if request.checks_connection and is_undecided and (record.awaits_connection or not obstacle):
+            is_due = trial.ready_seconds is not None and trial.ready_seconds >= request.min_ready_seconds
+            connection = self._connection.observe(now, is_urgent=is_due)
             demands.check_within(TRIAL_CHECK_SECONDS)
         termination = worker.state.termination
         observed = ObservedSwitch(
@@ -408,10 +428,13 @@ class PodRollouts:
             may_overlap=phase == WAITING and not obstacle and self._may_overlap(entry),
             has_started=switch.has_started(entry.pod, record, infos=infos),
             trial=trial,
+            connection=connection,
+            stopped_seconds=now - entry.ran_at - grace_of(entry.pod),
             termination=termination.message if termination and termination.reason == ROLLED_BACK else "",
             unready_cause=unready_cause(worker.state.status),
         )
         record = self._records.current[uid] = plan(record, observed)
+        obstacle = obstacle or connection_obstacle(record, connection)
         report = switch.describe(
             record, self._phase_of(uid, record), obstacle=obstacle, write_error=self._records.write_error
         )
@@ -423,6 +446,8 @@ class PodRollouts:
     def _record_phase(self, pod: core_v1.Pod, report: switch.SwitchReport) -> None:
         if report.reason == TRIAL:
             self._events.pod_event(pod, "UpdateTrialStarted", report.message)
+        elif report.reason == POSTPONED:
+            self._events.pod_event(pod, "UpdatePostponed", report.message, warning=True)
         elif report.reason == COMMITTED:
             self._events.pod_event(pod, "UpdateCommitted", report.message)
         elif report.reason == ROLLED_BACK:

@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.rollouts.plan import PodActivity, SwitchRecord
 from edgekube.agent.kubelet.rollouts.trial import newest_containers, outdated_containers
 from edgekube.api.edge.pod_rollouts import (
     COMMITTED,
+    POSTPONED,
     ROLLED_BACK,
     TRIAL,
     WAITING,
@@ -107,4 +108,5 @@ def describe(record: SwitchRecord, phase: str, *, obstacle: str, write_error: st
         COMMITTED: "The new version has passed its trial.",
         ROLLED_BACK: record.failure,
     }
-    return SwitchReport(phase, messages[phase][:MAX_MESSAGE_LENGTH])
+    reason = POSTPONED if phase == WAITING and record.disconnections else phase
+    return SwitchReport(reason, messages[phase][:MAX_MESSAGE_LENGTH])

@@ -37,6 +37,7 @@ def staged_rollout(tree: JsonObject, errors: FieldErrors) -> None:
     """Validate the requests in a StagedRollout."""
     spec = tree.get("spec", {})
     errors.at_least(spec, "attempt", "spec")
+    errors.at_least(spec, "promotedRevision", "spec")
     errors.well_formed(spec, "spec", abortedRevision=names.subdomain)
     for node, revision in spec.get("pins", {}).items():
         errors.each("spec.pins", node, names.subdomain(node))

@@ -5,8 +5,9 @@ as a `workload.Workload` and passes it to `reconciler.RolloutReconciler` before 
 Only one task therefore changes a workload's pods at a time.
 
 - If the workload names a RolloutPolicy, `plan` decides which revision each node must run. It uses `members`
-  to find the failed and offline nodes, `waves` to group them, and `steps` to move each pod toward its
-  revision. `progress` and `summary` compute the StagedRollout's status, which is the only durable state.
+  to find the failed and offline nodes, `budget` to weigh them, `waves` to group the nodes, and `steps` to
+  move each pod toward its revision. `health` and `pings` collect the evidence.
+  `progress` and `summary` compute the StagedRollout's status, which is the only durable state.
 - Otherwise, `download_first` only delays the update of pods until their images are there.
 
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.

@@ -10,11 +10,15 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
+from edgekube.api.edge.pod_rollouts import COMMITTED
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active, ready_since
-from edgekube.server.controllers.rollouts.workload import Workload, intended_node
+from edgekube.server.controllers.rollouts.workload import Workload, intended_node, trial_states
+
+EXCUSE_SECONDS = 120.0
+"""The time after a node's boot, or after a canceled trial, in which a pod is expected to restart."""
 
 
 class PodHealth(NamedTuple):
@@ -27,6 +31,15 @@ class PodHealth(NamedTuple):
     restarts: int = 0
     interruptions: int = 0
     """The number of restarts and losses of readiness since the pod last stayed ready for a whole soak."""
+    boot_id: str = ""
+    excused_until: float = 0.0
+    trial: str = ""
+    """The state of the trial in which the node switches to or from this pod, and judges it by itself."""
+    is_crash_looping: bool = False
+    has_lost_readiness: bool = False
+    """Whether the pod is not ready although it was ready before, and no boot explains that."""
+    crashed_at: float | None = None
+    """When a container first restarted after the pod had been ready, if no boot explains that."""
 
 
 def observe_health(
@@ -48,27 +61,59 @@ def observe_health(
         now: The monotonic time.
     """
     found = {}
+    trials = trial_states(workload)
     for pod in workload.pods:
-        before = known.get(pod.metadata.uid)
-        if is_active(pod) or (before is not None and pod.status.phase in TERMINAL_PHASES):
-            node = nodes.get(intended_node(pod))
-            statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
-            current = PodHealth(
-                revision=workload.revision_of(pod),
-                is_online=node is not None and is_node_ready(node) and not is_marked_not_ready(pod),
-                is_ready=ready_since(pod) is not None,
-                since=now,
-                restarts=sum(status.restart_count for status in statuses),
-            )
-            found[pod.metadata.uid] = _continued(before, current, soak_seconds=soak_seconds)
+        uid = pod.metadata.uid
+        before = known.get(uid)
+        if not (is_active(pod) or (before is not None and pod.status.phase in TERMINAL_PHASES)):
+            continue
+        node = nodes.get(intended_node(pod))
+        statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+        waiting = {each.state.waiting.reason for each in statuses if each.state and each.state.waiting}
+        boot_id = node.status.node_info.boot_id if node and node.status.node_info else ""
+        # A pod that already has a status was there before the server started, perhaps after a power cut.
+        may_have_booted = before.boot_id not in {"", boot_id} if before else bool(statuses)
+        current = PodHealth(
+            revision=workload.revision_of(pod),
+            is_online=node is not None and is_node_ready(node) and not is_marked_not_ready(pod),
+            is_ready=ready_since(pod) is not None,
+            since=now,
+            restarts=sum(status.restart_count for status in statuses),
+            boot_id=boot_id,
+            excused_until=now + EXCUSE_SECONDS
+            if may_have_booted
+            else before.excused_until
+            if before
+            else now,
+            trial=trials.get(uid, ""),
+            is_crash_looping="CrashLoopBackOff" in waiting,
+        )
+        found[uid] = _continued(before, current, soak_seconds=soak_seconds) if before else current
     return found
 
 
-def _continued(before: PodHealth | None, current: PodHealth, *, soak_seconds: int) -> PodHealth:
-    if before is None or (before.revision, before.is_online) != (current.revision, current.is_online):
+def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:
+    """Add what an earlier observation of a pod shows to the current one."""
+    now = current.since
+    if (before.is_online, before.boot_id) != (current.is_online, current.boot_id):
         return current
-    if before.is_ready and (not current.is_ready or current.restarts > before.restarts):
-        has_soaked = current.since - before.since >= soak_seconds
-        return current._replace(interruptions=1 if has_soaked else before.interruptions + 1)
-    since = before.since if before.is_ready == current.is_ready else current.since
-    return current._replace(since=since, interruptions=before.interruptions)
+    has_restarted = current.restarts > before.restarts
+    is_interrupted = before.is_ready and (has_restarted or not current.is_ready)
+    since = before.since if before.is_ready == current.is_ready and not is_interrupted else now
+    if before.trial or current.trial:
+        # A commit is a fresh report from the node, so an earlier boot explains nothing after it.
+        excused_until = now if before.trial == COMMITTED else now + EXCUSE_SECONDS
+        return current._replace(since=since if current.is_ready else now, excused_until=excused_until)
+    if before.revision != current.revision:
+        return current
+    interruptions = before.interruptions
+    if is_interrupted:
+        interruptions = 1 if now - before.since >= soak_seconds else interruptions + 1
+    has_worked = before.has_lost_readiness or (before.is_ready and now >= current.excused_until)
+    is_first_crash = has_worked and has_restarted and before.crashed_at is None
+    return current._replace(
+        since=since,
+        interruptions=interruptions,
+        has_lost_readiness=has_worked and not current.is_ready,
+        crashed_at=now if is_first_crash else before.crashed_at,
+    )

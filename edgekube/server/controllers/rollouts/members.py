@@ -1,4 +1,4 @@
-"""Finds the nodes that take part in a staged rollout, and those that have failed or are offline.
+"""Finds the nodes that take part in a staged rollout, and collects the evidence that each of them provides.
 
 The functions in this module do no I/O.
 """
@@ -23,6 +23,7 @@ from edgekube.server.controllers.rollouts.steps import (
 )
 from edgekube.server.controllers.rollouts.workload import (
     Replica,
+    Trial,
     Workload,
     update_id,
     without_successors,
@@ -41,7 +42,8 @@ class Obstacle(NamedTuple):
     message: str
 
 
-_LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
+UNHEALTHY = "Unhealthy"
+LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,14 +52,28 @@ class Member:
 
     node: core_v1.Node
     replicas: Sequence[Replica]
-    before: NodeProgress | None
+    before: NodeProgress
     """The node's entry in the stored status."""
     pin: str
+    fallback: str
+    """The last stable revision that has worked on the node, or "" if none has worked anywhere."""
+    is_unaffected: bool
+    """Whether the unfinished rollout changes nothing on this node, so that the node cannot test it."""
+    is_testing: bool
+    """Whether the new revision has yet to prove itself on this node, in a wave or while catching up."""
     failure: Obstacle | None
+    doubt: Obstacle | None
+    """The reason why the new revision may have harmed the node, although that is not certain yet."""
     outage: Obstacle | None
     """The reason why the node cannot be updated now."""
     has_started: bool
     """Whether the node runs the new revision, is switching to it, or has failed to."""
+    ready_seconds: float | None
+    """How long all pods of the node have been ready with the new revision, or None if they are not."""
+
+    def is_ready_for(self, seconds: float) -> bool:
+        """Return whether the new revision works on the node, and has done so for at least `seconds`."""
+        return self.ready_seconds is not None and self.ready_seconds >= seconds
 
 
 def members_of(
@@ -67,97 +83,186 @@ def members_of(
     status: StagedRolloutStatus,
     owed: Mapping[str, str],
 ) -> dict[str, Member]:
-    """Return the nodes that take part in the rollout, sorted by name."""
+    """Return the nodes that take part in the rollout, sorted by name.
+
+    A node that has failed or is lost remains a member even if its pods have been evicted since.
+    """
     workload = observed.workload
-    pins = observed.rollout.spec.pins
     by_node = defaultdict(list)
     for replica in replicas:
         by_node[replica.node].append(replica)
     before = {node.name: node for node in status.nodes}
-    failures = _failures(observed, replicas, status=status)
+    terminated = _terminated_pods(observed, status.revision)
     owed_nodes = set(owed.values())
     hosts = by_node.keys() | owed_nodes if workload.daemon_nodes is None else workload.daemon_nodes.keys()
-    rollout_id = update_id(status.revision, status.attempt)
-    lost = _lost_nodes(observed, status)
     members = {}
-    for name in sorted(observed.nodes.keys() & {*hosts, *failures, *lost}):
-        has_new_revision = any(
-            replica.revision == status.revision or (replica.trial and replica.trial.id == rollout_id)
-            for replica in by_node[name]
+    for name in sorted(observed.nodes.keys() & {*hosts, *before, *by_node, *terminated}):
+        member = _member(
+            observed,
+            by_node[name],
+            status=status,
+            before=before.get(name) or NodeProgress(name=name, state="Pending"),
+            termination=terminated.get(name),
+            is_recreating=name in owed_nodes and name in before and before[name].state != "Reverting",
         )
-        members[name] = Member(
-            node=observed.nodes[name],
-            replicas=by_node[name],
-            before=before.get(name),
-            pin=pins.get(name, ""),
-            failure=None if name in pins else failures.get(name),
-            outage=_LOST if name in lost else _outage(workload, observed.nodes[name], replicas=by_node[name]),
-            has_started=has_new_revision
-            or name in failures
-            or name in lost
-            or (name in owed_nodes and name in before),
-        )
+        if name in hosts or member.failure or member.doubt:
+            members[name] = member
     return members
 
 
-def _lost_nodes(observed: ObservedRollout, status: StagedRolloutStatus) -> set[str]:
-    """Return the offline nodes that may run the new revision, even if their pods have been evicted since.
+def _member(
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    status: StagedRolloutStatus,
+    before: NodeProgress,
+    termination: Obstacle | None,
+    is_recreating: bool,
+) -> Member:
+    name = before.name
+    workload = observed.workload
+    pin = observed.rollout.spec.pins.get(name, "")
+    fallback = _fallback(observed, replicas, status=status, before=before)
+    is_unaffected = is_in_progress(status) and (
+        fallback == status.revision or workload.is_same_on(name, status.stable_revision, status.revision)
+    )
+    is_catching_up = status.phase == "Complete" and fallback not in {"", status.revision}
+    is_testing = not (pin or is_unaffected) and (is_in_progress(status) or is_catching_up)
+    rollout_id = update_id(status.revision, status.attempt)
+    trials = [each.trial for each in replicas if each.trial and each.trial.id == rollout_id]
+    updated = [each.pod for each in replicas if each.revision == status.revision and not each.is_on_trial]
 
-    They keep their places in their waves, because the revision may be what has disconnected them.
-    """
-    if not is_in_progress(status):
-        return set()
-    started = {
-        node.name
-        for node in status.nodes
-        if (node.state == "Switching" and node.reason != "Canceling")
-        or node.revision == status.revision
-        or node.reason == _LOST.reason
-    }
-    return {name for name in started & observed.nodes.keys() if not is_node_ready(observed.nodes[name])}
+    # A failure stays until the next attempt.
+    failures = [Obstacle(before.reason, before.message) if before.state == "Failed" else None]
+    failures += [_reported_failure(replica, rollout_id) for replica in replicas]
+    if is_testing:
+        failures += [termination, *(_pod_failure(observed, pod, before=before) for pod in updated)]
+    failure = None if pin else next(filter(None, failures), None)
+
+    is_offline = _is_offline(observed.nodes[name], replicas)
+    has_switched = (
+        is_recreating
+        or bool(trials)
+        or any(replica.revision == status.revision for replica in replicas)
+        or (is_offline and is_testing and _had_switched(before, status.revision))
+    )
+    doubt = None
+    if is_testing and has_switched and failure is None:
+        lost = None if before.proven else LOST
+        doubt = lost if is_offline else _doubt(observed, updated, trials=trials, before=before)
+    works = not (is_offline or failure or doubt) and len(updated) == len(replicas)
+    return Member(
+        node=observed.nodes[name],
+        replicas=replicas,
+        before=before,
+        pin=pin,
+        fallback=fallback,
+        is_unaffected=is_unaffected,
+        is_testing=is_testing,
+        failure=failure,
+        doubt=doubt,
+        outage=LOST if doubt == LOST else _outage(workload, observed.nodes[name], replicas=replicas),
+        has_started=has_switched or failure is not None,
+        ready_seconds=(
+            min(map(observed.age, updated), default=None)
+            if works and all(map(observed.is_ready, updated))
+            else None
+        ),
+    )
 
 
-def _failures(
-    observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
-) -> dict[str, Obstacle]:
-    """Return the nodes on which the new revision has failed. A failure stays until the next attempt."""
+def _fallback(
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    status: StagedRolloutStatus,
+    before: NodeProgress,
+) -> str:
+    """Return the last stable or pinned revision that has worked on a node."""
+    stable = status.stable_revision
+    usable = status.revisions.keys() - set(status.withdrawn_revisions)
+    known = next((each for each in (before.fallback_revision, status.tested_revision) if each in usable), "")
+    working = {replica.revision for replica in replicas if observed.is_ready(replica.pod)}
+    pin = observed.rollout.spec.pins.get(before.name, "")
+    if pin in working & usable and pin != status.revision:
+        return pin
+    if known and observed.workload.is_same_on(before.name, known, stable):
+        return stable
+    # Being ready is not enough for a node that catches up, because it may have to go back during its soak.
+    has_worked = before.soaked if known and stable == status.revision else stable in working
+    return stable if has_worked else known
+
+
+def _had_switched(before: NodeProgress, revision: str) -> bool:
+    return (
+        (before.state == "Switching" and before.reason != "Canceling")
+        or before.revision == revision
+        or before.reason == LOST.reason
+    )
+
+
+def _doubt(
+    observed: ObservedRollout,
+    updated: Sequence[core_v1.Pod],
+    *,
+    trials: Sequence[Trial],
+    before: NodeProgress,
+) -> Obstacle | None:
+    """Return the sign of trouble on an online node that has switched, but has not failed yet."""
+    for trial in trials:
+        if trial.state == pod_rollouts.POSTPONED:
+            return Obstacle(trial.state, node_message(trial.message, trial.id))
+    for pod in updated:
+        health = observed.health[pod.metadata.uid]
+        if not health.is_ready and (before.soaked or health.restarts or health.interruptions):
+            return Obstacle(UNHEALTHY, f"Pod {pod.metadata.name} is not ready.")
+        if health.crashed_at is not None and not before.proven:
+            return Obstacle(UNHEALTHY, f"A container of pod {pod.metadata.name} has restarted.")
+    return None
+
+
+def _terminated_pods(observed: ObservedRollout, revision: str) -> dict[str, Obstacle]:
+    """Return a failure for each node that has rejected or evicted a pod of `revision`."""
     found = {}
-    for replica in replicas:
-        if failure := _failure(observed, replica, status=status):
-            found[replica.node] = failure
-    for pod in without_successors(observed.workload.pods) if is_in_progress(status) else ():
+    for pod in without_successors(observed.workload.pods):
         health = observed.health.get(pod.metadata.uid)
         has_terminated = pod.status.phase in TERMINAL_PHASES and pod.status.reason not in _NODE_EVENTS
-        if health is not None and health.revision == status.revision and has_terminated:
+        if health is not None and health.revision == revision and has_terminated:
             message = node_message(f"Pod {pod.metadata.name} has failed: {pod.status.message}")
             found[pod.spec.node_name] = Obstacle("PodFailed", message)
-    recorded = (node for node in status.nodes if node.state == "Failed")
-    return found | {node.name: Obstacle(node.reason, node.message) for node in recorded}
+    return found
 
 
-def _failure(observed: ObservedRollout, replica: Replica, *, status: StagedRolloutStatus) -> Obstacle | None:
-    pod = replica.pod
-    rollout_id = update_id(status.revision, status.attempt)
+def _reported_failure(replica: Replica, rollout_id: str) -> Obstacle | None:
+    """Return the failure of a download or a trial."""
     trial = replica.trial
     if trial is not None and (trial.id, trial.state) == (rollout_id, pod_rollouts.ROLLED_BACK):
         return Obstacle(trial.state, node_message(trial.message, rollout_id))
-    update = pod_rollouts.update_of(pod)
-    condition = pod_rollouts.update_condition(pod)
+    update = pod_rollouts.update_of(replica.pod)
+    condition = pod_rollouts.update_condition(replica.pod)
     if update and update.id == rollout_id and condition and condition.reason == pod_rollouts.DOWNLOAD_FAILED:
         return Obstacle(condition.reason, node_message(condition.message, rollout_id))
-    if replica.revision != status.revision or trial is not None or not is_in_progress(status):
-        return None
+    return None
+
+
+def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodeProgress) -> Obstacle | None:
+    """Return the failure of an updated pod that has passed its trial, or that had none."""
     name = pod.metadata.name
-    if observed.is_overdue(pod):
-        seconds = observed.rules.ready_timeout_seconds
-        return Obstacle("NotReady", f"Pod {name} was not ready for {seconds} seconds.")
+    if observed.has_crashed(pod) and not before.proven:
+        return Obstacle("Crashed", f"A container of pod {name} exited after the pod had become ready.")
+    if observed.is_down(pod):
+        return Obstacle("NotReady", f"Pod {name} was not ready for {observed.age(pod):.0f} seconds.")
     if observed.health[pod.metadata.uid].interruptions >= MAX_INTERRUPTIONS:
         return Obstacle("Unstable", f"Pod {name} restarted or lost its readiness {MAX_INTERRUPTIONS} times.")
     return None
 
 
+def _is_offline(node: core_v1.Node, replicas: Sequence[Replica]) -> bool:
+    return not is_node_ready(node) or any(is_marked_not_ready(replica.pod) for replica in replicas)
+
+
 def _outage(workload: Workload, node: core_v1.Node, *, replicas: Sequence[Replica]) -> Obstacle | None:
-    if not is_node_ready(node) or any(is_marked_not_ready(replica.pod) for replica in replicas):
+    if _is_offline(node, replicas):
         return Obstacle("NodeOffline", "The node is offline or not ready. It catches up when it returns.")
     if workload.daemon_nodes is not None and not workload.daemon_nodes.get(node.metadata.name, True):
         return Obstacle("NodeTainted", "The node has a NoSchedule taint that the pod does not tolerate.")

@@ -17,6 +17,15 @@ from edgekube.server.controllers.rollouts.workload import (
     Workload,
 )
 
+DOWN_SECONDS = 30.0
+"""The time after which a pod that has lost its readiness, or that keeps crashing, counts as down."""
+CRASH_CONFIRMATION_SECONDS = 10.0
+"""The time in which a node may still report the boot or the shutdown that explains a restart."""
+PROOF_SECONDS = 3600.0
+"""The time after the soak from which an outage or a single crash is no longer attributed to the update."""
+WITNESS_SECONDS = 60.0
+"""How long a node that has passed its soak must be ready again, until it counts as a success of its wave."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedRollout:
@@ -33,6 +42,10 @@ class ObservedRollout:
     timestamp: str
     refusal: str = ""
     """The error with which the API server rejects the workload's new pods, or ""."""
+    responded: frozenset[str] = frozenset()
+    """The nodes that have responded to the pings that the previous plan required."""
+    idle_seconds: float = 0.0
+    """The time since the state of a node that is being updated last changed."""
 
     @property
     def rules(self) -> RolloutPolicySpec:
@@ -43,6 +56,17 @@ class ObservedRollout:
     def min_ready_seconds(self) -> int:
         """The time for which a new pod must stay ready before its update is finished."""
         return max(self.rules.min_ready_seconds, self.workload.owner.spec.min_ready_seconds or 0)
+
+    @property
+    def soak_seconds(self) -> int:
+        """The time for which a node's new pods must stay ready until the node counts as a success."""
+        return max(self.rules.soak_seconds, self.min_ready_seconds)
+
+    @property
+    def is_promoted(self) -> bool:
+        """Whether the owner has requested that the current revision skip the waves and the window."""
+        number = self.rollout.spec.promoted_revision
+        return bool(number) and number == self.workload.revisions.get(self.workload.revision)
 
     def age(self, pod: core_v1.Pod) -> float:
         """Return the seconds for which a pod has been in its current state of health."""
@@ -56,6 +80,35 @@ class ObservedRollout:
         """Return whether a pod has not been ready for `readyTimeoutSeconds` while its node was online."""
         health = self.health[pod.metadata.uid]
         return health.is_online and not health.is_ready and self.age(pod) >= self.rules.ready_timeout_seconds
+
+    def is_down(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod on an online node does not work, and is not just starting."""
+        health = self.health[pod.metadata.uid]
+        is_broken = health.has_lost_readiness or (
+            health.is_crash_looping and self.now >= health.excused_until
+        )
+        return self.is_overdue(pod) or (
+            health.is_online and not health.is_ready and is_broken and self.age(pod) >= DOWN_SECONDS
+        )
+
+    def has_crashed(self, pod: core_v1.Pod) -> bool:
+        """Return whether a container has restarted after its pod was ready, and not because of a boot."""
+        crashed_at = self.health[pod.metadata.uid].crashed_at
+        return crashed_at is not None and self.now - crashed_at >= CRASH_CONFIRMATION_SECONDS
+
+    def deadlines(self, pod: core_v1.Pod) -> list[float]:
+        """Return the monotonic times at which the judgment of a pod changes if its state stays the same."""
+        health = self.health[pod.metadata.uid]
+        ages: tuple[float, ...] = (DOWN_SECONDS, self.rules.ready_timeout_seconds)
+        if health.is_ready:
+            soak = self.soak_seconds
+            ages = (self.min_ready_seconds, min(soak, WITNESS_SECONDS), soak, soak + PROOF_SECONDS)
+        times = [health.since + age for age in ages]
+        if health.is_crash_looping:
+            times.append(health.excused_until)
+        if health.crashed_at is not None:
+            times.append(health.crashed_at + CRASH_CONFIRMATION_SECONDS)
+        return times
 
 
 def is_in_progress(status: StagedRolloutStatus) -> bool:

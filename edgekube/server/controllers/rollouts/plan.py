@@ -3,10 +3,12 @@
 Each call goes through these stages:
 
 1. Start a new rollout if the template has changed or the owner has requested a retry.
-2. Collect the failed nodes, and roll back if there are too many or the owner has aborted the rollout.
+2. Collect the failed nodes, and roll back if there are too many or the owner has aborted the rollout. Wait if
+   too many nodes are offline or unhealthy after their update.
 3. Assign the nodes to waves, which determines the revision that each node must run.
 4. Move each pod toward that revision, within the workload's `maxUnavailable`.
-5. Finish the current wave if its nodes have passed the soak. The next call opens the following wave.
+5. Finish the current wave if its nodes have passed the soak and still respond. The next call opens the
+   following wave.
 
 The functions in this module do no I/O.
 """
@@ -18,18 +20,18 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
-from edgekube.api.intstr import scaled
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
+    NodeProgress,
     StagedRolloutStatus,
     Wave,
 )
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts import summary
+from edgekube.server.controllers.rollouts import budget, summary
 from edgekube.server.controllers.rollouts.members import Member, members_of
-from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
-from edgekube.server.controllers.rollouts.progress import node_progress
+from edgekube.server.controllers.rollouts.observed import WITNESS_SECONDS, ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.progress import is_soak_over, node_progress
 from edgekube.server.controllers.rollouts.steps import (
     REPLACEMENTS,
     Action,
@@ -48,6 +50,8 @@ from edgekube.server.controllers.rollouts.workload import (
     update_id,
 )
 
+STALL_SECONDS = 120.0
+"""The time beyond the longest possible trial after which a rollout without progress is reported."""
 _NO_CAPACITY = Decision(
     "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
 )
@@ -67,6 +71,10 @@ class Plan:
     steps: Sequence[Step]
     revisions: Mapping[str, str]
     """The revision that each node must run. Other nodes must run the stable revision."""
+    recovering: frozenset[str]
+    """The nodes that leave a revision that does not work."""
+    pings: frozenset[str]
+    """The nodes that must respond before their last reports count as evidence."""
     requeue_after: float | None
 
 
@@ -76,8 +84,12 @@ def plan(observed: ObservedRollout) -> Plan:
     status = _start(observed, replicas)
     owed = _owed_replacements(observed, replicas, status=status)
     members = members_of(observed, replicas, status=status, owed=owed)
-    status = _stop_on_failure(observed, members, status=status)
-    halt = _halt(observed)
+    failure = budget.excess_failure(observed, members)
+    status = _end_early(observed, members, status=status, failure=failure)
+    if any(member.fallback == status.stable_revision for member in members.values()):
+        status = replace(status, tested_revision=status.stable_revision)
+    halt = _halt(observed, catch_up_failure=failure if status.phase == "Complete" else "")
+    hold = budget.hold(observed, members)
     waves = _waves(observed, status)
     finished = {wave.name for wave in status.waves if wave.phase == "Complete"}
     unfinished = (index for index, wave in enumerate(waves) if wave.name not in finished)
@@ -85,7 +97,14 @@ def plan(observed: ObservedRollout) -> Plan:
     assigned = assign_waves(waves, _candidates(members), current=current)
     opened = {wave.name for wave in waves[: current + 1]}
     goals = {
-        name: _goal(observed, member, status=status, is_open=assigned.get(name) in opened, halt=halt)
+        name: _goal(
+            observed,
+            member,
+            status=status,
+            is_open=assigned.get(name) in opened,
+            is_halted=bool(halt),
+            is_held=bool(hold),
+        )
         for name, member in members.items()
     }
     usable = {name for name, member in members.items() if member.outage is None}
@@ -105,14 +124,35 @@ def plan(observed: ObservedRollout) -> Plan:
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         replacements=owed | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status),
     )
-    if not halt and observed.refusal:
-        halt = summary.Halt("Blocked", "Rejected", f"The API server rejects the update: {observed.refusal}")
+    halt = halt or _rejection(observed) or hold or _stall(observed, status.nodes)
+    updated = {name for name, member in members.items() if member.is_testing and member.is_ready_for(0)}
+    evidence = _evidence(observed, members, nodes=nodes, updated=updated)
+    pings = {node.name for node in nodes if not node.soaked and is_soak_over(observed, members[node.name])}
+    may_finish = is_in_progress(status) and halt is None and not evidence.is_confirmed
+    if may_finish and summary.has_passed(status.nodes, waves[current].name, successes=evidence.successes):
+        pings |= updated
+    names = [wave.name for wave in waves]
     return Plan(
-        status=summary.summarize(status, [wave.name for wave in waves], current=current, halt=halt),
+        status=summary.summarize(status, names, current=current, halt=halt, evidence=evidence),
         steps=[*steps, *_unplaced_steps(replicas, status)],
         revisions={name: goal.revision for name, goal in goals.items()},
-        requeue_after=_next_deadline(observed, replicas),
+        recovering=frozenset(name for name, goal in goals.items() if goal.is_recovery),
+        pings=frozenset(pings),
+        requeue_after=_next_deadline(observed, replicas, nodes=nodes),
     )
+
+
+def active_nodes(nodes: Sequence[NodeProgress]) -> tuple[NodeProgress, ...]:
+    """Return the nodes whose state must change soon. Downloads and windows may take any time."""
+    patient = {
+        pod_rollouts.DOWNLOADING,
+        pod_rollouts.DOWNLOAD_DEFERRED,
+        pod_rollouts.DOWNLOAD_BLOCKED,
+        pod_rollouts.OUTSIDE_WINDOW,
+        "Paused",
+    }
+    states = {"Downloading", "Waiting", "Switching", "Reverting"}
+    return tuple(node for node in nodes if node.state in states and node.reason not in patient)
 
 
 def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
@@ -140,24 +180,33 @@ def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRoll
     if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
         return status
     if old.revision == workload.revision and old.phase != "RolledBack":
-        return replace(status, nodes=tuple(node for node in old.nodes if node.state != "Failed"))
-    # Waves protect nothing if no pod can run, as after a typo in the first version of a workload.
+        retried = (_restarted(node, old) if node.state == "Failed" else node for node in old.nodes)
+        return replace(status, nodes=tuple(retried))
+    # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
+    # earlier revision has worked, the nodes count as catching up, so they can still go back.
     is_needless = stable == workload.revision or (
         not (old.replacements or workload.has_excluded_pods)
         and all(cannot_start(replica.pod) for replica in replicas)
     )
     is_undone = stable == workload.revision and old.phase != "Complete"
-    withdrawn = old.revision if is_undone else old.withdrawn_revision
+    withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
+    known = {*workload.revisions, *(replica.revision for replica in replicas)}
     return replace(
         status,
         phase="Complete" if is_needless else "Progressing",
         stable_revision=workload.revision if is_needless else stable,
         previous_revision=stable,
-        withdrawn_revision="" if withdrawn == workload.revision else withdrawn,
+        withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
         started_at=observed.timestamp,
         waves=(),
-        nodes=(),
+        nodes=tuple(_restarted(node, old) for node in old.nodes),
     )
+
+
+def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
+    """Return the part of a node's progress that outlasts a rollout."""
+    fallback = old.stable_revision if node.soaked and old.phase == "Complete" else node.fallback_revision
+    return NodeProgress(name=node.name, state="Pending", fallback_revision=fallback)
 
 
 def _most_common_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> str:
@@ -206,28 +255,34 @@ def _new_replacements(
     return {replica.pod.metadata.name: replica.node for replica in recreated}
 
 
-def _stop_on_failure(
-    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+def _end_early(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus, failure: str
 ) -> StagedRolloutStatus:
+    """Roll back after an abort or too many failures, and complete a rollout that affects no node."""
     if not is_in_progress(status):
         return status
     if observed.rollout.spec.aborted_revision == status.revision:
         return summary.rolled_back(status, "Aborted", cause="The rollout was aborted.")
-    failed = [(name, member.failure) for name, member in members.items() if member.failure]
-    allowed = scaled(observed.rules.max_failures, len(members), round_up=False)
-    if observed.policy is None or len(failed) <= allowed:
-        return status
-    name, failure = failed[0]
-    return summary.rolled_back(status, "TooManyFailures", cause=f"Node {name} failed: {failure.message}")
+    if failure:
+        return summary.rolled_back(status, "TooManyFailures", cause=failure)
+    if members and all(member.is_unaffected for member in members.values()):
+        return replace(status, phase="Complete", stable_revision=status.revision)
+    return status
 
 
-def _halt(observed: ObservedRollout) -> summary.Halt | None:
+def _halt(observed: ObservedRollout, *, catch_up_failure: str) -> summary.Halt | None:
     """Return the reason why no further pod may be updated, or None if there is none."""
     workload = observed.workload
     if observed.policy is None:
         name = policy_name(workload.owner)
         message = f"RolloutPolicy {name} does not exist in this namespace. Create it to continue."
         return summary.Halt("Blocked", "PolicyNotFound", message)
+    if catch_up_failure:
+        message = (
+            f"No further node catches up. {catch_up_failure} Undo the change, pin that node, or retry with "
+            "`edgekube rollout resume`."
+        )
+        return summary.Halt("Blocked", "TooManyFailures", message)
     if workload.suspension:
         return summary.Halt("Paused", "WorkloadPaused", workload.suspension)
     if observed.rollout.spec.paused:
@@ -235,11 +290,52 @@ def _halt(observed: ObservedRollout) -> summary.Halt | None:
     return None
 
 
+def _rejection(observed: ObservedRollout) -> summary.Halt | None:
+    if not observed.refusal:
+        return None
+    return summary.Halt("Blocked", "Rejected", f"The API server rejects the update: {observed.refusal}")
+
+
+def _stall(observed: ObservedRollout, nodes: Sequence[NodeProgress]) -> summary.Halt | None:
+    """Report nodes that have not moved for longer than any step can take, whatever the cause is."""
+    # The nodes that wait are usually waiting for one that switches.
+    node = min(active_nodes(nodes), key=lambda each: each.state == "Waiting", default=None)
+    if node is None or observed.idle_seconds < _stall_seconds(observed):
+        return None
+    return summary.Halt("Blocked", "Stalled", f"Node {node.name} makes no progress. {node.message}")
+
+
+def _stall_seconds(observed: ObservedRollout) -> float:
+    return observed.rules.ready_timeout_seconds + observed.min_ready_seconds + STALL_SECONDS
+
+
+def _evidence(
+    observed: ObservedRollout,
+    members: Mapping[str, Member],
+    *,
+    nodes: Sequence[NodeProgress],
+    updated: set[str],
+) -> summary.Evidence:
+    # After an outage of the server, the first node that returns must not finish the wave for all others.
+    seconds = min(observed.soak_seconds, WITNESS_SECONDS)
+    return summary.Evidence(
+        successes=frozenset(
+            node.name for node in nodes if node.soaked and members[node.name].is_ready_for(seconds)
+        ),
+        is_confirmed=updated <= observed.responded,
+        intermittent=frozenset(
+            name for name, member in members.items() if budget.is_intermittent(member.node)
+        ),
+    )
+
+
 def _waves(observed: ObservedRollout, status: StagedRolloutStatus) -> list[Wave]:
     if observed.policy is None:
         # Keep the finished waves, so that the rollout continues where it was when the policy returns.
         named = tuple(Wave(name=wave.name, nodes=0) for wave in status.waves if wave.name != LAST_WAVE)
         return [*named, Wave(name=LAST_WAVE)]
+    if observed.is_promoted:
+        return [Wave(name=LAST_WAVE)]
     return [*observed.policy.waves, Wave(name=LAST_WAVE)]
 
 
@@ -250,10 +346,10 @@ def _candidates(members: Mapping[str, Member]) -> list[Candidate]:
             labels=member.node.metadata.labels,
             is_usable=member.outage is None,
             has_started=member.has_started,
-            wave=member.before.wave if member.before else "",
+            wave=member.before.wave,
         )
         for name, member in members.items()
-        if not member.pin
+        if not (member.pin or member.is_unaffected)
     ]
 
 
@@ -263,36 +359,43 @@ def _goal(
     *,
     status: StagedRolloutStatus,
     is_open: bool,
-    halt: summary.Halt | None,
+    is_halted: bool,
+    is_held: bool,
 ) -> Goal:
-    """Return the revision that a node must run. A return from a bad revision needs no window."""
+    """Return the revision that a node must run, and the conditions for getting it.
+
+    Args:
+        is_open: Whether the node's wave has started.
+        is_halted: Whether the rollout is paused or stopped.
+        is_held: Whether the rollout waits for doubtful nodes. That is often brief, so downloads continue.
+    """
     revisions = observed.workload.revisions
-    withdrawn = status.withdrawn_revision
-    runs_withdrawn = bool(withdrawn) and any(replica.revision == withdrawn for replica in member.replicas)
-    is_urgent = False
+    fallback = member.fallback or status.stable_revision
+    runs_withdrawn = any(replica.revision in status.withdrawn_revisions for replica in member.replicas)
+    must_leave = not member.pin and (runs_withdrawn or member.failure is not None)
     if member.pin in revisions:
         revision = member.pin
     elif member.pin:
         known = (replica.revision for replica in member.replicas if replica.revision in revisions)
         revision = next(known, status.stable_revision)
-    elif status.phase == "RolledBack":
-        revision = status.stable_revision
-        is_urgent = runs_withdrawn
-    elif member.failure:
-        revision = (
-            status.previous_revision if status.previous_revision in revisions else status.stable_revision
-        )
-        is_urgent = True
+    elif status.phase == "RolledBack" or member.failure:
+        revision = fallback
     else:
-        is_due = is_open and (halt is None or member.has_started)
-        revision = status.revision if is_due else status.stable_revision
-        is_urgent = runs_withdrawn and revision == status.stable_revision
+        must_wait = is_halted or (is_held and (runs_withdrawn or not member.replicas))
+        revision = status.revision if is_open and (member.has_started or not must_wait) else fallback
+    is_down = any(
+        replica.revision != revision and observed.is_down(replica.pod) for replica in member.replicas
+    )
+    is_recovery = must_leave or is_down
+    is_going_back = is_recovery and revision == fallback
     return Goal(
         revision=revision,
         id=update_id(revision, status.attempt),
-        window=None if is_urgent else observed.rules.maintenance_window,
-        is_recovery=is_urgent,
-        may_start=member.outage is None and (is_urgent or halt is None),
+        window=None if is_recovery or observed.is_promoted else observed.rules.maintenance_window,
+        is_recovery=is_recovery,
+        is_untested=revision != fallback,
+        may_start=member.outage is None
+        and (is_going_back or not (is_halted or (is_held and not member.pin))),
     )
 
 
@@ -369,7 +472,7 @@ def _unavailable(
             continue
         pod = replica.pod
         is_new = replica.revision == incoming
-        if replica.trial is not None and replica.trial.state != pod_rollouts.ROLLED_BACK:
+        if replica.is_on_trial:
             count += 1
         elif observed.is_ready(pod):
             count += is_new and observed.age(pod) < observed.min_ready_seconds
@@ -388,16 +491,11 @@ def _unplaced_steps(replicas: Sequence[Replica], status: StagedRolloutStatus) ->
     ]
 
 
-def _next_deadline(observed: ObservedRollout, replicas: Sequence[Replica]) -> float | None:
-    """Return the seconds until a pod has been ready or not ready for long enough to change the plan."""
-    rules = observed.rules
-    remaining = (
-        limit - observed.age(replica.pod)
-        for replica in replicas
-        for limit in (
-            (observed.min_ready_seconds, rules.soak_seconds)
-            if observed.is_ready(replica.pod)
-            else (rules.ready_timeout_seconds,)
-        )
-    )
+def _next_deadline(
+    observed: ObservedRollout, replicas: Sequence[Replica], *, nodes: Sequence[NodeProgress]
+) -> float | None:
+    """Return the seconds after which the plan changes even if no object does."""
+    remaining = [time - observed.now for replica in replicas for time in observed.deadlines(replica.pod)]
+    if active_nodes(nodes):
+        remaining.append(_stall_seconds(observed) - observed.idle_seconds)
     return min((seconds for seconds in remaining if seconds > 0), default=None)

@@ -95,6 +95,7 @@ class StepWriter:
             id=goal.id,
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
+            checks_connection=goal.is_untested,
             overlap=self._workload.surges,
         )
         annotations = {
@@ -115,6 +116,7 @@ class StepWriter:
             id=goal.id,
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
+            checks_connection=goal.is_untested,
             previous_images=running,
         )
         annotations = {pod_rollouts.IN_PLACE_ANNOTATION: pod_rollouts.encode(update)}

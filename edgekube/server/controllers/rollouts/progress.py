@@ -11,7 +11,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutStatus,
 )
 from edgekube.server.controllers.rollouts.members import Member
-from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.observed import PROOF_SECONDS, ObservedRollout
 from edgekube.server.controllers.rollouts.steps import (
     Decision,
     Goal,
@@ -37,13 +37,11 @@ def node_progress(
     decision = min(open_decisions, key=lambda each: _URGENCY.index(each.state), default=None)
     is_updated = revisions == [status.revision] and decision is None
     is_ready = all(map(observed.is_ready, pods))
-    soak_seconds = max(observed.rules.soak_seconds, observed.min_ready_seconds)
-    has_soaked = bool(member.before and member.before.soaked) or (
-        is_in_progress(status)
-        and is_updated
-        and is_ready
-        and member.outage is None
-        and all(observed.age(pod) >= soak_seconds for pod in pods)
+    has_soaked = member.before.soaked or (
+        is_soak_over(observed, member) and member.before.name in observed.responded
+    )
+    is_proven = member.before.proven or (
+        member.is_testing and has_soaked and member.is_ready_for(observed.soak_seconds + PROOF_SECONDS)
     )
     if member.failure:
         decision = Decision("Failed", *member.failure)
@@ -55,7 +53,9 @@ def node_progress(
         decision = decision._replace(state="Reverting")
     elif decision is None:
         is_due = goal.revision == status.revision
-        decision = _settled(status, is_due=is_due, is_ready=is_updated and is_ready, has_soaked=has_soaked)
+        decision = _settled(
+            is_due=is_due, is_ready=is_updated and is_ready, is_soaking=member.is_testing and not has_soaked
+        )
     return NodeProgress(
         name=member.node.metadata.name,
         state=decision.state,
@@ -63,7 +63,14 @@ def node_progress(
         reason=decision.reason,
         message=decision.message,
         soaked=has_soaked and not member.failure and not member.pin,
+        proven=is_proven and not member.failure and not member.pin,
+        fallback_revision=member.fallback,
     )
+
+
+def is_soak_over(observed: ObservedRollout, member: Member) -> bool:
+    """Return whether a node passes its soak as soon as it has responded to a ping."""
+    return member.is_testing and member.is_ready_for(observed.soak_seconds)
 
 
 def _pinned(member: Member, decision: Decision | None, *, is_known: bool) -> Decision:
@@ -76,13 +83,13 @@ def _pinned(member: Member, decision: Decision | None, *, is_known: bool) -> Dec
     return Decision("Pinned", "", f"The node is pinned to revision {member.pin}.")
 
 
-def _settled(status: StagedRolloutStatus, *, is_due: bool, is_ready: bool, has_soaked: bool) -> Decision:
+def _settled(*, is_due: bool, is_ready: bool, is_soaking: bool) -> Decision:
     """Describe a usable node whose pods need no change."""
     if not is_due:
         return Decision("Pending", "", "")
     if not is_ready:
-        state: NodeState = "Switching" if is_in_progress(status) and not has_soaked else "Updated"
+        state: NodeState = "Switching" if is_soaking else "Updated"
         return Decision(state, "NotReady", "The pod is not ready.")
-    if is_in_progress(status) and not has_soaked:
+    if is_soaking:
         return Decision("Updated", "Soaking", "The pod must stay ready for the soak time.")
     return Decision("Updated", "", "")

@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -36,7 +37,8 @@ from edgekube.server.controllers.rollouts import download_first
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
-from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.pings import NodePings
+from edgekube.server.controllers.rollouts.plan import active_nodes, plan
 from edgekube.server.controllers.rollouts.pod_writer import StepWriter
 from edgekube.server.controllers.rollouts.steps import Action, Step
 from edgekube.server.controllers.rollouts.workload import Owner, Workload, policy_name, update_id
@@ -73,14 +75,24 @@ class Directions:
         if self.rollout is None:
             return set()
         status = self.rollout.status
-        return {status.stable_revision, status.previous_revision, *self.rollout.spec.pins.values()}
+        fallbacks = (node.fallback_revision for node in status.nodes)
+        return {
+            status.stable_revision,
+            status.previous_revision,
+            *filter(None, (status.tested_revision, *fallbacks)),
+            *self.rollout.spec.pins.values(),
+        }
 
 
 @dataclass(slots=True)
 class _Memory:
     """The state of one workload that is kept between reconciles. Losing it only causes a delay."""
 
+    pings: NodePings
     update_id: str = ""
+    activity: Sequence[tuple[str, str, str]] = ()
+    """The name, state and reason of each node that was being updated at the last reconcile."""
+    idle_since: float = 0.0
     health: Mapping[str, PodHealth] = field(default_factory=dict)
     download_failures: set[str] = field(default_factory=set)
     next_status_write: float = 0.0
@@ -104,6 +116,9 @@ class RolloutReconciler:
         self._events = context.events.recorder("rollout-controller")
         self._clock = context.clock
         self._tick = context.tick
+        self._new_pings = partial(
+            NodePings, ping=context.options.ping, message_count=context.options.message_count
+        )
         self._memories: dict[Key, _Memory] = {}
 
     def watch(self, controller: Controller[Key]) -> None:
@@ -131,7 +146,7 @@ class RolloutReconciler:
 
     async def reconcile(self, workload: Workload) -> Directions:
         """Advance a workload's rollout. The caller must read the workload's pods again afterward."""
-        memory = self._memories.setdefault(key_of(workload.owner), _Memory())
+        memory = self._memories.setdefault(key_of(workload.owner), _Memory(self._new_pings()))
         nodes = {node.metadata.name: node for node in self._nodes}
         if policy_name(workload.owner):
             return await self._stage(workload, nodes, memory=memory)
@@ -192,12 +207,19 @@ class RolloutReconciler:
             now=now,
             timestamp=format_time(self._clock()),
             refusal=memory.refusal,
+            responded=memory.pings.responded(),
+            idle_seconds=now - memory.idle_since if memory.activity else 0.0,
         )
         planned = plan(observed)
         pushed = self._pushed.of(owner.metadata.namespace)
         planned = dataclasses.replace(
             planned, status=with_blocked_download(planned.status, workload.pods, pushed=pushed)
         )
+        activity = [(node.name, node.state, node.reason) for node in active_nodes(planned.status.nodes)]
+        if activity != memory.activity:
+            memory.activity = activity
+            memory.idle_since = now
+        ping_delay = memory.pings.require(planned.pings, now)
         status_delay = await self._write_status(owner, rollout, status=planned.status, memory=memory)
         writer = StepWriter(
             self._client,
@@ -211,7 +233,7 @@ class RolloutReconciler:
         return Directions(
             rollout=replace(rollout, status=planned.status),
             revisions=planned.revisions,
-            requeue_after=_requeue_after(planned.requeue_after, status_delay, retry),
+            requeue_after=_requeue_after(planned.requeue_after, ping_delay, status_delay, retry),
         )
 
     async def _rollout_of(self, owner: Owner) -> StagedRollout:

@@ -60,10 +60,12 @@ class Goal:
     revision: str
     id: str
     window: MaintenanceWindow | None = None
+    is_recovery: bool = False
+    """Whether the node leaves a revision that does not work. It then waits for no window and no budget."""
+    is_untested: bool = False
+    """Whether the revision has not worked on this node before, so that it may disconnect the node."""
     may_start: bool = True
     """Whether a download or a replacement may start. Trials that have started always finish."""
-    is_recovery: bool = False
-    """Whether the pod leaves a revision that has failed. That waits for no window and no budget."""
     keeps_node: bool = False
     """Whether the scheduler must return the pod to the node that downloads its images."""
 

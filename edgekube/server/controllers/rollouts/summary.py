@@ -26,16 +26,31 @@ class Halt(NamedTuple):
     message: str
 
 
+class Evidence(NamedTuple):
+    """The facts that decide whether a wave may finish. They are not stored, so they cannot go stale."""
+
+    successes: frozenset[str]
+    """The online nodes that have passed the soak, and on which the new revision still works."""
+    is_confirmed: bool
+    """Whether all updated nodes that seem to be online have just responded to a ping."""
+    intermittent: frozenset[str] = frozenset()
+    """The nodes whose outages are normal."""
+
+
 def rolled_back(status: StagedRolloutStatus, reason: str, *, cause: str) -> StagedRolloutStatus:
     """Return the status of a rollout that must be rolled back. `cause` is a sentence for the message."""
     message = f"Revision {status.revision} was rolled back to {status.stable_revision}. {cause}"
     return replace(
-        status, phase="RolledBack", reason=reason, message=message, withdrawn_revision=status.revision
+        status,
+        phase="RolledBack",
+        reason=reason,
+        message=message,
+        withdrawn_revisions=(*status.withdrawn_revisions, status.revision),
     )
 
 
 def summarize(
-    status: StagedRolloutStatus, waves: Sequence[str], *, current: int, halt: Halt | None
+    status: StagedRolloutStatus, waves: Sequence[str], *, current: int, halt: Halt | None, evidence: Evidence
 ) -> StagedRolloutStatus:
     """Finish the current wave if it is due, and set the phases and the message.
 
@@ -44,12 +59,13 @@ def summarize(
         waves: The names of all waves, in order.
         current: The index of the first wave that has not finished.
         halt: The reason why the rollout must not continue, if there is one.
+        evidence: The facts that decide whether the current wave may finish.
     """
     if is_in_progress(status):
         if halt:
             status = replace(status, phase=halt.phase, reason=halt.reason, message=halt.message)
         else:
-            status, current = _advance(status, waves, current=current)
+            status, current = _advance(status, waves, current=current, evidence=evidence)
     if status.phase == "Complete":
         status = replace(status, reason=halt.reason if halt else "", message=_completion(status, halt))
     return replace(
@@ -57,35 +73,53 @@ def summarize(
     )
 
 
+def has_passed(nodes: Sequence[NodeProgress], wave: str, *, successes: frozenset[str]) -> bool:
+    """Return whether a wave has a success of its own, and waits for no online node.
+
+    A wave without members relies on the successes of the earlier waves. It cannot wait for them if only later
+    waves have nodes, so it then gets a stand-in from `waves.assign_waves`.
+    """
+    members = [node for node in nodes if node.wave == wave]
+    return not any(map(_is_awaited, members)) and any(node.name in successes for node in members or nodes)
+
+
 def _advance(
-    status: StagedRolloutStatus, waves: Sequence[str], *, current: int
+    status: StagedRolloutStatus, waves: Sequence[str], *, current: int, evidence: Evidence
 ) -> tuple[StagedRolloutStatus, int]:
     """Return the status of a rollout that may continue, and the index of its next unfinished wave."""
     wave = waves[current]
-    members = [node for node in status.nodes if node.wave == wave]
-    is_last = current == len(waves) - 1
-    if any(map(_is_awaited, members)):
-        updated = sum(node.state == "Updated" for node in members)
-        message = f"Revision {status.revision} runs on {updated} of {len(members)} nodes of wave {wave}."
-        return replace(status, phase="Progressing", reason="", message=message), current
-    failed = next((node for node in status.nodes if node.state == "Failed"), None)
-    # A node must pass the soak, or an offline or empty first wave would release an untested revision.
-    # That node may leave the workload during a later wave.
-    if any(node.soaked for node in status.nodes) or (current > 0 and failed is None):
-        if is_last:
+    if evidence.is_confirmed and has_passed(status.nodes, wave, successes=evidence.successes):
+        if current == len(waves) - 1:
             return replace(status, phase="Complete", stable_revision=status.revision), current + 1
         return replace(
             status, phase="Progressing", reason="", message=f"Wave {wave} is complete."
         ), current + 1
-    if failed is not None:
-        cause = f"No node passed the first wave. Node {failed.name} failed: {failed.message}"
-        return rolled_back(status, "FirstWaveFailed", cause=cause), current
+    in_waves = [node for node in status.nodes if node.wave]
+    members = [node for node in in_waves if node.wave == wave] or in_waves
+    if members and all(node.state == "Failed" for node in members):
+        cause = f"No node passed wave {wave}. Node {members[0].name} failed: {members[0].message}"
+        return rolled_back(status, "WaveFailed", cause=cause), current
+    wait = _wait(members, wave, revision=status.revision, evidence=evidence)
+    return replace(status, phase=wait.phase, reason=wait.reason, message=wait.message), current
+
+
+def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence: Evidence) -> Halt:
+    """Explain what a wave is waiting for."""
+    if any(node.state not in {"Failed", "Offline", "Pending"} for node in members):
+        updated = sum(node.state == "Updated" for node in members)
+        message = f"Revision {revision} runs on {updated} of {len(members)} nodes of wave {wave}."
+        return Halt("Progressing", "", message)
+    if any(node.reason == "NodeOffline" and node.name in evidence.intermittent for node in members):
+        return Halt(
+            "Progressing", "WaitingForNodes", f"Wave {wave} continues when one of its nodes is online."
+        )
     message = (
-        f"No node of wave {wave} can test the new revision. Wait until one is online, or pin those nodes."
+        f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
+        "those nodes, or skip the waves with `edgekube rollout promote`."
         if members
         else "No node can test the new revision. The workload needs a pod on an online node without a pin."
     )
-    return replace(status, phase="Blocked", reason="NoUsableNode", message=message), current
+    return Halt("Blocked", "NoUsableNode", message)
 
 
 def _is_awaited(node: NodeProgress) -> bool:

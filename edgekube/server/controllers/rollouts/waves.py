@@ -46,7 +46,7 @@ def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: 
         else:
             size = scaled(wave.nodes, sum(_is_selected(wave, node) for node in nodes), round_up=True)
             members = _fill(wave, free, size=size)
-            if index == 0:
+            if index == 0 or (index == current and not assigned):
                 members = _with_stand_in(members, free, waves=waves)
         assigned |= {node.name: wave.name for node in members}
     return assigned

@@ -44,6 +44,8 @@ class Workload:
     """Builds a pod from a revision and a node name. The pod is not bound to the node yet."""
     max_unavailable: int
     """The number of pods that may be replaced at the same time."""
+    is_same_on: Callable[[str, str, str], bool] = lambda _node, first, second: first == second
+    """Takes a node name and two revisions, and returns whether the node would run exactly the same."""
     surges: bool = False
     """Whether the workload's strategy starts a new pod before it stops the old one."""
     missing: int = 0
@@ -78,6 +80,11 @@ class Replica:
     successors: tuple[core_v1.Pod, ...] = ()
     trial: Trial | None = None
 
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the pod has a trial from which its node has not returned yet."""
+        return self.trial is not None and self.trial.state != pod_rollouts.ROLLED_BACK
+
 
 def policy_name(owner: Object) -> str:
     """Return the name of the RolloutPolicy that a workload names, or "" if it names none."""
@@ -109,6 +116,16 @@ def replicas_of(workload: Workload) -> list[Replica]:
         )
         for pod in sorted(pods, key=lambda pod: (len(pod.metadata.name), pod.metadata.name), reverse=True)
     ]
+
+
+def trial_states(workload: Workload) -> dict[str, str]:
+    """Return the state of the trial of each pod that its node is switching to or from, by UID."""
+    return {
+        pod.metadata.uid: replica.trial.state
+        for replica in replicas_of(workload)
+        if replica.trial and replica.is_on_trial
+        for pod in (replica.pod, *replica.successors)
+    }
 
 
 def preferring_node(pod: core_v1.Pod, node: str) -> core_v1.Pod:
@@ -176,5 +193,5 @@ def _reported_trial(trial_id: str, condition: core_v1.PodCondition | None) -> Tr
         return Trial(trial_id, pod_rollouts.WAITING)
     if condition.status == "True":
         return Trial(trial_id, pod_rollouts.COMMITTED, condition.message)
-    is_known = condition.reason in {pod_rollouts.TRIAL, pod_rollouts.ROLLED_BACK}
+    is_known = condition.reason in {pod_rollouts.TRIAL, pod_rollouts.POSTPONED, pod_rollouts.ROLLED_BACK}
     return Trial(trial_id, condition.reason if is_known else pod_rollouts.WAITING, condition.message)

@@ -5,7 +5,7 @@ These are notifications, replies to the node's requests, and confirmations of th
 
 from collections.abc import Iterable
 
-from edgekube.protocol.wire import MessageKind, Reply
+from edgekube.protocol.wire import MessageKind, Ping, Reply
 from edgekube.server.hub.downlink.sender import Downlink
 from edgekube.server.hub.sessions.registry import NodeSessions, ReportId
 
@@ -33,6 +33,10 @@ class NodeMessenger:
         if message not in session.pending_replies[1:]:
             session.pending_replies.append(message)
         self._downlink.send_now(node)
+
+    def ping(self, node: str) -> None:
+        """Make a node send a message, which shows that its connection still works."""
+        self.send(node, (MessageKind.PING, Ping()))
 
     def reply(self, node: str, reply: Reply, *, epoch: str) -> None:
         """Queue the reply to a node's request.

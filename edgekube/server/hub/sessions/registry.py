@@ -101,6 +101,8 @@ class NodeSession:
     connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
     has_reported: bool = False
     """Whether the node has sent a message since the hub last connected to the broker."""
+    message_count: int = 0
+    """The number of messages that the node has sent to this hub."""
     lost_at: float = -math.inf
     """The monotonic time at which the broker last reported that the node's connection was lost."""
     sync: NodeSync = field(default_factory=NodeSync)
@@ -165,6 +167,11 @@ class NodeSessions:
         """Return whether a node is connected to an MQTT broker."""
         session = self._sessions.get(node)
         return session is not None and session.connectivity is NodeConnectivity.CONNECTED
+
+    def message_count(self, node: str) -> int:
+        """Return the number of messages that a node has sent to this hub."""
+        session = self._sessions.get(node)
+        return session.message_count if session else 0
 
     def start_epoch(self) -> None:
         """Restart the sequence numbers of all messages to nodes under a new ID, called the epoch.

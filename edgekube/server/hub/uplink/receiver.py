@@ -104,6 +104,7 @@ class Uplink:
             )
             session.connectivity = NodeConnectivity.CONNECTED
             session.has_reported = True
+            session.message_count += 1
             if has_reconnected:
                 self.node_connected(node)
         self._call_handler(node, envelope, body=body)

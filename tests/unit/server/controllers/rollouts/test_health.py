@@ -1,5 +1,7 @@
 """Tests how the server measures the time for which a pod has been ready."""
 
+import math
+
 from edgekube.server.controllers.rollouts.health import observe_health
 from tests.support.rollout_states import node, pod, workload
 from tests.support.tables import cases
@@ -9,10 +11,10 @@ UNREADY = pod("a", ready=False)
 FAILED = pod("a", status={"phase": "Failed"})
 
 
-def measure(history, *, offline_at=None):
+def measure(history, *, offline_at=None, boot_at=math.inf):
     health = {}
     for now, each in history.items():
-        nodes = {"a": node("a", ready=now != offline_at)}
+        nodes = {"a": node("a", ready=now != offline_at, boot_id="2" if now >= boot_at else "1")}
         health = observe_health(health, workload([each]), nodes=nodes, soak_seconds=60, now=now)
     return health.get("a")
 
@@ -49,3 +51,18 @@ def test_time_on_an_offline_node_does_not_count():
 def test_terminated_pod_counts_only_if_it_was_seen_running():
     assert measure({0: FAILED}) is None
     assert measure({0: READY, 1: FAILED}) is not None
+
+
+@cases(
+    "boot_at, crashed_at",
+    {
+        "no boot": (math.inf, 510),
+        "boot is reported first": (500, None),
+        "boot is reported last": (515, None),
+        "boot was long before": (200, 510),
+    },
+)
+def test_restart_is_a_crash_unless_a_boot_explains_it(boot_at, crashed_at):
+    restarted = pod("a", restarts=1)
+    history = {0: READY, 200: READY, 500: READY, 505: UNREADY, 510: restarted, 515: restarted}
+    assert measure(history, boot_at=boot_at).crashed_at == crashed_at

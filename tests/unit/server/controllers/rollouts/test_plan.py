@@ -1,6 +1,9 @@
 """Tests which nodes a staged rollout may update, and when it continues, stops or rolls back."""
 
+from dataclasses import replace
+
 import pytest
+from msgspec.structs import asdict
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
 from edgekube.server.controllers.rollouts.plan import plan
@@ -26,7 +29,7 @@ PARALLEL = {"owner": owner("StatefulSet", podManagementPolicy="Parallel")}
 DAEMONS = {"owner": owner("DaemonSet"), "daemon_nodes": dict.fromkeys("ab", True)}
 TOLERANT = {"policy": {"max_failures": 1}}
 OWED = {"status": {"replacements": {"a": "a"}}}
-ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revision": "new"}
+ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revisions": ("new",)}
 CANARY_PASSED = stored("a", "Updated", wave="canary", soaked=True) | {
     "waves": (WaveStatus(name="canary", phase="Complete"),)
 }
@@ -291,8 +294,8 @@ def test_failure_of_the_new_revision_rolls_all_nodes_back(pods, state, reason):
     result = planned([*pods, pod("b")], **state)
     status = result.status
     assert "".join(node.reason for node in status.nodes if node.state == "Failed") == reason
-    expected = ("TooManyFailures", "new", "old") if reason else ("", "", "new")
-    assert (status.reason, status.withdrawn_revision, result.revisions["b"]) == expected
+    expected = ("RolledBack", ("new",), "old") if reason else (status.phase, (), "new")
+    assert (status.phase, status.withdrawn_revisions, result.revisions["b"]) == expected
 
 
 @pytest.mark.parametrize(
@@ -319,11 +322,11 @@ def test_failed_node_keeps_its_revision_after_the_rollout_is_complete():
         "rollback during a pause": ("new", {"status": ROLLED_BACK, "spec": {"paused": True}}, ("old", None)),
         "tolerated failure": ("new", {"status": stored("a", "Failed")}, ("old", None)),
         "undo": ("new", {"revision": "old"}, ("old", None)),
-        "catching up during a rollback": ("older", {"status": ROLLED_BACK}, ("old", WINDOW)),
+        "superseded revision during a rollback": ("older", {"status": ROLLED_BACK}, ("old", WINDOW)),
         "update from a withdrawn revision": (
             "older",
-            {"status": {"withdrawn_revision": "older"}},
-            ("new", WINDOW),
+            {"status": {"withdrawn_revisions": ("older",)}},
+            ("new", None),
         ),
     },
 )
@@ -410,7 +413,8 @@ def test_new_pod_that_fits_on_no_node_returns_to_the_stable_revision(revision, r
 
 
 @pytest.mark.parametrize(
-    ("ready", "age", "delay"), [(True, 1, 9), (True, 10, 50), (True, 60, None), (False, 1, 89)]
+    ("ready", "age", "delay"),
+    [(True, 1, 9), (True, 10, 50), (True, 3660, None), (False, 1, 29), (False, 30, 60)],
 )
 def test_rollout_is_planned_again_at_the_next_deadline(ready, age, delay):
     assert planned([pod("a", "new", ready=ready)], age=age).requeue_after == delay
@@ -466,5 +470,79 @@ def test_node_is_shown_as_updated_only_while_its_new_pod_is_ready(pods, state):
 
 
 def test_failed_node_returns_to_the_stable_revision_if_the_previous_one_is_gone():
-    status = stored("a", "Failed") | {"previous_revision": "deleted"}
+    status = stored("a", "Failed", fallback_revision="deleted") | {"tested_revision": "deleted"}
     assert planned([pod("a"), pod("b")], status=status, **TOLERANT).revisions["a"] == "old"
+
+
+def test_wave_ends_only_when_the_nodes_of_earlier_waves_have_responded_too():
+    observed = observe(
+        [pod("a", "new"), pod("b", "new")], policy={"waves": CANARY}, status=CANARY_PASSED, age=60
+    )
+    assert plan(observed).status.phase == "Complete"
+    result = plan(replace(observed, responded=frozenset("b")))
+    assert (result.status.phase, result.pings) == ("Progressing", {"a", "b"})
+
+
+@pytest.mark.parametrize(("age", "phase"), [(59, "Progressing"), (60, "Complete")])
+def test_first_node_that_returns_from_an_outage_does_not_finish_its_wave_at_once(age, phase):
+    status = stored("a", "Offline", soaked=True)
+    assert (
+        planned([pod("a", "new"), pod("b")], nodes={"b": OFFLINE}, status=status, age=age).status.phase
+        == phase
+    )
+
+
+@cases(
+    "status",
+    {"later wave": {}, "next rollout": {"revision": "old", "phase": "Complete"}, "rollback": ROLLED_BACK},
+)
+def test_node_that_has_missed_the_stable_revision_does_not_get_it_outside_a_budget(status):
+    behind = stored("b", "Offline", fallback_revision="older")
+    result = planned([pod("a"), pod("b", "older")], policy={"waves": CANARY}, status=status | behind)
+    assert result.revisions["b"] == "older"
+
+
+def test_revision_that_became_stable_without_a_pod_can_still_be_undone():
+    status = planned([], status={"revision": "old", "phase": "Complete"}).status
+    assert status.phase == "Complete"
+    result = planned([pod("a", "new", ready=False)], status=asdict(status), age=90)
+    assert (result.revisions, result.status.reason) == ({"a": "old"}, "TooManyFailures")
+
+
+@pytest.mark.parametrize(("age", "window"), [(89, WINDOW), (90, None)])
+def test_pod_that_is_down_needs_no_window(age, window):
+    (step,) = planned([pod("a", ready=False)], policy={"maintenance_window": WINDOW}, age=age).steps
+    assert step.goal.window == window
+
+
+@pytest.mark.parametrize(("number", "windows"), [(2, [WINDOW]), (3, [None, None])])
+def test_promoted_revision_skips_the_waves_and_the_window(number, windows):
+    policy = {"waves": CANARY, "maintenance_window": WINDOW}
+    result = planned([pod("a"), pod("b")], policy=policy, spec={"promoted_revision": number})
+    assert [step.goal.window for step in result.steps] == windows
+
+
+@pytest.mark.parametrize(
+    ("unaffected", "canaries", "phase"), [("a", ["b"], "Progressing"), ("ab", [], "Complete")]
+)
+def test_node_that_a_change_does_not_affect_cannot_be_its_canary(unaffected, canaries, phase):
+    result = planned(
+        [pod("a"), pod("b")],
+        policy={"waves": CANARY},
+        is_same_on=lambda node, first, second: first == second or node in unaffected,
+    )
+    assert [node.name for node in result.status.nodes if node.wave] == canaries
+    assert result.status.phase == phase
+
+
+@cases(
+    "pods, seconds, reason",
+    {
+        "trial does not begin": ([pod("a"), successor("a", "Waiting")], 220, "Stalled"),
+        "within the deadline": ([pod("a"), successor("a", "Waiting")], 219, ""),
+        "node does not answer": ([announced("a", "")], 220, "Stalled"),
+        "closed window": ([announced("a", "OutsideWindow")], 220, ""),
+    },
+)
+def test_rollout_without_progress_is_reported(pods, seconds, reason):
+    assert plan(replace(observe(pods), idle_seconds=seconds)).status.reason == reason

@@ -36,6 +36,7 @@ async def rollout(monkeypatch):
     writer.update.side_effect = lambda obj, **_: context.informers.of(STAGED_ROLLOUTS).set(obj)
     apply = AsyncMock()
     monkeypatch.setattr(reconciler.StepWriter, "apply", apply)
+    monkeypatch.setattr(reconciler.NodePings, "responded", lambda _self: frozenset("abc"))
     subject = reconciler.RolloutReconciler(context, "Deployment")
     return SimpleNamespace(
         writer=writer,

@@ -1,7 +1,7 @@
 """Tests when a wave counts as finished, and what the status of a rollout reports."""
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
-from edgekube.server.controllers.rollouts.summary import Halt, summarize
+from edgekube.server.controllers.rollouts.summary import Evidence, Halt, summarize
 from tests.support.tables import cases
 
 
@@ -19,7 +19,8 @@ def summary(first, last, *, current=0, phase="Progressing", halt=None):
         for number, state in enumerate(states.split())
     )
     status = StagedRolloutStatus(phase=phase, revision="new", stable_revision="old", nodes=nodes)
-    return summarize(status, ("first", "last"), current=current, halt=halt)
+    evidence = Evidence(frozenset(node.name for node in nodes if node.soaked), is_confirmed=True)
+    return summarize(status, ("first", "last"), current=current, halt=halt, evidence=evidence)
 
 
 @cases(
@@ -30,7 +31,10 @@ def summary(first, last, *, current=0, phase="Progressing", halt=None):
         "offline": ("Offline", "Pending", 0, "Blocked Updating Pending"),
         "failed": ("Failed", "Pending", 0, "RolledBack RolledBack Pending"),
         "passed": ("Soaked", "Pending", 0, "Progressing Complete Updating"),
-        "tested node has left": ("", "Offline", 1, "Complete Complete Complete"),
+        "later wave is offline": ("Soaked", "Offline", 1, "Blocked Complete Updating"),
+        "later wave is empty": ("Soaked", "", 1, "Complete Complete Complete"),
+        "later wave has failed": ("Soaked", "Failed", 1, "RolledBack Complete RolledBack"),
+        "all nodes have left": ("", "", 1, "Blocked Complete Updating"),
         "only a failure remains": ("", "Failed", 1, "RolledBack Complete RolledBack"),
     },
 )

@@ -1,0 +1,53 @@
+"""Tests trials during which the node loses its connection to the server. Time is virtual."""
+
+import asyncio
+
+import pytest
+
+from edgekube.agent.kubelet.kubelet import KubeletHooks
+from edgekube.api.edge.pod_rollouts import SWITCHED
+from tests.support.kubelet.updates import NEW, OLD, announcing, app_pod, on_trial, replacing
+
+pytestmark = pytest.mark.looptime
+
+
+async def begin(node, is_connected, *, in_place=False, **fields):
+    """Start a switch, and return the UID of the pod that reports it."""
+    node.hooks = KubeletHooks(reaches_server=lambda: asyncio.sleep(0.1, is_connected()))
+    await node.run_pod(announcing(app_pod("old", OLD), NEW))
+    if in_place:
+        node.put(on_trial(announcing(app_pod("old", NEW), NEW), checks_connection=True))
+        return "old"
+    node.put(replacing(app_pod("new", NEW), **{"checks_connection": True} | fields))
+    return "new"
+
+
+@pytest.mark.parametrize("method", [{}, {"in_place": True}, {"overlap": True}])
+async def test_version_fails_when_going_back_has_twice_restored_the_connection(node, method):
+    await begin(node, lambda: NEW not in node.machine.running(), **method)
+    await node.until(lambda: "UpdateRolledBack" in node.reporter.reasons(), 200)
+    await node.runs_only(OLD, 5)
+    assert sum(NEW in running for running in node.machine.history) == 2
+    assert all(OLD in running for running in node.machine.history) is ("overlap" in method)
+
+
+async def test_outages_that_outlast_the_trial_are_no_failure(node):
+    is_connected = True
+    uid = await begin(node, lambda: is_connected)
+    for _ in range(2):
+        await node.runs_only(NEW)
+        is_connected = False
+        await node.runs_only(OLD, 45)
+        await asyncio.sleep(160)
+        assert (node.condition(uid, SWITCHED)[1], node.machine.running()) == ("Postponed", {OLD})
+        is_connected = True
+    await asyncio.sleep(100)
+    assert node.machine.running() == {OLD}
+    await node.reach(uid, SWITCHED, "Committed")
+
+
+@pytest.mark.parametrize(("checks_connection", "running"), [(True, OLD), (False, NEW)])
+async def test_only_a_rollback_begins_without_the_server(node, checks_connection, running):
+    await begin(node, lambda: False, checks_connection=checks_connection)
+    await asyncio.sleep(15)
+    assert node.machine.running() == {running}

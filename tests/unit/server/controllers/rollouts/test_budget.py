@@ -1,0 +1,59 @@
+"""Tests that nodes which a revision may have harmed keep it from reaching further nodes."""
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import WaveStatus
+from edgekube.server.controllers.rollouts.plan import plan
+from tests.support.rollout_states import CANARY, OFFLINE, actions, announced, observe, pod, stored, successor
+from tests.support.tables import cases
+
+SOAKED = stored("a", "Updated", wave="canary", soaked=True)
+SHOP = OFFLINE | {"annotations": {"edgekube.io/connection": "intermittent"}}
+SECOND_WAVE = {"waves": (WaveStatus(name="canary", phase="Complete"),)}
+UPDATED = [pod("a", "new")]
+
+
+@cases(
+    "pods, node, status, reason",
+    {
+        "offline in its trial": ([pod("a"), successor("a")], OFFLINE, {}, "NodeLost"),
+        "back from a trial without a connection": (
+            [pod("a"), successor("a", "Postponed")],
+            {},
+            {},
+            "NodeLost",
+        ),
+        "offline in its soak": (UPDATED, OFFLINE, {}, "NodeLost"),
+        "offline after its soak": (UPDATED, OFFLINE, SOAKED, "NodeLost"),
+        "offline and evicted": ([], OFFLINE, stored("a", "Updated", revision="new"), "NodeLost"),
+        "shop is offline in its soak": (UPDATED, SHOP, {}, "NodeLost"),
+        "shop is offline after its soak": (UPDATED, SHOP, SOAKED, "WaitingForNodes"),
+        "not ready after its soak": ([pod("a", "new", ready=False)], {}, SOAKED, "WaitingForNodes"),
+    },
+)
+def test_doubtful_node_holds_its_place_in_the_budget(pods, node, status, reason):
+    def planned(budget):
+        policy = {"waves": CANARY, "max_failures": budget}
+        state = {"nodes": {"a": node}, "status": status | SECOND_WAVE, "max_unavailable": 2}
+        return plan(observe([*pods, announced("b")], policy=policy, **state))
+
+    assert (actions(planned(0)), planned(0).status.reason) == ({}, reason)
+    assert actions(planned(1)) == {"b": "SWITCH"}
+
+
+def test_failed_and_doubtful_nodes_share_one_budget():
+    pods = [*UPDATED, announced("b"), pod("c")]
+    state = {"nodes": {"a": OFFLINE}, "status": stored("c", "Failed")}
+    assert actions(plan(observe(pods, policy={"max_failures": 1}, **state))) == {}
+    assert actions(plan(observe(pods, policy={"max_failures": 2}, **state))) == {"b": "SWITCH"}
+
+
+@cases("age, expected", {"less than an hour": (3659, {}), "an hour": (3660, {"b": "SWITCH"})})
+def test_node_may_go_offline_when_it_has_worked_for_an_hour_after_its_soak(age, expected):
+    nodes = plan(observe([*UPDATED, pod("b")], age=age)).status.nodes
+    later = observe([*UPDATED, announced("b")], nodes={"a": OFFLINE}, status={"nodes": nodes})
+    assert actions(plan(later)) == expected
+
+
+def test_surviving_canary_does_not_finish_the_wave_of_a_lost_one():
+    pods = [*UPDATED, pod("b", "new")]
+    assert plan(observe(pods, age=60)).status.phase == "Complete"
+    assert plan(observe(pods, age=60, nodes={"a": OFFLINE})).status.phase == "Blocked"

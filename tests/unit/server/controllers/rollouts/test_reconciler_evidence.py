@@ -1,0 +1,55 @@
+"""Tests in a small simulated cluster that a rollout continues only on recent evidence from its nodes."""
+
+import asyncio
+
+import pytest
+
+from edgekube.api.edge.staged_rollouts import resume_patch
+from tests.support.rollouts import GOOD, OLD, start_fleet, until
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+pytestmark = pytest.mark.looptime
+SHORT_SOAK = {"soakSeconds": 20}
+
+
+def crash(board):
+    (container,) = board.running("app")
+    board.machine.end(container, 1)
+
+
+async def test_canary_whose_outage_has_not_been_noticed_does_not_pass_its_soak(cluster, monkeypatch):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=2, policy=SHORT_SOAK)
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.boards["pi000"].link._connection, "publish", lambda *_: asyncio.sleep(0))
+        await asyncio.sleep(30)
+        assert fleet.pulled(GOOD) == {"pi000"}
+    await fleet.reach("Complete", 120)
+
+
+@pytest.mark.parametrize("kind", ["DaemonSet", "StatefulSet"])
+async def test_single_crash_after_the_trial_is_undone_within_a_minute(cluster, kind):
+    fleet = await start_fleet(cluster, kind, boards=1, policy={"readyTimeoutSeconds": 300})
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    crash(fleet.boards["pi000"])
+    await fleet.settle({OLD: 1}, 60)
+    assert fleet.node("pi000").reason == "Crashed"
+
+
+async def test_failure_while_catching_up_is_undone_and_stops_the_other_nodes(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet", policy=SHORT_SOAK | {"waves": []})
+    await fleet.disconnect(["pi001", "pi002"])
+    await fleet.update(image=GOOD)
+    await fleet.reach("Complete")
+    fleet.boards["pi001"].reconnect()
+    await until(lambda: fleet.node("pi001").state == "Updated")
+    crash(fleet.boards["pi001"])
+    fleet.boards["pi002"].reconnect()
+    await asyncio.sleep(60)
+    assert fleet.images() == {"pi000": GOOD, "pi001": OLD, "pi002": OLD}
+    assert fleet.status.reason == "TooManyFailures"
+    await fleet.control(resume_patch(fleet.rollout))
+    await fleet.settle({GOOD: 3})
