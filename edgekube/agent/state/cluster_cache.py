@@ -5,8 +5,11 @@ and stores the objects on the node's disk. The kubelet, the proxy and DNS theref
 control plane is unreachable.
 """
 
+from collections.abc import Callable
+
 from edgekube.api.edge.endpoints_on_demand import EndpointSample, EndpointSubscription
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.pod_config import C, config_of, merged
 from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.helpers.trust_bundles import TrustBundle
@@ -73,3 +76,21 @@ class ClusterCache:
         if secret is None and not self.secrets.synced.is_set():
             raise NotLoaded(f'secret "{key.name}" is not on the node. Waiting for the server to send it')
         return secret
+
+    def config_map_for(self, pod: core_v1.Pod, key: Key) -> core_v1.ConfigMap | None:
+        """Return a ConfigMap as a pod must read it, or None. Raise NotLoaded if a copy is missing."""
+        return _read(pod, f"ConfigMap/{key.name}", find=self.config_maps.get)
+
+    def secret_for(self, pod: core_v1.Pod, key: Key) -> core_v1.Secret | None:
+        """Return a Secret as a pod must read it, or None. Raise NotLoaded if it may still arrive."""
+        return _read(pod, f"Secret/{key.name}", find=self.find_secret)
+
+
+def _read(pod: core_v1.Pod, source: str, *, find: Callable[[Key], C | None]) -> C | None:
+    config = config_of(pod)
+    found = [find(Key(pod.metadata.namespace, name)) for name in config.names(source)]
+    if source in config.copies and None in found:
+        raise NotLoaded(
+            f"this revision's copy of {source} is not on the node. Waiting for the server to send it"
+        )
+    return merged([each for each in found if each is not None])

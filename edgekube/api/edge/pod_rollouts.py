@@ -21,6 +21,7 @@ import msgspec
 
 from edgekube.api.edge.budgets import parse_hours
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, parse_digests
+from edgekube.api.edge.pod_config import PodConfig
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 
@@ -153,6 +154,8 @@ class InPlaceUpdate(_Value, frozen=True, kw_only=True):
 
     A node must use its own record instead, because admission does not check the images in an annotation.
     """
+    previous_config: PodConfig | None = None
+    """The configuration to go back to, if the trial also changes that. The node keeps its copies."""
 
 
 def encode(value: PodUpdate | Replacement | InPlaceUpdate) -> str:

@@ -9,13 +9,56 @@ VisitPVSecretNames in pkg/api/v1/persistentvolume/util.go.
 """
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
-from edgekube.api.edge.pod_rollouts import update_of
+from edgekube.api.edge.pod_config import PodConfig, config_of
+from edgekube.api.edge.pod_rollouts import in_place_update_of, update_of
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 
 BACKUP_SECRET = Key("kube-system", "edgekube-backups")
 """The Secret with the master key of all backups. No node may read it, even if a pod refers to it."""
+
+
+class ConfigUse(NamedTuple):
+    """A reference through which a pod gets variables or files from a ConfigMap or a Secret."""
+
+    source: str
+    """The kind and the name of the object, such as `ConfigMap/settings`."""
+    is_optional: bool
+    keys: tuple[str, ...] = ()
+    """The keys that the pod uses. It is empty if the pod uses all keys."""
+    is_read_once: bool = True
+    """Whether a change takes effect only after a restart."""
+
+
+def config_uses(spec: core_v1.PodSpec) -> Iterator[ConfigUse]:
+    """Yield the references of a pod's environment variables and volumes to ConfigMaps and Secrets."""
+    read_once = {mount.name for container in spec.init_containers for mount in container.volume_mounts}
+    for container in _containers(spec):
+        read_once.update(each.name for each in container.volume_mounts if each.sub_path or each.sub_path_expr)
+        for source in container.env_from:
+            if whole := source.secret_ref or source.config_map_ref:
+                kind = "Secret" if source.secret_ref else "ConfigMap"
+                yield ConfigUse(f"{kind}/{whole.name}", bool(whole.optional))
+        for value in (each.value_from for each in container.env if each.value_from):
+            if one := value.secret_key_ref or value.config_map_key_ref:
+                kind = "Secret" if value.secret_key_ref else "ConfigMap"
+                yield ConfigUse(f"{kind}/{one.name}", bool(one.optional), (one.key,))
+    for volume in spec.volumes:
+        for holder in volume.projected.sources if volume.projected else (volume,):
+            if files := holder.secret or holder.config_map:
+                kind = "Secret" if holder.secret else "ConfigMap"
+                name = files.secret_name if isinstance(files, core_v1.SecretVolumeSource) else files.name
+                keys = tuple(each.key for each in files.items)
+                yield ConfigUse(f"{kind}/{name}", bool(files.optional), keys, volume.name in read_once)
+
+
+def pod_configs(pod: core_v1.Pod) -> Iterator[PodConfig]:
+    """Yield the configuration of a pod, and the one that its node returns to if a trial fails."""
+    yield config_of(pod)
+    if (trial := in_place_update_of(pod)) and trial.previous_config is not None:
+        yield trial.previous_config
 
 
 def pod_secret_names(pod: core_v1.Pod) -> set[str]:
@@ -27,26 +70,17 @@ def pod_secret_names(pod: core_v1.Pod) -> set[str]:
     names = {reference.name for reference in pod.spec.image_pull_secrets}
     if update := update_of(pod):
         names.update(update.pull_secrets)
-    for container in _containers(pod):
-        names.update(source.secret_ref.name for source in container.env_from if source.secret_ref)
-    names.update(source.secret_key_ref.name for source in _variable_sources(pod) if source.secret_key_ref)
-    names.update(source.secret.name for source in projected_sources(pod) if source.secret)
+    names.update(_config_names(pod, "Secret"))
     for volume in pod.spec.volumes:
-        names.update(source.secret_name for source in (volume.secret, volume.azure_file) if source)
+        if volume.azure_file:
+            names.add(volume.azure_file.secret_name)
         names.update(reference.name for reference in _mount_credentials(volume))
     return {name for name in names if name and Key(pod.metadata.namespace, name) != BACKUP_SECRET}
 
 
 def pod_config_map_names(pod: core_v1.Pod) -> set[str]:
     """Return the names of the ConfigMaps that a pod's environment variables and volumes use."""
-    names = {volume.config_map.name for volume in pod.spec.volumes if volume.config_map}
-    for container in _containers(pod):
-        names.update(source.config_map_ref.name for source in container.env_from if source.config_map_ref)
-    names.update(
-        source.config_map_key_ref.name for source in _variable_sources(pod) if source.config_map_key_ref
-    )
-    names.update(source.config_map.name for source in projected_sources(pod) if source.config_map)
-    return names - {""}
+    return _config_names(pod, "ConfigMap") - {""}
 
 
 def pod_claims(pod: core_v1.Pod) -> Iterator[tuple[Key, bool]]:
@@ -86,15 +120,16 @@ def persistent_volume_secrets(volume: core_v1.PersistentVolume) -> set[Key]:
     return keys - {BACKUP_SECRET}
 
 
-def _containers(pod: core_v1.Pod) -> Iterator[core_v1.Container | core_v1.EphemeralContainer]:
-    yield from pod.spec.init_containers
-    yield from pod.spec.containers
-    yield from pod.spec.ephemeral_containers
+def _containers(spec: core_v1.PodSpec) -> Iterator[core_v1.Container | core_v1.EphemeralContainer]:
+    yield from spec.init_containers
+    yield from spec.containers
+    yield from spec.ephemeral_containers
 
 
-def _variable_sources(pod: core_v1.Pod) -> Iterator[core_v1.EnvVarSource]:
-    for container in _containers(pod):
-        yield from (variable.value_from for variable in container.env if variable.value_from)
+def _config_names(pod: core_v1.Pod, kind: str) -> set[str]:
+    """Return the names of the objects behind a pod's variables and files, which may be copies."""
+    sources = {use.source for use in config_uses(pod.spec) if use.source.startswith(kind)}
+    return {name for config in pod_configs(pod) for source in sources for name in config.names(source)}
 
 
 def _mount_credentials(volume: core_v1.Volume) -> Iterator[core_v1.LocalObjectReference]:

@@ -5,6 +5,7 @@ pod's spec. A user could otherwise make a node pull a forbidden image, send it a
 make a controller write an image into the spec with the controller's own rights.
 """
 
+from edgekube.api.edge.pod_config import SERVER_ONLY
 from edgekube.api.edge.pod_rollouts import ANNOTATIONS, REPLACES_ANNOTATION
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.apiserver.base.admission import Attributes
@@ -28,11 +29,11 @@ class PodUpdateAnnotations:
             return
         new = _annotations(attributes.obj)
         old = _annotations(attributes.old or {})
-        for name in ANNOTATIONS:
+        for name in (*ANNOTATIONS, *SERVER_ONLY):
             if name not in new or new[name] == old.get(name):
                 continue
             # Controllers copy the annotations of a user's template, so their rights prove nothing here.
-            is_copied = attributes.verb == "create" and name != REPLACES_ANNOTATION
+            is_copied = attributes.verb == "create" and name not in {REPLACES_ANNOTATION, *SERVER_ONLY}
             if is_copied or not self._controls_rollouts(attributes):
                 raise attributes.forbid(
                     f"metadata.annotations[{name}]: only the server sets this annotation, during an update. "

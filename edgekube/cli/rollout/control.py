@@ -174,7 +174,9 @@ def run_undo(session: Session, options: argparse.Namespace) -> None:
     revisions = {each.hash: each for each in revisions_of(session, target)}
     if options.to_revision != "0":
         requested = options.to_revision
-    elif target.rollout and target.rollout.status.phase != "Complete":
+    elif target.rollout and (
+        target.rollout.status.phase != "Complete" or target.rollout.status.config_obstacle
+    ):
         status = target.rollout.status
         requested = str(status.revisions.get(status.stable_revision, status.stable_revision))
     elif getattr(target.workload.spec, "paused", False):

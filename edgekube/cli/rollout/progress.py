@@ -144,12 +144,17 @@ def run_history(session: Session, options: argparse.Namespace) -> None:
     print_records(options, items, empty="The workload has no revisions yet.")
 
 
+def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
+    if staged.config_obstacle:
+        return "Blocked", staged.config_obstacle
+    has_failed_later = (staged.phase, staged.reason) == ("Complete", "TooManyFailures")
+    return "Failed" if has_failed_later else staged.phase, staged.message
+
+
 def state_of(target: workloads.Target) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
     if target.rollout:
-        staged = target.rollout.status
-        has_failed_later = (staged.phase, staged.reason) == ("Complete", "TooManyFailures")
-        return "Failed" if has_failed_later else staged.phase, staged.message
+        return _staged_state(target.rollout.status)
     workload = target.workload
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."

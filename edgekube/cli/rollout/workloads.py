@@ -95,7 +95,9 @@ def read(session: Session, name: Name) -> Target:
             selector = f"metadata.name={rollout_name(name.kind, name.name)}"
             for rollout in list_rollouts(session, name.namespace, fieldSelector=selector):
                 has_seen_spec = rollout.status.observed_generation == rollout.metadata.generation
-                if has_seen_spec and rollout.status.workload_generation >= generation:
+                # A change that has an obstacle does not become a revision.
+                required = generation - 1 if rollout.status.config_obstacle else generation
+                if has_seen_spec and rollout.status.workload_generation >= required:
                     return Target(name, workload, rollout)
         elif workload.status is not None and workload.status.observed_generation == generation:
             return Target(name, workload, None)

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from edgekube.api.edge.listeners import target_of
+from edgekube.api.edge.pod_config import config_of
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PODS, SERVICES
@@ -77,7 +78,7 @@ def _own_words(pod: core_v1.Pod, cluster: Cluster) -> Iterator[str]:
         for variable in container.env:
             value = variable.value
             if variable.value_from and (source := variable.value_from.config_map_key_ref):
-                value = _data(Key(pod.metadata.namespace, source.name), cluster).get(source.key, "")
+                value = _data(pod, source.name, cluster=cluster).get(source.key, "")
             yield _word(variable.name, value)
 
 
@@ -87,14 +88,14 @@ def _shared_words(pod: core_v1.Pod, cluster: Cluster) -> Iterator[str]:
         values: dict[str, str] = {}
         for source in container.env_from:
             if source.config_map_ref:
-                data = _data(Key(pod.metadata.namespace, source.config_map_ref.name), cluster)
+                data = _data(pod, source.config_map_ref.name, cluster=cluster)
                 values |= {source.prefix + name: value for name, value in data.items()}
         overridden = {each.name for each in container.env}
         yield from (_word(name, value) for name, value in values.items() if name not in overridden)
 
 
-def _data(key: Key, cluster: Cluster) -> Mapping[str, str]:
-    found = cluster.of(CONFIG_MAPS).get(key)
+def _data(pod: core_v1.Pod, name: str, *, cluster: Cluster) -> Mapping[str, str]:
+    found = cluster.input_of(CONFIG_MAPS, Key(pod.metadata.namespace, name), config=config_of(pod))
     return found.data if found else {}
 
 

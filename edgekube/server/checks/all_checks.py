@@ -41,6 +41,7 @@ from edgekube.server.checks import (
     addresses,
     jobs,
     network_policies,
+    overrides,
     pod_inputs,
     references,
     role_bindings,
@@ -117,6 +118,9 @@ class ObjectChecks:
         yield each(CRON_JOBS, pod_inputs.check_next_job, *POD_INPUTS)
         yield each(ROLE_BINDINGS, role_bindings.check_binding, ROLES, CLUSTER_ROLES, SERVICE_ACCOUNTS)
         yield each(CLUSTER_ROLE_BINDINGS, role_bindings.check_binding, CLUSTER_ROLES, SERVICE_ACCOUNTS)
+        yield each(CONFIG_MAPS, overrides.check_override, DAEMON_SETS, NODES)
+        yield each(SECRETS, overrides.check_override, DAEMON_SETS, NODES)
+        yield each(STAGED_ROLLOUTS, states.check_rollout_config)
         yield each(STORAGE_CLASSES, states.check_storage_class)
         yield each(NODES, states.check_node)
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)

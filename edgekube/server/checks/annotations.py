@@ -14,13 +14,18 @@ SETTINGS: Mapping[str, tuple[str, ...]] = {
     "connection": ("Node",),
     "data-budget": ("Node",),
     "flash-budget": ("Node",),
+    "for-node": ("ConfigMap", "Secret"),
+    "for-site": ("ConfigMap", "Secret"),
     "inline-volumes": ("Namespace",),
     "metered-hours": ("Node",),
+    "overrides": ("ConfigMap", "Secret"),
     "rollout-policy": ("DaemonSet", "Deployment", "StatefulSet"),
+    "rotation": ("Secret",),
     "share-hosts-with": ("Ingress",),
     "when-offline": ("Pod",),
 }
 """The annotations that owners set, without the domain, and the kinds on which each has an effect."""
+ONLY_VALUES = {"balance": "random", "rotation": "immediate"}
 COPYING_KINDS = frozenset({"ControllerRevision", "EndpointSlice", "Endpoints", "ReplicaSet"})
 """The kinds that get a copy of another object's labels or annotations."""
 
@@ -37,8 +42,8 @@ def find_mistake(kind: str, meta: meta_v1.ObjectMeta) -> str:
             return f"{key} has no effect on a {kind}. It belongs in the annotations of a {places}."
         if key not in meta.annotations:
             return f"{key} is set as a label, but it must be an annotation."
-        if name == "balance" and meta.annotations[key] != "random":
-            return f'The only value of {key} is "random".'
+        if name in ONLY_VALUES and meta.annotations[key] != ONLY_VALUES[name]:
+            return f'The only value of {key} is "{ONLY_VALUES[name]}".'
     return ""
 
 
@@ -48,5 +53,5 @@ def _intended_setting(key: str) -> str:
     domain, _, name = key.lower().rpartition("/")
     if not get_close_matches(domain, [DOMAIN], cutoff=0.75):
         return ""
-    shortened = (each for each in SETTINGS if name in each.split("-"))
+    shortened = (each for each in SETTINGS if name in each.split("-") and not each.startswith("for-"))
     return next(iter(get_close_matches(name, SETTINGS, cutoff=0.75) or shortened), "")

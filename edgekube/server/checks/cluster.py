@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
+from edgekube.api.edge.pod_config import PodConfig, merged
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
@@ -10,6 +11,7 @@ from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import (
     CONFIG_MAPS,
     EVENTS,
+    NODES,
     PERSISTENT_VOLUME_CLAIMS,
     PODS,
     REPLICATION_CONTROLLERS,
@@ -19,7 +21,7 @@ from edgekube.api.kinds.core_v1 import (
 )
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
-from edgekube.api.resource import Object, Resource
+from edgekube.api.resource import Key, Object, Resource
 from edgekube.api.types import core_v1
 from edgekube.client.control.events import subject_of
 from edgekube.client.control.index import namespace_of, node_of
@@ -28,6 +30,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.controllers.endpoints.selected_pods import indexed_labels
+from edgekube.server.controllers.rollouts.contents.originals import Originals, scopes_of
 from edgekube.server.health.pod_failures import workload_of
 
 T = TypeVar("T", bound=Object)
@@ -60,6 +63,8 @@ class Cluster:
         self._pods_with = informers.index(PODS, indexed_labels)
         self.pods_on = informers.index(PODS, node_of).of
         self.services_named = informers.index(SERVICES, _name_of).of
+        self.nodes_in = informers.index(NODES, scopes_of).count
+        self.originals = Originals(informers)
         indexed: tuple[Resource[Any], ...] = (
             *WORKLOADS,
             PODS,
@@ -86,6 +91,12 @@ class Cluster:
     def within(self, resource: Resource[T], namespace: str) -> tuple[T, ...]:
         """Return the objects of a resource in one namespace."""
         return self._informers.index(resource, namespace_of).of(namespace)
+
+    def input_of(self, resource: Resource[Any], key: Key, *, config: PodConfig) -> Any:
+        """Return an object as a pod with a configuration reads it, or None if it does not exist."""
+        names = config.names(f"{resource.kind}/{key.name}")
+        layers: list[Any] = [self.of(resource).get(Key(key.namespace, name)) for name in names]
+        return None if None in layers else merged(layers)
 
     def pods_of(self, service: core_v1.Service) -> Iterator[core_v1.Pod]:
         """Yield the pods that a Service selects, and that have an address and have not ended."""

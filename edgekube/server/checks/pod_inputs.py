@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
+from edgekube.api.edge.pod_config import PodConfig, config_of
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key, Resource
 from edgekube.api.types import batch_v1, core_v1
@@ -31,31 +32,33 @@ def check_pod(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]:
     """Yield the problems of the objects that a pod uses."""
     subject = workload_of(pod)
     if _has_failing_container(pod):
-        yield from _windows_scripts(pod.spec, subject, cluster=cluster)
+        yield from _windows_scripts(pod.spec, subject, cluster=cluster, config=config_of(pod))
     if pod.status.phase not in {"Pending", "Running"}:
         return
-    yield from _mount_problems(pod.spec, subject, cluster=cluster)
+    yield from _mount_problems(pod.spec, subject, cluster=cluster, config=config_of(pod))
     # The node reports what a pending pod lacks.
     if pod.status.phase == "Running":
-        yield from _missing(pod.spec, subject, cluster=cluster)
+        yield from _missing(pod.spec, subject, cluster=cluster, config=config_of(pod))
     if not not_ready_since(pod):
         return
     yield from _script_problems(pod.spec, subject)
     # Many apps strip the line break, so it is only a suspect if the app fails.
     if pod.status.phase == "Running":
-        yield from _line_breaks(pod.spec, subject, cluster=cluster)
+        yield from _line_breaks(pod.spec, subject, cluster=cluster, config=config_of(pod))
 
 
 def check_next_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Problem]:
     """Yield the problems that the next run of a CronJob would have."""
     if (job := owner.spec.job_template.spec) and not owner.spec.suspend and not owner.status.active:
-        yield from _missing(job.template.spec, subject_of(owner), cluster=cluster)
+        yield from _missing(job.template.spec, subject_of(owner), cluster=cluster, config=PodConfig())
 
 
-def _missing(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+def _missing(
+    spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster, config: PodConfig
+) -> Iterator[Problem]:
     """Yield a problem for each missing object or key. An optional one must look like a typing error."""
     for ref in _references(spec):
-        obj = cluster.of(ref.resource).get(Key(subject.namespace, ref.name))
+        obj = cluster.input_of(ref.resource, Key(subject.namespace, ref.name), config=config)
         if obj is None:
             name = ref.name
             known = {each.metadata.name for each in cluster.within(ref.resource, subject.namespace)}
@@ -130,7 +133,9 @@ def _top(path: str) -> str:
     return next((each for each in path.split("/") if each not in {"", ".", "..data"}), "")
 
 
-def _mount_problems(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+def _mount_problems(
+    spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster, config: PodConfig
+) -> Iterator[Problem]:
     used = _used_volumes(spec)
     for volume in spec.volumes:
         if volume.persistent_volume_claim and volume.name not in used:
@@ -143,10 +148,11 @@ def _mount_problems(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster
         source = volume.secret or volume.config_map
         if not paths or not source or not (ref := next(_files(volume), None)):
             continue
-        if obj := cluster.of(ref.resource).get(Key(subject.namespace, ref.name)):
+        if obj := cluster.input_of(ref.resource, Key(subject.namespace, ref.name), config=config):
+            original = cluster.of(ref.resource).get(Key(subject.namespace, ref.name))
             files = {_top(each.path) for each in source.items} or _keys(obj)
             for path in sorted(paths - files):
-                if not (ref.is_optional or is_generated(obj)) or any(
+                if not (ref.is_optional or is_generated(original or obj)) or any(
                     is_typo(path, each) for each in files - paths
                 ):
                     # A user who may read problems may not be allowed to read the keys of a Secret.
@@ -186,14 +192,16 @@ def _has_failing_container(pod: core_v1.Pod) -> bool:
     )
 
 
-def _windows_scripts(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+def _windows_scripts(
+    spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster, config: PodConfig
+) -> Iterator[Problem]:
     """Yield a problem for each mounted script with CRLF, which neither shells nor the kernel accept."""
     commands = [(*each.command, *each.args) for each in (*spec.init_containers, *spec.containers)]
     programs = {
         PurePosixPath(words[-1] if words[0].endswith("sh") else words[0]).name for words in commands if words
     }
     for ref in (each for volume in spec.volumes for each in _files(volume)):
-        obj = cluster.of(ref.resource).get(Key(subject.namespace, ref.name))
+        obj = cluster.input_of(ref.resource, Key(subject.namespace, ref.name), config=config)
         if obj is None:
             continue
         for key in sorted(obj.data.keys() & (ref.keys or obj.data)):
@@ -205,9 +213,13 @@ def _windows_scripts(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluste
                 yield Problem(subject=subject, reason="ScriptHasWindowsLineEnds", message=message)
 
 
-def _line_breaks(spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster) -> Iterator[Problem]:
+def _line_breaks(
+    spec: core_v1.PodSpec, subject: Subject, *, cluster: Cluster, config: PodConfig
+) -> Iterator[Problem]:
     for ref in _variables(spec):
-        if ref.resource is SECRETS and (secret := cluster.of(SECRETS).get(Key(subject.namespace, ref.name))):
+        if ref.resource is SECRETS and (
+            secret := cluster.input_of(SECRETS, Key(subject.namespace, ref.name), config=config)
+        ):
             values = (
                 b64decode(value) for key, value in secret.data.items() if key in ref.keys or not ref.keys
             )

@@ -214,6 +214,18 @@ def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem
         )
 
 
+def check_rollout_config(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if the pods of a staged rollout do not get the values of a ConfigMap or Secret."""
+    status = rollout.status
+    subject = Subject(
+        kind=status.workload_kind, namespace=rollout.metadata.namespace, name=status.workload_name
+    )
+    if status.config_obstacle:
+        yield Problem(subject=subject, reason="ConfigNotApplied", message=status.config_obstacle)
+    if status.config_drift:
+        yield Problem(subject=subject, reason="ConfigDiffers", message=status.config_drift)
+
+
 def unapplied_update(pod: core_v1.Pod) -> Problem | None:
     """Return a problem if a pod keeps running because its node cannot resize it."""
     for each in pod.status.conditions:

@@ -160,22 +160,27 @@ class ControllerRevisions:
         self._events = context.events.recorder("controller-revisions")
         self._by_owner = Index(self.reader, owner_or_namespace)
 
+    async def claim(
+        self, owner: RevisionedWorkload, owners: ObjectWriter[Any]
+    ) -> Sequence[apps_v1.ControllerRevision]:
+        """Return a workload's ControllerRevisions. `owners` reads the workload again before it adopts any."""
+        return await claim_objects(
+            owner, owner.spec.selector, self._by_owner, owners=owners, objects=self._writer
+        )
+
     async def sync(
-        self, owner: RevisionedWorkload, collisions: int, owners: ObjectWriter[Any]
+        self, owner: RevisionedWorkload, collisions: int, *, known: Sequence[apps_v1.ControllerRevision]
     ) -> tuple[RevisionHistory, int]:
         """Create or renumber the ControllerRevision for a workload's current template.
 
         Args:
             owner: The StatefulSet or DaemonSet.
             collisions: Its `status.collisionCount`.
-            owners: Reads the workload from the API server before it adopts revisions.
+            known: The result of `claim`.
 
         Returns:
             The updated history and the new collision count.
         """
-        known = await claim_objects(
-            owner, owner.spec.selector, self._by_owner, owners=owners, objects=self._writer
-        )
         history = plan_history(owner, known, collisions)
         if history.renumber:
             patch = metadata_patch(history.current.metadata.uid) | {"revision": history.current.revision}

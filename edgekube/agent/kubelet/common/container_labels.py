@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from edgekube.api.edge.pod_config import config_of
 from edgekube.api.types import core_v1, meta_v1
 
 POD_UID = "edgekube.io/pod-uid"
@@ -10,7 +11,9 @@ POD_NAMESPACE = "edgekube.io/pod-namespace"
 CONTAINER_NAME = "edgekube.io/container-name"
 ATTEMPT = "edgekube.io/attempt"
 POD_RESTARTS = "edgekube.io/pod-restarts"
-"""The number of pod restarts by RestartAllContainers rules before the container was created."""
+"""The number of pod restarts before the container was created."""
+CONFIG_VERSION = "edgekube.io/config-version"
+"""The `PodConfig.version` that the container was created with."""
 BOOT_ID = "edgekube.io/boot-id"
 IMAGE = "edgekube.io/image"
 IMAGE_ID = "edgekube.io/image-id"
@@ -38,6 +41,7 @@ def container_labels(
         ATTEMPT: str(attempt),
         BOOT_ID: boot_id,
         POD_RESTARTS: "0",
+        CONFIG_VERSION: config_of(pod).version,
         IMAGE: container.image,
         LOG_PATH: log_path,
     }
@@ -64,6 +68,11 @@ def pod_restarts_of(labels: Mapping[str, str]) -> int:
     """Return how many times the whole pod had restarted when the container was created."""
     text = labels.get(POD_RESTARTS, "0")
     return int(text) if text.isdecimal() else 0
+
+
+def has_other_config(labels: Mapping[str, str], pod: core_v1.Pod) -> bool:
+    """Return whether a container must restart because its pod has received another configuration."""
+    return labels.get(CONFIG_VERSION, "") != config_of(pod).version
 
 
 def pod_of(labels: Mapping[str, str]) -> core_v1.Pod:

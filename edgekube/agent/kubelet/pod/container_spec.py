@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 from edgekube.agent.kubelet.common.container_labels import IMAGE_ID, container_labels, runtime_name
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
@@ -155,8 +156,8 @@ class ContainerSpecBuilder:
         links = pod.spec.enable_service_links is not False
         services = tuple(self.cache.services)
         return Sources(
-            config_map=self.cache.config_maps.get,
-            secret=self.cache.find_secret,
+            config_map=partial(self.cache.config_map_for, pod),
+            secret=partial(self.cache.secret_for, pod),
             services=service_environment(services, pod.metadata.namespace, links=links),
             placement=self.network.placement(
                 pod, worker_state.attachment, allocatable=self.resources.allocatable()

@@ -8,6 +8,7 @@ from edgekube.agent.kubelet.common import container_labels
 from edgekube.agent.kubelet.common.pod_spec import ephemeral_containers, is_sidecar
 from edgekube.agent.kubelet.pod.state import Failure, ObservedPod, WorkerState
 from edgekube.agent.kubelet.probes.state import UNKNOWN, Health
+from edgekube.api.edge.pod_config import CONFIG_ANNOTATION
 from edgekube.api.helpers.node_features import restarts_all_containers
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
@@ -46,7 +47,7 @@ class ContainerView:
     """Whether the newest attempt was created before the node's last boot, regardless of how it exited."""
     health: Health = UNKNOWN
     pod_restarts: int = 0
-    """The number of times that a RestartAllContainers rule has restarted the pod (KEP-5532)."""
+    """The number of times that a new configuration or a RestartAllContainers rule has restarted the pod."""
 
     @property
     def superseded(self) -> bool:
@@ -147,15 +148,15 @@ def container_views(
         )
         for container, role in containers_with_roles
     )
-    if not restarts_all_containers(pod.spec):
+    if not (restarts_all_containers(pod.spec) or CONFIG_ANNOTATION in pod.metadata.annotations):
         return views
-    count = _pod_restarts(views, worker_state)
+    count = _pod_restarts(pod, views, worker_state=worker_state)
     return tuple(
         view if view.role is ContainerRole.EPHEMERAL else replace(view, pod_restarts=count) for view in views
     )
 
 
-def _pod_restarts(views: Sequence[ContainerView], worker_state: WorkerState) -> int:
+def _pod_restarts(pod: core_v1.Pod, views: Sequence[ContainerView], *, worker_state: WorkerState) -> int:
     """Return how many times the whole pod has restarted, based on its container labels.
 
     The labels let the agent finish a pod restart that was interrupted by the agent's own restart.
@@ -164,6 +165,12 @@ def _pod_restarts(views: Sequence[ContainerView], worker_state: WorkerState) -> 
         view.name: container_labels.pod_restarts_of(view.current.labels) for view in views if view.current
     }
     count = max(counts.values(), default=0)
+    if any(
+        container_labels.has_other_config(view.current.labels, pod)
+        for view in views
+        if view.current and view.role is not ContainerRole.EPHEMERAL and counts[view.name] == count
+    ):
+        return count + 1
     sources = {
         view.role
         for view in views

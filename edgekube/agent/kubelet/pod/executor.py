@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.agent.kubelet.common.container_labels import (
+    CONFIG_VERSION,
     CONTAINER_NAME,
     IMAGE,
     POD_RESTARTS,
@@ -325,7 +326,8 @@ class ContainerCreator:
         worker_state.attempts[container.name] = step.attempt
         if previous is not None:
             is_same = all(
-                previous.labels.get(label) == spec.labels.get(label) for label in (IMAGE, RESOURCES)
+                previous.labels.get(label) == spec.labels.get(label)
+                for label in (IMAGE, RESOURCES, CONFIG_VERSION)
             )
             restart = worker_state.restarts.get(container.name) if is_same else None
             worker_state.restarts[container.name] = backoff.after_restart(

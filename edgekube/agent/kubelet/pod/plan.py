@@ -90,7 +90,7 @@ def plan(pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now
     outcome = outcome_of(snapshot)
     if outcome is not None:
         return _plan_terminated(draft, outcome)
-    if worker_state.shutdown_grace is None:
+    if worker_state.shutdown_grace is None and not _runs_other_config(snapshot):
         _sync(draft)
     elif stop_step := _stop_step(snapshot):
         draft.steps.append(stop_step)
@@ -121,6 +121,15 @@ def outcome_of(snapshot: PodSnapshot) -> PodOutcome | None:
     if mains and all(view.exited and not snapshot.restarts(view) for view in mains):
         return PodOutcome("Succeeded" if all(view.succeeded for view in mains) else "Failed")
     return None
+
+
+def _runs_other_config(snapshot: PodSnapshot) -> bool:
+    """Return whether the pod must stop gracefully before its volumes get the files of a new configuration."""
+    return any(
+        container_labels.has_other_config(view.current.labels, snapshot.pod)
+        for view in snapshot.views
+        if view.current and view.running and view.superseded
+    )
 
 
 def _deadline(snapshot: PodSnapshot) -> float:
@@ -266,6 +275,8 @@ def _must_wait(draft: _Draft, view: ContainerView) -> bool:
             draft.events += _pull_back_off(view, failure)
         return True
     if view.current is None or resize.is_outdated(view, snapshot):
+        return False
+    if view.superseded and container_labels.has_other_config(view.current.labels, snapshot.pod):
         return False
     if view.start_error is not None:
         draft.at(view.start_error.at + SHOW_FAILURE_SECONDS)

@@ -21,6 +21,7 @@ from edgekube.agent.kubelet.pod.container_view import (
 from edgekube.agent.kubelet.pod.state import Failure
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.listeners import PORT_CLOSED
+from edgekube.api.helpers.node_features import restarts_all_containers
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
@@ -160,13 +161,14 @@ def _conditions(
         "Ready": _readiness_gates_condition(pod) if ready[0] else ready,
         "ContainersReady": ready,
     }
-    if any(view.superseded and view.running for view in views):
+    has_restart_rule = restarts_all_containers(pod.spec)
+    if has_restart_rule and any(view.superseded and view.running for view in views):
         condition_values["AllContainersRestarting"] = (
             True,
             "RestartAllContainersStarted",
             "container exited with restart policy rule",
         )
-    elif any(view.pod_restarts for view in views):
+    elif has_restart_rule and any(view.pod_restarts for view in views):
         condition_values["AllContainersRestarting"] = (False, "", "")
     if worker_state.termination is not None and worker_state.termination.disrupted:
         condition_values["DisruptionTarget"] = (

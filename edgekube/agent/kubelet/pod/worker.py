@@ -47,6 +47,7 @@ from edgekube.agent.kubelet.probes.state import UNKNOWN, Health, ProbeKind, appl
 from edgekube.agent.kubelet.status.network_state import pod_address
 from edgekube.api.edge.failure_causes import PROBE_FAILED
 from edgekube.api.edge.listeners import PORT_CLOSED
+from edgekube.api.edge.pod_config import config_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.edge.resource_claims import unneeded_claims
 from edgekube.api.helpers.conditions import find_condition, has_condition
@@ -161,6 +162,8 @@ class PodWorker:
         if previous.spec != pod.spec:
             self.state.failures.clear()
             self.state.resize = None
+        if config_of(previous) != config_of(pod):
+            self.sources_changed()
         if unneeded_claims(previous) != unneeded_claims(pod):
             self.state.sandbox = None
         if (previous.metadata.labels, previous.metadata.annotations) != (
@@ -372,7 +375,10 @@ class PodWorker:
             self._update_probes(observed)
             if not next_plan.steps:
                 return next_plan.requeue_after
+            config = config_of(self.pod)
             for step in next_plan.steps:
+                if config != config_of(self.pod):
+                    break  # A container must not start with new variables and old files.
                 was_terminating = self._terminating.is_set()
                 if not await self._perform(step) or self._terminating.is_set() != was_terminating:
                     break

@@ -45,6 +45,7 @@ from edgekube.agent.kubelet.rollouts.records import SwitchRecords
 from edgekube.agent.kubelet.rollouts.trial import TrialMeter, unready_cause
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS, PodImages, format_digests, pod_images_of
+from edgekube.api.edge.pod_config import config_of, with_config
 from edgekube.api.edge.pod_rollouts import (
     COMMITTED,
     DOWNLOAD_CAUSE,
@@ -384,7 +385,12 @@ class PodRollouts:
             if phase in {TRIAL, COMMITTED}
             else switch.with_images(entry.pod, record.previous_images)
         )
-        if pod.spec != worker.pod.spec and not worker.state.removed:
+        if phase not in {TRIAL, COMMITTED} and request.previous_config is not None:
+            pod = with_config(pod, request.previous_config)
+        if (pod.spec, config_of(pod)) != (
+            worker.pod.spec,
+            config_of(worker.pod),
+        ) and not worker.state.removed:
             worker.update(pod)
         return UpdateState(
             conditions={SWITCHED: (phase == COMMITTED, phase, update_message(request, message))},

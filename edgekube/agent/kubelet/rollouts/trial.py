@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, IMAGE, attempt_of
+from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, IMAGE, attempt_of, has_other_config
 from edgekube.agent.kubelet.common.pod_spec import all_containers
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.rollouts.plan import Trial
@@ -19,12 +19,13 @@ def newest_containers(infos: Sequence[ContainerInfo]) -> dict[str, ContainerInfo
 
 
 def outdated_containers(pod: core_v1.Pod, infos: Sequence[ContainerInfo]) -> list[ContainerInfo]:
-    """Return the most recent runs whose image differs from the one in the pod's spec."""
+    """Return the most recent runs whose image or configuration differs from that of the pod."""
     newest = newest_containers(infos)
     return [
         info
         for container in all_containers(pod)
-        if (info := newest.get(container.name)) and info.labels.get(IMAGE) != container.image
+        if (info := newest.get(container.name))
+        and (info.labels.get(IMAGE) != container.image or has_other_config(info.labels, pod))
     ]
 
 

@@ -1,6 +1,7 @@
 """Validates the selectors, pod templates and status counters that workload kinds share."""
 
 from edgekube.api import names
+from edgekube.api.edge.pod_config import SERVER_ONLY
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata
@@ -87,6 +88,9 @@ def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
     annotations = meta.get("annotations", {})
     annotations_path = f"{path}.annotations"
     metadata.annotations(annotations, annotations_path, errors)
+    for name in SERVER_ONLY:
+        if name in annotations:
+            errors.forbidden(f"{annotations_path}[{name}]", "only the server sets this annotation, on pods")
     pod_annotations(annotations, template.get("spec", {}), annotations_path, errors=errors)
     profiles_match(annotations, template.get("spec", {}), f"{path}.spec", errors=errors)
     pod_spec.pod_spec(template.get("spec", {}), f"{path}.spec", errors)

@@ -33,6 +33,28 @@ ENTRIES = {
         docs=_INPUTS,
         variants={"Optional": Fix("The pod starts without it. A similar name exists, so correct it:", _EDIT)},
     ),
+    "ConfigNotApplied": Entry(
+        summary="cannot get its new configuration",
+        remedy="Its pods keep their previous values. Create what is missing, or remove the limit that the "
+        "message names. If a name is wrong, correct it:",
+        command=_EDIT,
+        docs=_INPUTS,
+    ),
+    "ConfigDiffers": Entry(
+        severity="Warning",
+        summary="runs with other values than its ConfigMap or Secret has",
+        remedy="Restore that object. To roll out its current values instead, run:",
+        command="edgekube rollout restart {kind}/{name} -n {namespace}",
+        docs=_INPUTS,
+    ),
+    "OverrideUnused": Entry(
+        severity="Warning",
+        summary="is an override that reaches no pod",
+        remedy="An override needs a DaemonSet with a RolloutPolicy, and a node with that name or zone. Add "
+        "what is missing, or correct the annotations:",
+        command=_EDIT,
+        docs=_INPUTS,
+    ),
     "SubPathMissing": Entry(
         summary="has an empty directory in place of a file",
         remedy="Set subPath to a key of the object, or to a path in the volume's items:",

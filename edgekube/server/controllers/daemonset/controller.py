@@ -24,6 +24,7 @@ from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, Plan, 
 from edgekube.server.controllers.daemonset.rollout import at_revision, describe
 from edgekube.server.controllers.failed_pods import ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
+from edgekube.server.controllers.rollouts.contents.revisions import history_of
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
 
@@ -65,15 +66,22 @@ class DaemonSetReconciler:
         pods = await self.pods.claim(owner, owner.spec.selector)
         if owner.metadata.deletion_timestamp:
             return None
+        known = await self.revisions.claim(owner, self._writer)
+        prepared = await self.rollouts.prepare(owner, lambda: history_of(known, pods))
+        if prepared.is_held and not known:
+            return prepared.requeue_after
+        owner = prepared.owner
+        if prepared.contents:
+            pods = self.pods.by_owner.of(owner.metadata.uid)
         previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
-        history, collisions = await self.revisions.sync(owner, previous_collisions, self._writer)
+        history, collisions = await self.revisions.sync(owner, previous_collisions, known=known)
         templates = RevisionTemplates(history)
         directions = Directions()
         is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
         if self.rollouts.concerns(owner, is_outdated=is_outdated):
             nodes = self.nodes if policy_name(owner) or is_outdated else ()
             workload = describe(owner, pods, templates=templates, nodes=nodes)
-            directions = await self.rollouts.reconcile(workload)
+            directions = await self.rollouts.reconcile(prepared.describe(workload))
             pods = self.pods.by_owner.of(owner.metadata.uid)
 
         def revision_on(node: str) -> str:
@@ -97,7 +105,7 @@ class DaemonSetReconciler:
             lambda _error: self._writer.update_status(owner, status(observed, collisions))
         ):
             backoff_delay = await self._apply_plan(
-                owner, planned, lambda node: new_pod(owner_on(node), node, revision_on(node))
+                owner, planned, lambda node: prepared.pod(new_pod(owner_on(node), node, revision_on(node)))
             )
         if not planned.has_changes:
             await self._writer.update_status(owner, status(observed, collisions))
@@ -105,7 +113,9 @@ class DaemonSetReconciler:
             await self.revisions.truncate(
                 owner, history, templates.names(live | directions.revisions_in_use())
             )
-        return earliest(planned.requeue_after, backoff_delay, directions.requeue_after)
+        return earliest(
+            planned.requeue_after, backoff_delay, directions.requeue_after, prepared.requeue_after
+        )
 
     async def _apply_plan(
         self, owner: apps_v1.DaemonSet, planned: Plan, pod_for: Callable[[str], core_v1.Pod]

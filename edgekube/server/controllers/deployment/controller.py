@@ -32,6 +32,7 @@ from edgekube.server.controllers.deployment.rollout import is_recreate
 from edgekube.server.controllers.deployment.status import PROGRESSING, Conditions
 from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
+from edgekube.server.controllers.rollouts.contents.keeper import Prepared
 from edgekube.server.controllers.rollouts.reconciler import (
     REJECTION_RETRY_SECONDS,
     RolloutReconciler,
@@ -109,7 +110,11 @@ class DeploymentReconciler:
             owners=self._writer,
             objects=self._set_writer,
         )
-        staging, rollout_delay = await self._advance_rollout(deployment, sets)
+        prepared = await self.rollouts.prepare(deployment, lambda: staged.history_of(sets, self._pods(sets)))
+        if prepared.is_held and not sets:
+            return prepared.requeue_after
+        deployment = prepared.owner
+        staging, rollout_delay = await self._advance_rollout(prepared, sets)
         planned = plan(
             deployment,
             sets,
@@ -126,29 +131,34 @@ class DeploymentReconciler:
         await self._write_status(deployment, planned.status, revision=planned.revision)
         for rs in planned.delete:
             await self._set_writer.delete(rs, propagation="Background")
-        return earliest(planned.requeue_after, rollout_delay)
+        return earliest(planned.requeue_after, rollout_delay, prepared.requeue_after)
 
     async def _advance_rollout(
-        self, deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet]
+        self, prepared: Prepared[apps_v1.Deployment], sets: Sequence[apps_v1.ReplicaSet]
     ) -> tuple[Staging, float | None]:
         """Advance a staged rollout or a download, and return its constraints and its requeue delay."""
+        deployment = prepared.owner
         if deployment.metadata.deletion_timestamp or not sets:
             return UNSTAGED, None
         new = find_new_replica_set(deployment, sets)
         is_outdated = any(desired_replicas(rs) for rs in sets if rs is not new)
         if not self.rollouts.concerns(deployment, is_outdated=is_outdated):
             return UNSTAGED, None
-        directions = await self.rollouts.reconcile(staged.describe(deployment, sets, pods=self._pods(sets)))
+        workload = staged.describe(deployment, sets, pods=self._pods(sets))
+        directions = await self.rollouts.reconcile(prepared.describe(workload))
         if directions.rollout is None:
             return Staging(is_held=bool(directions.held)), directions.requeue_after
         scaling = staged.plan_scaling(
             deployment, sets, pods=self._pods(sets), directions=directions, now=self._clock()
         )
-        retry = await self._scale(deployment, scaling)
+        retry = await self._scale(
+            deployment, scaling._replace(create=list(map(prepared.pod, scaling.create)))
+        )
         status = directions.rollout.status
         has_failed = status.phase == "RolledBack" and find_new_replica_set(deployment, sets) is not None
         staging = Staging(
             sizes=scaling.sizes,
+            awaits_revision=prepared.is_held,
             kept={rs.metadata.name for rs in sets if staged.revision_of(rs) in directions.revisions_in_use()},
             failure=status.message if has_failed else "",
         )

@@ -49,6 +49,8 @@ class Staging:
     """Whether the rollout must not continue, because nodes are downloading the images."""
     sizes: Mapping[str, int] | None = None
     """The sizes of the ReplicaSets by name, if a staged rollout decides them."""
+    awaits_revision: bool = False
+    """Whether the Deployment's annotations, such as the change cause, belong to a revision that is held."""
     kept: Collection[str] = ()
     """The names of the ReplicaSets that must not be deleted."""
     failure: str = ""
@@ -109,7 +111,9 @@ def plan(
     if new is not None:
         number = max(number, replica_counts.revision_number(new))
     desired_sets = {
-        rs.metadata.name: _desired_replica_set(deployment, rs, step.sizes, number if rs is new else 0)
+        rs.metadata.name: _desired_replica_set(
+            deployment, rs, step.sizes, number if rs is new and not staging.awaits_revision else 0
+        )
         for rs in sets
     }
     updates = tuple(

@@ -22,6 +22,7 @@ from edgekube.server.controllers.deployment.plan import find_new_replica_set, ne
 from edgekube.server.controllers.deployment.rollout import is_recreate
 from edgekube.server.controllers.pods import desired_replicas, is_active
 from edgekube.server.controllers.replicaset import plan as replica_set_plan
+from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.reconciler import Directions
 from edgekube.server.controllers.rollouts.workload import (
     Workload,
@@ -44,6 +45,18 @@ class Scaling(NamedTuple):
 def revision_of(replica_set: apps_v1.ReplicaSet) -> str:
     """Return a ReplicaSet's revision, which is its pod-template-hash unless it was created by hand."""
     return replica_set.metadata.labels.get(HASH_LABEL, replica_set.metadata.name)
+
+
+def history_of(sets: Sequence[apps_v1.ReplicaSet], pods: Sequence[core_v1.Pod]) -> History:
+    """Return the history of a Deployment."""
+    by_uid = {rs.metadata.uid: revision_of(rs) for rs in sets}
+    return History(
+        templates={
+            revision_of(rs): rs.spec.template for rs in sorted(sets, key=replica_counts.revision_number)
+        },
+        pods=pods,
+        revision_of=lambda pod: by_uid[_owner_uid(pod)],
+    )
 
 
 def describe(

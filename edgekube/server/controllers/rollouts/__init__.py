@@ -10,5 +10,7 @@ Only one task therefore changes a workload's pods at a time.
   `progress` and `summary` compute the StagedRollout's status, which is the only durable state.
 - Otherwise, `download_first` only delays the update of pods until their images are there.
 
+Before that, `contents` makes the ConfigMaps and Secrets of a workload with a policy a part of its revisions.
+
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.
 """

@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator, Mapping
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
 from edgekube.api.errors import StatusError, is_rejection
 from edgekube.api.kinds import core_v1 as core
@@ -14,8 +16,10 @@ from edgekube.client.control.informer import Informer
 from edgekube.client.control.writer import ObjectWriter, metadata_patch
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.server.controllers.controller_revisions import REVISION_LABEL
+from edgekube.server.controllers.daemonset.daemon_pods import GENERATION
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
 from edgekube.server.controllers.rollouts.workload import Replica, Workload, policy_name
+from edgekube.server.controllers.template_hash import HASH_LABEL
 
 _NO_UPDATE = {pod_rollouts.UPDATE_ANNOTATION: None, pod_rollouts.IN_PLACE_ANNOTATION: None}
 
@@ -59,6 +63,8 @@ class StepWriter:
             case Action.RECREATE:
                 await self._preview(replica, goal)
                 await self._writer.delete(replica.pod)
+            case Action.RELABEL:
+                await self._relabel(replica, goal)
             case Action.COMMIT:
                 await self._commit(replica, goal)
             case Action.CANCEL:
@@ -112,15 +118,31 @@ class StepWriter:
         running = {container.name: container.image for container in replica.pod.spec.containers}
         preview = await self._preview(replica, goal)
         images = {each.name: each.image for each in preview.spec.containers if each.name in running}
+        previous = config_of(replica.pod)
+        config = config_of(self._workload.new_pod(goal.revision, replica.node))
+        # If only the names of images change, the other containers keep running.
+        restarts_pod = config.copies != previous.copies or images == running
         update = InPlaceUpdate(
             id=goal.id,
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
             checks_connection=goal.is_untested,
             previous_images=running,
+            previous_config=previous if restarts_pod else None,
         )
         annotations = {pod_rollouts.IN_PLACE_ANNOTATION: pod_rollouts.encode(update)}
+        if restarts_pod:
+            annotations[CONFIG_ANNOTATION] = replace(config, id=previous.id + 1).encode()
         await self._patch(replica.pod, annotations, images=images)
+
+    async def _relabel(self, replica: Replica, goal: Goal) -> None:
+        old = replica.pod.metadata
+        new = self._workload.new_pod(goal.revision, replica.node).metadata
+        labels = {name: new.labels.get(name) for name in (REVISION_LABEL, HASH_LABEL, GENERATION)}
+        # The pod of a Deployment moves to another ReplicaSet.
+        owners = [*new.owner_references, *(each for each in old.owner_references if not each.controller)]
+        patch = metadata_patch(old.uid, labels=labels, ownerReferences=to_builtins(owners))
+        await self._writer.patch(key_of(replica.pod), patch)
 
     async def _commit(self, replica: Replica, goal: Goal) -> None:
         if replica.successors:
@@ -136,7 +158,10 @@ class StepWriter:
         for successor in replica.successors:
             await self._writer.delete(successor)
         in_place = pod_rollouts.in_place_update_of(replica.pod)
-        await self._patch(replica.pod, _NO_UPDATE, images=in_place.previous_images if in_place else None)
+        annotations: dict[str, str | None] = {**_NO_UPDATE}
+        if in_place and in_place.previous_config is not None:
+            annotations[CONFIG_ANNOTATION] = in_place.previous_config.encode()
+        await self._patch(replica.pod, annotations, images=in_place.previous_images if in_place else None)
 
     async def _patch(
         self,

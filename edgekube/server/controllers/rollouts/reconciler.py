@@ -1,7 +1,7 @@
 """Runs the rollouts of one kind of workload, on behalf of that workload's controller."""
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -35,6 +35,8 @@ from edgekube.server.controllers.controller_refs import (
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts import download_first
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
+from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, Prepared, W
+from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.pings import NodePings
@@ -119,11 +121,13 @@ class RolloutReconciler:
         self._new_pings = partial(
             NodePings, ping=context.options.ping, message_count=context.options.message_count
         )
+        self._contents = ContentKeeper(context, kind)
         self._memories: dict[Key, _Memory] = {}
 
     def watch(self, controller: Controller[Key]) -> None:
         """Make a workload's controller reconcile when a rollout, a policy or a node changes."""
         controller.watch(self._rollouts, lambda rollout: owner_keys(rollout, self._kind))
+        self._contents.watch(controller)
         controller.watch(self._policies, lambda _policy: self._staged_keys())
         controller.watch(self._nodes, lambda _node: self._staged_keys(), size=lambda _key: len(self._nodes))
 
@@ -143,6 +147,17 @@ class RolloutReconciler:
     def forget(self, key: Key) -> None:
         """Free the memory of a workload that no longer exists."""
         self._memories.pop(key, None)
+        self._contents.forget(key)
+
+    async def prepare(self, owner: W, history: Callable[[], History]) -> Prepared[W]:
+        """Record a workload's configuration in its template. Call this before a revision is created."""
+        if owner.metadata.deletion_timestamp or not self._contents.concerns(owner):
+            return Prepared(owner=owner)
+        if not policy_name(owner):
+            return await self._contents.release(owner, history())
+        rollout = await self._rollout_of(owner)
+        kept = Directions(rollout=rollout).revisions_in_use()
+        return await self._contents.prepare(owner, history(), rollout=rollout, kept=kept)
 
     async def reconcile(self, workload: Workload) -> Directions:
         """Advance a workload's rollout. The caller must read the workload's pods again afterward."""

@@ -43,6 +43,8 @@ class Action(Enum):
     """Change the pod's images and add an `InPlaceUpdate`."""
     RECREATE = auto()
     """Delete the pod, so that the workload's controller creates another one."""
+    RELABEL = auto()
+    """Assign the pod to a revision that is the same on its node, without a restart."""
     COMMIT = auto()
     """End a successful trial, by deleting the predecessor or by relabeling the pod."""
     CANCEL = auto()
@@ -110,6 +112,17 @@ def decide(
         return Decision("Waiting", "Canceling", "An earlier download is being canceled.", Action.CANCEL)
     if has_goal:
         return None
+    return _decide_outdated(workload, replica, goal=goal, node=node, is_overdue=is_overdue)
+
+
+def _decide_outdated(
+    workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node, is_overdue: bool
+) -> Decision:
+    pod = replica.pod
+    if workload.is_same_on(replica.node, replica.revision, goal.revision):
+        return Decision("Waiting", "Unchanged", "The revision changes nothing on this node.", Action.RELABEL)
+    if missing := workload.missing_config(goal.revision, replica.node):
+        return Decision("Waiting", "ConfigMissing", missing)
     if not goal.may_start:
         return Decision("Waiting", "Paused", "The rollout starts no further updates at the moment.")
     if pod.status.phase != "Running":

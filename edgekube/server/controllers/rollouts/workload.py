@@ -42,6 +42,8 @@ class Workload:
     template_of: Callable[[str], core_v1.PodTemplateSpec]
     new_pod: Callable[[str, str], core_v1.Pod]
     """Builds a pod from a revision and a node name. The pod is not bound to the node yet."""
+    missing_config: Callable[[str, str], str] = lambda _revision, _node: ""
+    """Names a ConfigMap, a Secret or a key without which a revision cannot start on a node."""
     max_unavailable: int
     """The number of pods that may be replaced at the same time."""
     is_same_on: Callable[[str, str, str], bool] = lambda _node, first, second: first == second

@@ -26,6 +26,8 @@ from edgekube.server.controllers.controller_revisions import (
 from edgekube.server.controllers.failed_pods import MAX_DELAY_SECONDS, ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
+from edgekube.server.controllers.rollouts.contents.keeper import Prepared
+from edgekube.server.controllers.rollouts.contents.revisions import history_of
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.server.controllers.statefulset.pods import (
@@ -82,13 +84,22 @@ class StatefulSetReconciler:
         )
         if owner.metadata.deletion_timestamp:
             return None
+        known = await self.revisions.claim(owner, self._writer)
+        prepared = await self.rollouts.prepare(owner, lambda: history_of(known, pods))
+        if prepared.is_held and not known:
+            return prepared.requeue_after
+        owner = prepared.owner
+        if prepared.contents:
+            pods = self.pods.by_owner.of(owner.metadata.uid)
         old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
-        history, collisions = await self.revisions.sync(owner, old.collision_count or 0, self._writer)
+        history, collisions = await self.revisions.sync(owner, old.collision_count or 0, known=known)
         templates = RevisionTemplates(history)
         directions = Directions()
         is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
         if self.rollouts.concerns(owner, is_outdated=is_outdated):
-            directions = await self.rollouts.reconcile(describe(owner, pods, templates=templates))
+            directions = await self.rollouts.reconcile(
+                prepared.describe(describe(owner, pods, templates=templates))
+            )
             pods = self.pods.by_owner.of(owner.metadata.uid)
         observed = self._observe(owner, pods, history, directions=directions)
         planned = plan(observed)
@@ -100,12 +111,14 @@ class StatefulSetReconciler:
         async with reporting_refusal(
             lambda _error: self._writer.update_status(owner, status(observed, collisions))
         ):
-            await self._create(owner, planned, history, directions=directions)
+            await self._create(prepared, planned, history, directions=directions)
         if not planned.has_changes:
             await self._writer.update_status(owner, status(observed, collisions))
             in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
             await self.revisions.truncate(owner, history, in_use)
-        return earliest(planned.requeue_after, backoff_delay, directions.requeue_after)
+        return earliest(
+            planned.requeue_after, backoff_delay, directions.requeue_after, prepared.requeue_after
+        )
 
     def _observe(
         self,
@@ -130,8 +143,14 @@ class StatefulSetReconciler:
         )
 
     async def _create(
-        self, owner: apps_v1.StatefulSet, planned: Plan, history: RevisionHistory, *, directions: Directions
+        self,
+        prepared: Prepared[apps_v1.StatefulSet],
+        planned: Plan,
+        history: RevisionHistory,
+        *,
+        directions: Directions,
     ) -> None:
+        owner = prepared.owner
         revisions = {r.metadata.name: r for r in (history.current, *history.old)}
 
         def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
@@ -140,7 +159,7 @@ class StatefulSetReconciler:
                 pod = staged_pod(owner, ordinal, templates=RevisionTemplates(history), directions=directions)
             else:
                 pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
-            return self._create_one(owner, ordinal, pod)
+            return self._create_one(owner, ordinal, prepared.pod(pod))
 
         try:
             await create_in_batches(planned.create, create, owner=owner, owners=self.sets)

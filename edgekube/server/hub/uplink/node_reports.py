@@ -15,7 +15,7 @@ from edgekube.api.edge.node_conditions import (
     STOPPED_POSTING,
 )
 from edgekube.api.helpers.conditions import has_condition
-from edgekube.api.helpers.node_labels import HOSTNAME
+from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, may_choose_zone
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
@@ -32,11 +32,6 @@ from edgekube.server.hub.sessions.flap_damping import HOLD_SECONDS
 from edgekube.server.hub.sessions.registry import NodeConnectivity, NodeSessions, ReportId
 from edgekube.server.hub.uplink.confirmation import MarkWritten, add_report_id
 
-AGENT_LABELS = "edgekube.io/agent-labels"
-"""The annotation that lists the labels that the agent has set.
-
-A listed label is removed when the agent no longer reports it.
-"""
 RECONNECT_GRACE_SECONDS = 1.0
 """The time that a node has to reconnect before it is marked as unreachable."""
 MAX_TAINTS = 32
@@ -172,7 +167,7 @@ class NodeReportWriter:
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)
         writer = ObjectWriter(self._clients(key.name), self._nodes)
-        # The number of taints is limited, because a node can remove the annotation and so send any number of
+        # The number of taints is limited, because a node whose labels are rejected can send any number of
         # "first" reports.
         has_room = len(node.spec.taints) < MAX_TAINTS
         if report.spec.taints and has_room and AGENT_LABELS not in node.metadata.annotations:
@@ -248,6 +243,8 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
     labels.update({name: None for name in owned - set(report.labels) if name in current.labels})
     if HOSTNAME not in report.labels:
         labels.pop(HOSTNAME, None)
+    if not may_choose_zone(current.labels, current.annotations):
+        labels.pop(ZONE, None)
     names = ",".join(sorted(set(report.labels) | (owned & {HOSTNAME})))
     desired = {**report.annotations, AGENT_LABELS: names}
     annotations = {name: v for name, v in desired.items() if current.annotations.get(name) != v}

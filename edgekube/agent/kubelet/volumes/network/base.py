@@ -95,7 +95,7 @@ def secret_values(context: VolumeContext, reference: core_v1.SecretReference | N
     if reference is None:
         return {}
     key = Key(reference.namespace or context.namespace, reference.name)
-    if (secret := context.secret(key)) is None:
+    if (secret := context.cache.find_secret(key)) is None:
         raise VolumeError(
             f'secret "{key.name}" not found in namespace "{key.namespace}"', problem_reason="SecretMissing"
         )

@@ -197,6 +197,8 @@ async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
     reconciler.RolloutReconciler(offline_context({}), "Deployment").watch(controller := Mock())
     assert [call.args[0].resource for call in controller.watch.mock_calls] == [
         STAGED_ROLLOUTS,
+        core.CONFIG_MAPS,
+        core.SECRETS,
         ROLLOUT_POLICIES,
         core.NODES,
     ]

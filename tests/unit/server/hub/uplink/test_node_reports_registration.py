@@ -2,10 +2,11 @@
 
 import msgspec
 
+from edgekube.api.helpers.node_labels import AGENT_LABELS, ZONE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1
-from edgekube.server.hub.uplink.node_reports import AGENT_LABELS, MAX_TAINTS
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.server.hub.uplink.node_reports import MAX_TAINTS, metadata_patch
 from tests.support.hub.objects import node_object
 from tests.support.waiting import until
 
@@ -67,3 +68,10 @@ async def test_repeated_node_registration_does_not_accumulate_taints(cluster):
             await until(lambda: link.unconfirmed == 0)
             node = await cluster.client.patch(core.NODES, Key("", "n1"), reset_registration)
         assert len(node.spec.taints) < 2 * MAX_TAINTS
+
+
+def test_only_the_first_report_sets_the_zone():
+    report = meta_v1.ObjectMeta(labels={ZONE: "north", "room": "3"})
+    registered = meta_v1.ObjectMeta(annotations={AGENT_LABELS: ""})
+    assert metadata_patch(meta_v1.ObjectMeta(), report)["labels"] == report.labels
+    assert metadata_patch(registered, report)["labels"] == {"room": "3"}

@@ -1,0 +1,193 @@
+"""Derives the configuration that a revision has on a node. The functions in this module do no I/O."""
+
+import dataclasses
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.pod_config import ConfigObject, PodConfig, config_of, merged, with_config
+from edgekube.api.helpers.pod_references import ConfigUse
+from edgekube.api.resource import Key
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.server.controllers.controller_revisions import REVISION_LABEL, revision_template
+from edgekube.server.controllers.daemonset.daemon_pods import target_node
+from edgekube.server.controllers.rollouts.contents.copies import CopyRef, rotation_of
+from edgekube.server.controllers.rollouts.contents.originals import copied_uses, scopes_of, values_of
+from edgekube.server.controllers.rollouts.contents.stamp import (
+    STAMP_ANNOTATION,
+    Contents,
+    contents_of,
+    is_config,
+    stamped,
+)
+from edgekube.server.controllers.rollouts.workload import Owner, Workload
+from edgekube.server.controllers.template_hash import is_same_template
+
+NEXT = "next"
+"""Stands for the workload's own template, which may have no revision yet."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """The stored revisions and all pods of a workload."""
+
+    templates: Mapping[str, core_v1.PodTemplateSpec]
+    """The pod template of each revision, oldest first."""
+    pods: Sequence[core_v1.Pod]
+    revision_of: Callable[[core_v1.Pod], str]
+
+    def find(self, template: core_v1.PodTemplateSpec) -> str:
+        """Return the revision that has a template, or `NEXT` if there is none."""
+        return next((key for key, each in self.templates.items() if is_same_template(each, template)), NEXT)
+
+
+def history_of(revisions: Sequence[apps_v1.ControllerRevision], pods: Sequence[core_v1.Pod]) -> History:
+    """Return the history of a DaemonSet or a StatefulSet."""
+    ordered = sorted(revisions, key=lambda each: each.revision or 0)
+    return History(
+        templates={each.metadata.labels.get(REVISION_LABEL, ""): revision_template(each) for each in ordered},
+        pods=pods,
+        # The label of a StatefulSet's pod has the name of the StatefulSet in front of the hash.
+        revision_of=lambda pod: pod.metadata.labels.get(REVISION_LABEL, "").rpartition("-")[2],
+    )
+
+
+class RevisionContents:
+    """The contents of a workload's revisions during one reconcile.
+
+    A revision that is not in the history has the workload's own template, because it is just being created.
+    """
+
+    def __init__(
+        self,
+        owner: Owner,
+        history: History,
+        *,
+        supplements: Mapping[str, Contents],
+        copies: Mapping[CopyRef, ConfigObject],
+        find_node: Callable[[Key], core_v1.Node | None],
+    ) -> None:
+        self._owner = owner
+        self._history = history
+        self._supplements = supplements
+        self._copies = copies
+        self._find_node = find_node
+        self._contents: dict[str, Contents] = {}
+        self._uses: dict[str, list[ConfigUse]] = {}
+        self._configs: dict[tuple[str, str], PodConfig] = {}
+        self._values: dict[tuple[str, tuple[str, ...]], Mapping[str, object] | None] = {}
+
+    def of(self, revision: str) -> Contents:
+        """Return the contents of a revision."""
+        if revision not in self._contents:
+            stamp = contents_of(self._template(revision))
+            self._contents[revision] = {**stamp, **self._supplements.get(revision, {})}
+        return self._contents[revision]
+
+    def pod(self, pod: core_v1.Pod) -> core_v1.Pod:
+        """Give a new pod the contents of its revision. Every pod of a staged workload passes through here."""
+        # The stamp lists the overrides of all nodes, so it grows with the fleet.
+        annotations = {key: text for key, text in pod.metadata.annotations.items() if key != STAMP_ANNOTATION}
+        pod = replace(pod, metadata=replace(pod.metadata, annotations=annotations))
+        return with_config(pod, self._config(self._history.revision_of(pod), target_node(pod)))
+
+    def describe(self, workload: Workload) -> Workload:
+        """Add the contents of its revisions to the description of a workload."""
+
+        @cache
+        def differ_only_in_config(first: str, second: str) -> bool:
+            if not {first, second} <= workload.revisions.keys():
+                return False
+            entries = self.of(first).items() ^ self.of(second).items()
+            templates = (stamped(self._template(each), {}) for each in (first, second))
+            return is_same_template(*templates) and all(is_config(entry) for entry, value in entries if value)
+
+        @cache
+        def is_same_on(node: str, first: str, second: str) -> bool:
+            return first == second or (
+                differ_only_in_config(first, second)
+                and not any(self._changed(first, self._config(first, node), new=self._config(second, node)))
+            )
+
+        return dataclasses.replace(
+            workload,
+            new_pod=lambda revision, node: self.pod(workload.new_pod(revision, node)),
+            template_of=lambda revision: stamped(workload.template_of(revision), {}),
+            is_same_on=is_same_on,
+            missing_config=self.missing,
+        )
+
+    def missing(self, revision: str, node: str) -> str:
+        """Name an object or a key without which a revision cannot start on a node, or return ""."""
+        config = self._config(revision, node)
+        for use in self._uses_of(revision):
+            values = self._read(use.source, config)
+            name = use.source.replace("/", " ")
+            if values is None and (not use.is_optional or config.copies.get(use.source)):
+                return f"{name} does not exist."
+            if not use.is_optional and (keys := set(use.keys).difference(values or ())):
+                return f"{name} has no key {min(keys)} for node {node}."
+        return ""
+
+    def config_for(self, pod: core_v1.Pod) -> PodConfig:
+        """Return the configuration that an existing pod must have.
+
+        It changes if the pod predates the policy, if its node has moved to another site, or after a rotation.
+        """
+        revision = self._history.revision_of(pod)
+        old = config_of(pod)
+        new = self._config(revision, target_node(pod))
+        # A source that the pod has read from the original or from a lost copy gives no reason for a restart.
+        must_restart = any(
+            old.copies.get(source) == () or self._read(source, old) is not None
+            for source in self._changed(revision, old, new=new)
+        )
+        if must_restart and self.missing(revision, target_node(pod)):
+            return old
+        return replace(new, id=old.id + must_restart, rotation=max(old.rotation, new.rotation))
+
+    def _template(self, revision: str) -> core_v1.PodTemplateSpec:
+        return self._history.templates.get(revision, self._owner.spec.template)
+
+    def _uses_of(self, revision: str) -> list[ConfigUse]:
+        if revision not in self._uses:
+            self._uses[revision] = copied_uses(self._owner.metadata.namespace, self._template(revision).spec)
+        return self._uses[revision]
+
+    def _config(self, revision: str, node: str) -> PodConfig:
+        if (revision, node) in self._configs:
+            return self._configs[revision, node]
+        contents = self.of(revision)
+        scopes = scopes_of(self._find_node(Key("", node)))
+        copies = {}
+        rotations = [0]
+        for use in self._uses_of(revision):
+            ids = tuple(filter(None, (contents.get(use.source + scope) for scope in scopes)))
+            if ids or use.source in contents:
+                copies[use.source] = ids
+            if use.is_read_once:
+                rotations += map(rotation_of, self._layers(use.source, ids))
+        config = self._configs[revision, node] = PodConfig(copies=copies, rotation=max(rotations))
+        return config
+
+    def _layers(self, source: str, ids: Sequence[str]) -> list[ConfigObject]:
+        return [copy for each in ids if (copy := self._copies.get(CopyRef(source, each))) is not None]
+
+    def _read(self, source: str, config: PodConfig) -> Mapping[str, object] | None:
+        """Return the values of a source, or None if it has no copies or if one of them is lost."""
+        ids = config.copies.get(source, ())
+        if (source, ids) not in self._values:
+            layers = self._layers(source, ids)
+            whole = merged(layers) if len(layers) == len(ids) else None
+            self._values[source, ids] = None if whole is None else values_of(whole)
+        return self._values[source, ids]
+
+    def _changed(self, revision: str, old: PodConfig, *, new: PodConfig) -> Iterator[str]:
+        """Yield the sources in which a key differs that the revision uses."""
+        for use in self._uses_of(revision) if old.copies != new.copies else ():
+            before = self._read(use.source, old) or {}
+            after = self._read(use.source, new) or {}
+            if any(before.get(key) != after.get(key) for key in use.keys or {*before, *after}):
+                yield use.source
