@@ -163,10 +163,12 @@ async def controlled(cluster):
     """Run every controller, the scheduler, and one fake node whose pods run once they are bound."""
     client = cluster.client
     informers = Informers(client)
+    messages = count()
     scheduler = Scheduler(client, informers)
     # The fake kubelet renews no Lease. The long grace period keeps its node Ready, however long the test
     # takes.
     options = ControllerOptions(
+        message_count=lambda _node: next(messages),
         placement=scheduler.placement,
         root_ca=cluster.ca.certificate.decode(),
         cluster_cidr="10.42.0.0/16",

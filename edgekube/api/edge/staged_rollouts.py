@@ -10,6 +10,10 @@ from edgekube.lib.json_types import JsonObject
 
 POLICY_ANNOTATION = "edgekube.io/rollout-policy"
 """The annotation of a DaemonSet, Deployment or StatefulSet that names its RolloutPolicy."""
+UNSCHEDULABLE = "Unschedulable"
+"""The reason of a node that keeps its pod, because the scheduler's rules allow no new one."""
+STALLED = "Stalled"
+"""The condition of a DaemonSet or StatefulSet after a rollback. kstatus treats it as a failure."""
 MAX_NAME_LENGTH = 253
 CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", "NodeLost", "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""

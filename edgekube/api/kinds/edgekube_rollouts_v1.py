@@ -128,6 +128,23 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """The last stable revision that worked on this node. The node returns to it after a failure."""
 
 
+class HistoryEntry(_Value, frozen=True, kw_only=True):
+    """A decision about a rollout, a wave or a node."""
+
+    time: str
+    """The time of the decision, in RFC 3339 format."""
+    revision: str
+    """The revision that was being rolled out."""
+    subject: str
+    """rollout, wave/NAME or node/NAME."""
+    state: str
+    """The new phase or state of the subject."""
+    reason: str = ""
+    """The reason for the state, in CamelCase."""
+    message: str = ""
+    """A sentence that explains the state."""
+
+
 class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The progress of the workload's latest rollout."""
 
@@ -178,6 +195,15 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
 
     The new pod prefers that node, and gets the revision that the node must run.
     """
+    returning_pods: tuple[str, ...] = ()
+    """The entries of replacements that are rolled back on their node, although it is cordoned or tainted."""
+    data_revisions: dict[str, str] = msgspec.field(default_factory=dict)
+    """The unfinished revision that may have written to each PersistentVolumeClaim, by claim name.
+
+    A new pod with such a claim gets that revision on any node, so that no older version starts on the data.
+    """
+    history: tuple[HistoryEntry, ...] = ()
+    """The latest 40 decisions of this and earlier rollouts, oldest first."""
 
 
 class StagedRollout(_Value, frozen=True, kw_only=True):

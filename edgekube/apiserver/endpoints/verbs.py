@@ -16,7 +16,7 @@ from edgekube.apiserver.base.codec import DecodingError, from_json
 from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache.lists import list_of
-from edgekube.apiserver.endpoints import apply
+from edgekube.apiserver.endpoints import apply, rollback_warnings
 from edgekube.apiserver.endpoints.request_context import RequestContext, VerbHandler, answer, success
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
@@ -57,6 +57,8 @@ async def list_(context: RequestContext) -> Response:
 
 async def watch(context: RequestContext) -> Response:
     """Watch the objects of a collection."""
+    if rollback_warnings.is_watching_one_workload(context):
+        return Response(events=await rollback_warnings.watch_with_warning(context))
     events = await context.services.list_watch.watch(
         context.target, context.query, expires=context.request.user.expires
     )

@@ -11,7 +11,7 @@ from edgekube.cli.parsing import describe
 SUBCOMMANDS = (
     Command("list", "list the workloads and the state of their rollouts", "rollout.progress"),
     Command("status", "follow a rollout until it ends", "rollout.progress"),
-    Command("history", "list the revisions of a workload", "rollout.progress"),
+    Command("history", "list the revisions of a workload and the latest decisions", "rollout.progress"),
     Command("restart", "replace all pods of a workload", "rollout.control"),
     Command("undo", "return a workload to an earlier revision", "rollout.control", aliases=("rollback",)),
     Command("pause", "stop a rollout from updating further pods", "rollout.control"),

@@ -77,6 +77,7 @@ def add_history(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The last row is the workload's current template. `undo` and `pin` accept a revision's number or hash.
+        For a workload with a RolloutPolicy, a second table shows the latest decisions of its rollouts.
         """,
         examples="""
         # List the revisions with their images
@@ -130,8 +131,9 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
 
 
 def run_history(session: Session, options: argparse.Namespace) -> None:
-    """List the revisions of a workload."""
-    revisions = workloads.revisions_of(session, workloads.find(session, options.workload))
+    """List the revisions of a workload, and the latest decisions of its rollouts."""
+    target = workloads.find(session, options.workload)
+    revisions = workloads.revisions_of(session, target)
     items = [
         {
             "revision": each.number,
@@ -141,7 +143,14 @@ def run_history(session: Session, options: argparse.Namespace) -> None:
         }
         for each in revisions
     ]
+    decisions = target.rollout.status.history if target.rollout else ()
+    if print_data(options, {"items": items, "decisions": list(map(msgspec.to_builtins, decisions))}):
+        return
     print_records(options, items, empty="The workload has no revisions yet.")
+    if decisions:
+        print()
+        rows = [[each.time, each.revision, each.subject, each.state, each.message] for each in decisions]
+        print_table(["TIME", "HASH", "SUBJECT", "STATE", "MESSAGE"], rows)
 
 
 def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:

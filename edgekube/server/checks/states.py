@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
-from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
 from edgekube.api.helpers.pod_references import pod_claims
@@ -200,7 +200,7 @@ def check_update_strategy(
 
 
 def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if a staged rollout is paused, or has continued without a node on which it failed."""
+    """Yield a problem if a staged rollout is paused, or cannot update one of its nodes."""
     status = rollout.status
     subject = Subject(
         kind=status.workload_kind, namespace=rollout.metadata.namespace, name=status.workload_name
@@ -212,6 +212,8 @@ def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem
         yield Problem(
             subject=subject, reason="UpdateNotApplied", message=f"Node {failed.name}: {failed.message}"
         )
+    elif kept := next((each for each in status.nodes if each.reason == UNSCHEDULABLE), None):
+        yield Problem(subject=subject, reason="UpdateNotApplied", message=f"Node {kept.name}: {kept.message}")
 
 
 def check_rollout_config(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:

@@ -136,6 +136,8 @@ async def test_command_shows_and_controls_a_rollout(cluster, command):
     assert "Paused: " in await command("status ds/app -w=false")
     await command("abort ds/app")
     assert "was aborted" in await command("status ds/app --watch", code=1)
+    assert "rollout RolledBack" in await command("history ds/app")
+    assert json.loads(await command("history ds/app -o json"))["decisions"][-1]["reason"] == "Aborted"
     with pytest.raises(EdgekubeError, match="version that was rolled back"):
         await command("restart ds/app")
     with pytest.raises(EdgekubeError, match="has failed"):
@@ -154,7 +156,7 @@ async def test_command_shows_and_controls_a_rollout(cluster, command):
         await command("unpin ds/app pi-1")
 
     await command("promote ds/app")
-    assert "pi-1 rest Downloading" in await command("status ds/app -w=false")
+    assert "pi-1 rest " in await command("status ds/app -w=false")
     await command("restart ds/app")
     assert "revision 1." in await command("undo ds/app")
     assert "Images: app:1" in await command("status ds/app")

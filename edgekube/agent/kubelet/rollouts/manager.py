@@ -5,6 +5,7 @@ new pod worker runs, so the wrong version of a pod never starts, not even direct
 """
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -73,6 +74,8 @@ from edgekube.lib.aio import wait_for_event
 from edgekube.lib.clock import Clock
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
+
+log = logging.getLogger(__name__)
 
 HOLDER = "switch"
 TRIAL_CHECK_SECONDS = 1.0
@@ -450,6 +453,7 @@ class PodRollouts:
         return record, report
 
     def _record_phase(self, pod: core_v1.Pod, report: switch.SwitchReport) -> None:
+        log.info("The update of pod %s is now %s. %s", key_of(pod), report.reason, report.message)
         if report.reason == TRIAL:
             self._events.pod_event(pod, "UpdateTrialStarted", report.message)
         elif report.reason == POSTPONED:

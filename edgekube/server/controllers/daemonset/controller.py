@@ -25,7 +25,9 @@ from edgekube.server.controllers.daemonset.rollout import at_revision, describe
 from edgekube.server.controllers.failed_pods import ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.rollouts.contents.revisions import history_of
+from edgekube.server.controllers.rollouts.outcome import outcome_of
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.server.controllers.rollouts.recreation import returning_to
 from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
 
 KIND = "DaemonSet"
@@ -77,10 +79,11 @@ class DaemonSetReconciler:
         history, collisions = await self.revisions.sync(owner, previous_collisions, known=known)
         templates = RevisionTemplates(history)
         directions = Directions()
+        returning = self.rollouts.returning_nodes(owner)
         is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
         if self.rollouts.concerns(owner, is_outdated=is_outdated):
             nodes = self.nodes if policy_name(owner) or is_outdated else ()
-            workload = describe(owner, pods, templates=templates, nodes=nodes)
+            workload = describe(owner, pods, templates=templates, nodes=nodes, returning=returning)
             directions = await self.rollouts.reconcile(prepared.describe(workload))
             pods = self.pods.by_owner.of(owner.metadata.uid)
 
@@ -90,6 +93,10 @@ class DaemonSetReconciler:
         def owner_on(node: str) -> apps_v1.DaemonSet:
             return at_revision(owner, templates, revision_on(node))
 
+        def pod_for(node: str) -> core_v1.Pod:
+            pod = prepared.pod(new_pod(owner_on(node), node, revision_on(node)))
+            return returning_to(pod, node) if node in returning else pod
+
         observed = ObservedDaemonSet(
             owner=owner,
             nodes=tuple(self.nodes),
@@ -98,15 +105,15 @@ class DaemonSetReconciler:
             now=self._clock(),
             parse=self._times.parse,
             held=directions.held,
+            outcome=outcome_of(directions.rollout, owner),
+            returning_nodes=returning,
             staged_owner=owner_on if directions.rollout else None,
         )
         planned = plan(observed)
         async with reporting_refusal(
             lambda _error: self._writer.update_status(owner, status(observed, collisions))
         ):
-            backoff_delay = await self._apply_plan(
-                owner, planned, lambda node: prepared.pod(new_pod(owner_on(node), node, revision_on(node)))
-            )
+            backoff_delay = await self._apply_plan(owner, planned, pod_for)
         if not planned.has_changes:
             await self._writer.update_status(owner, status(observed, collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}

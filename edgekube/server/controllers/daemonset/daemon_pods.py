@@ -70,7 +70,7 @@ def new_pod(owner: apps_v1.DaemonSet, node: str, revision_hash: str) -> core_v1.
     revision_labels = {REVISION_LABEL: revision_hash, **({GENERATION: generation} if generation else {})}
     spec = msgspec.structs.replace(
         template.spec,
-        affinity=_pin_to_node(template.spec.affinity, node),
+        affinity=pin_to_node(template.spec.affinity, node),
         tolerations=daemon_tolerations(template.spec),
     )
     return core_v1.Pod(
@@ -99,7 +99,7 @@ def target_node(pod: core_v1.Pod) -> str:
     return ""
 
 
-def _pin_to_node(affinity: core_v1.Affinity | None, node: str) -> core_v1.Affinity:
+def pin_to_node(affinity: core_v1.Affinity | None, node: str) -> core_v1.Affinity:
     """Return a copy of a pod's affinity that requires the node with the given name.
 
     Any existing required `nodeSelectorTerms` are replaced.

@@ -14,6 +14,7 @@ from edgekube.lib.clock import ParseTime, parse_time
 from edgekube.server.controllers.controller_revisions import REVISION_LABEL
 from edgekube.server.controllers.daemonset.daemon_pods import NodeFit, node_fit, target_node
 from edgekube.server.controllers.pods import available_at, ready_since, seconds_until_next_available
+from edgekube.server.controllers.rollouts.outcome import NO_ROLLOUT, Outcome, with_failure
 
 ON_DELETE = "OnDelete"
 
@@ -34,6 +35,9 @@ class ObservedDaemonSet:
     """Converts the timestamp at which a pod became ready to Unix seconds."""
     held: Collection[str] = ()
     """The UIDs of the pods that must not be replaced yet, because their nodes are downloading images."""
+    outcome: Outcome = NO_ROLLOUT
+    returning_nodes: Collection[str] = ()
+    """The nodes that get a pod despite a NoSchedule taint, because a rollback has deleted their old one."""
     staged_owner: Callable[[str], apps_v1.DaemonSet] | None = None
     """In a staged rollout, returns the DaemonSet with the template that a node must run.
 
@@ -128,7 +132,7 @@ def _plan_node(observed: ObservedDaemonSet, planned: Plan, node: _DaemonNode) ->
         planned.delete += [*running, *failed]
         return
     if not node.pods:
-        if node.node_fit.should_run:
+        if node.node_fit.should_run or node.name in observed.returning_nodes:
             planned.create.append(node.name)
         return
     planned.failed += failed
@@ -215,11 +219,11 @@ def status(observed: ObservedDaemonSet, collisions: int) -> apps_v1.DaemonSetSta
         desired_number_scheduled=counts["desired"],
         number_misscheduled=counts["misplaced"],
         number_ready=counts["ready"],
-        updated_number_scheduled=counts["updated"] or None,
+        updated_number_scheduled=observed.outcome.updated_count(counts["updated"], counts["desired"]) or None,
         number_available=counts["available"] or None,
         number_unavailable=counts["desired"] - counts["available"] or None,
         collision_count=collisions or old.collision_count,
-        conditions=old.conditions,
+        conditions=with_failure(old.conditions, observed.outcome.failure, kind=apps_v1.DaemonSetCondition),
         observed_generation=observed.owner.metadata.generation,
     )
 
@@ -232,7 +236,9 @@ _EMPTY_STATUS = apps_v1.DaemonSetStatus(
 def _counts(observed: ObservedDaemonSet) -> dict[str, int]:
     counts = dict.fromkeys(("current", "desired", "misplaced", "ready", "updated", "available"), 0)
     for node in _daemon_nodes(observed):
-        if not node.node_fit.should_run:
+        # If no node counted while all are offline, clients would take an unfinished rollout for a success.
+        is_awaited = observed.outcome.is_unfinished and node.node_fit.may_stay and node.pods
+        if not (node.node_fit.should_run or is_awaited):
             counts["misplaced"] += bool(node.pods)
             continue
         counts["desired"] += 1

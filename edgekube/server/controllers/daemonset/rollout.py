@@ -27,13 +27,17 @@ def describe(
     *,
     templates: RevisionTemplates,
     nodes: Iterable[core_v1.Node],
+    returning: Iterable[str] = (),
 ) -> Workload:
-    """Describe a DaemonSet and its pods for a rollout. Only an update needs `nodes`."""
-    occupied = {target_node(pod) for pod in pods}
+    """Describe a DaemonSet and its pods for a rollout. Only an update needs `nodes`.
+
+    The nodes in `returning` count as occupied, because a rollback is recreating their pods.
+    """
+    occupied = {*map(target_node, pods), *returning}
     fits = ((node.metadata.name, node_fit(owner, node)) for node in nodes)
-    daemon_nodes = {
-        name: fit.should_run for name, fit in fits if fit.should_run or (fit.may_stay and name in occupied)
-    }
+    daemon_nodes = frozenset(
+        name for name, fit in fits if fit.should_run or (fit.may_stay and name in occupied)
+    )
     strategy = owner.spec.update_strategy or apps_v1.DaemonSetUpdateStrategy()
     rolling = strategy.rolling_update or apps_v1.RollingUpdateDaemonSet()
     surge = scaled(rolling.max_surge or 0, len(daemon_nodes), round_up=True)

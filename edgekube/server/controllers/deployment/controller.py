@@ -33,6 +33,7 @@ from edgekube.server.controllers.deployment.status import PROGRESSING, Condition
 from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
 from edgekube.server.controllers.rollouts.contents.keeper import Prepared
+from edgekube.server.controllers.rollouts.outcome import Outcome, outcome_of
 from edgekube.server.controllers.rollouts.reconciler import (
     REJECTION_RETRY_SECONDS,
     RolloutReconciler,
@@ -154,13 +155,13 @@ class DeploymentReconciler:
         retry = await self._scale(
             deployment, scaling._replace(create=list(map(prepared.pod, scaling.create)))
         )
-        status = directions.rollout.status
-        has_failed = status.phase == "RolledBack" and find_new_replica_set(deployment, sets) is not None
+        # A paused Deployment gets no ReplicaSet for a new template, so its rollout describes an earlier one.
+        is_current = find_new_replica_set(deployment, sets) is not None
         staging = Staging(
             sizes=scaling.sizes,
             awaits_revision=prepared.is_held,
             kept={rs.metadata.name for rs in sets if staged.revision_of(rs) in directions.revisions_in_use()},
-            failure=status.message if has_failed else "",
+            outcome=outcome_of(directions.rollout, deployment) if is_current else Outcome(is_unfinished=True),
         )
         return staging, earliest(directions.requeue_after, scaling.requeue_after, retry)
 

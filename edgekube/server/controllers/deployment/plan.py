@@ -16,6 +16,7 @@ from edgekube.server.controllers.controller_refs import controller_reference
 from edgekube.server.controllers.deployment import replica_counts, rollout, status
 from edgekube.server.controllers.deployment.status import Conditions
 from edgekube.server.controllers.pods import desired_replicas
+from edgekube.server.controllers.rollouts.outcome import NO_ROLLOUT, Outcome
 from edgekube.server.controllers.template_hash import (
     HASH_LABEL,
     is_same_template,
@@ -53,8 +54,7 @@ class Staging:
     """Whether the Deployment's annotations, such as the change cause, belong to a revision that is held."""
     kept: Collection[str] = ()
     """The names of the ReplicaSets that must not be deleted."""
-    failure: str = ""
-    """The reason why the staged rollout of the current template was rolled back, or ""."""
+    outcome: Outcome = NO_ROLLOUT
 
 
 UNSTAGED = Staging()
@@ -129,6 +129,7 @@ def plan(
         planned,
         conditions,
         rolling=not (resizing or waits),
+        outcome=staging.outcome,
     )
     done = paused or (not resizing and not updates and status.is_complete(deployment, desired))
     remaining = status.seconds_left(deployment, conditions)
@@ -255,10 +256,12 @@ def _report_waiting(olds: Sequence[apps_v1.ReplicaSet], *, staging: Staging, con
     A soak, a maintenance window or a deferred download must not exceed `progressDeadlineSeconds`. A rollback
     is reported as an exceeded deadline, because that is what kubectl, Helm and Flux recognize as a failure.
     """
-    if staging.failure:
-        conditions.set(status.PROGRESSING, "False", status.TIMED_OUT, staging.failure)
-    elif staging.sizes is not None and any(map(replica_counts.status_replicas, olds)):
-        conditions.set(status.PROGRESSING, "True", status.STAGED, "A staged rollout is replacing the pods.")
+    outcome = staging.outcome
+    has_old_pods = staging.sizes is not None and any(map(replica_counts.status_replicas, olds))
+    if outcome.failure:
+        conditions.set(status.PROGRESSING, "False", status.TIMED_OUT, outcome.failure)
+    elif outcome.is_unfinished or (has_old_pods and not outcome.is_settled):
+        conditions.set(status.PROGRESSING, "True", status.STAGED, "A staged rollout is in progress.")
     elif staging.is_held:
         message = "Waiting until the nodes have downloaded the new images."
         conditions.set(status.PROGRESSING, "True", status.DOWNLOADING_FIRST, message)
@@ -294,8 +297,13 @@ def _status(
     conditions: Conditions,
     *,
     rolling: bool,
+    outcome: Outcome,
 ) -> apps_v1.DeploymentStatus:
     counts = status.count_replicas(deployment, new, sets, conditions)
+    total = min(counts.replicas or 0, desired_replicas(deployment))
+    counts = msgspec.structs.replace(
+        counts, updated_replicas=outcome.updated_count(counts.updated_replicas or 0, total) or None
+    )
     if not rolling:
         return counts
     status.copy_replica_failure(new, sets, conditions)

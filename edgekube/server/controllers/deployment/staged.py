@@ -27,7 +27,6 @@ from edgekube.server.controllers.rollouts.reconciler import Directions
 from edgekube.server.controllers.rollouts.workload import (
     Workload,
     policy_name,
-    preferring_node,
     without_successors,
 )
 from edgekube.server.controllers.template_hash import HASH_LABEL
@@ -108,7 +107,7 @@ def plan_scaling(
     """Decide which pods to create and delete so that a Deployment with a policy has `spec.replicas` of them.
 
     A pod that replaces another one waits until that pod is gone, and gets the revision of its node. Other new
-    pods get the stable revision.
+    pods get the stable revision, unless a newer one has written to their volumes.
     """
     assert directions.rollout is not None
     status = directions.rollout.status
@@ -125,12 +124,16 @@ def plan_scaling(
     owed = [(name, node) for name, node in status.replacements.items() if name not in active][
         : planned.create
     ]
+
+    def build(revision: str) -> core_v1.Pod:
+        return replica_set_plan.new_pod(by_revision[revision])
+
     create = [
-        preferring_node(replica_set_plan.new_pod(by_revision[directions.revision_for(node)]), node)
+        directions.replacement(name, build)
         for name, node in owed
         if name not in terminating or node in offline
     ]
-    create += [replica_set_plan.new_pod(stable)] * (planned.create - len(owed))
+    create += [directions.replacement("", build)] * (planned.create - len(owed))
     deleted = {pod.metadata.uid for pod in planned.delete}
     counts = Counter(
         _owner_uid(pod) for pod in (*_counted(replicas), *create) if pod.metadata.uid not in deleted

@@ -4,7 +4,7 @@ Claims are generated from ResourceClaimTemplates and from extended resource limi
 `edgekube.io/camera: 1` (KEP-5004).
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -93,7 +93,7 @@ class PodClaimReconciler:
         if pod is None or not is_active(pod) or pod.status.phase == "Running":
             return None
         claims = pod_resource_claims(pod)
-        classes = self._driver_classes(pod)
+        classes = driver_classes(pod, self.classes, nodes=list(self.nodes))
         if pod.spec.node_name:
             claims.pop(EXTENDED, None)
         elif classes:
@@ -116,22 +116,6 @@ class PodClaimReconciler:
         for claim in claims.values() if pod.spec.node_name else ():
             await self._reserve(pod, self.claims.get(claim))
         return None
-
-    def _driver_classes(self, pod: core_v1.Pod) -> dict[str, str]:
-        """Map a pod's extended resources to their DeviceClasses.
-
-        A resource is skipped if a device plugin provides it on a node that the pod can run on.
-        """
-        known = classes_by_resource(self.classes)
-        return {
-            name: known[name]
-            for name in extended_names(pod.spec) & known.keys()
-            if not any(
-                node.status.allocatable.get(name, "0") != "0"
-                and matches_node(pod.spec, node.metadata.name, node.metadata.labels)
-                for node in self.nodes
-            )
-        }
 
     async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:
         """Reserve an allocated ResourceClaim for a pod that is already bound to a node.
@@ -220,6 +204,25 @@ def extended_names(spec: core_v1.PodSpec) -> set[str]:
     """Return the names of the extended resources that a pod requests."""
     containers = (*spec.init_containers, *spec.containers)
     return {name for each in containers if each.resources for name in each.resources.requests if "/" in name}
+
+
+def driver_classes(
+    pod: core_v1.Pod, classes: Iterable[resource_v1.DeviceClass], *, nodes: Sequence[core_v1.Node]
+) -> dict[str, str]:
+    """Map a pod's extended resources to their DeviceClasses.
+
+    A resource is skipped if a device plugin provides it on a node that the pod can run on.
+    """
+    known = classes_by_resource(classes)
+    return {
+        name: known[name]
+        for name in extended_names(pod.spec) & known.keys()
+        if not any(
+            node.status.allocatable.get(name, "0") != "0"
+            and matches_node(pod.spec, node.metadata.name, node.metadata.labels)
+            for node in nodes
+        )
+    }
 
 
 def classes_by_resource(classes: Iterable[resource_v1.DeviceClass]) -> dict[str, str]:

@@ -10,10 +10,12 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.errors import StatusError, is_namespace_terminating
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.client.control.index import Index
@@ -30,7 +32,9 @@ from edgekube.server.controllers.replicaset.plan import (
     with_replica_failure,
     without_replica_failure,
 )
+from edgekube.server.controllers.rollouts.outcome import outcome_of
 from edgekube.server.controllers.rollouts.workload import policy_name
+from edgekube.server.controllers.template_hash import is_same_template
 
 WORKERS = 4
 
@@ -58,6 +62,7 @@ class ReplicaSetReconciler(Generic[T]):
         self.sets = context.informers.of(adapter.resource)
         self.pods = PodControl(context, self.sets)
         self.deployments = context.informers.subset(apps.DEPLOYMENTS, _has_policy)
+        self.rollouts = context.informers.of(STAGED_ROLLOUTS)
         self._adapter = adapter
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._clock = context.clock
@@ -74,8 +79,9 @@ class ReplicaSetReconciler(Generic[T]):
         planned = plan(
             replica_set, pods, self._related_pods(replica_set), self._clock(), parse=self._times.parse
         )
-        if self._is_staged(replica_set):
-            planned = replace(planned, create=0, delete=())
+        if deployment := self._staged_owner(replica_set):
+            status = self._staged_status(replica_set, planned.status, owner=deployment)
+            planned = replace(planned, create=0, delete=(), status=status)
         try:
             await self._apply_plan(replica_set, planned)
         except ExceptionGroup as group:
@@ -92,10 +98,31 @@ class ReplicaSetReconciler(Generic[T]):
         """Return the keys of a Deployment's ReplicaSets."""
         return [key_of(replica_set) for replica_set in self._sets_by_owner.of(deployment.metadata.uid)]
 
-    def _is_staged(self, replica_set: apps_v1.ReplicaSet) -> bool:
-        """Return whether the Deployment controller manages a ReplicaSet's pods, in a staged rollout."""
-        owners = (self.deployments.get(key) for key in owner_keys(replica_set, "Deployment"))
-        return any(owner is not None and is_controlled_by(replica_set, owner) for owner in owners)
+    def keys_of_rollout(self, rollout: StagedRollout) -> Iterable[Key]:
+        """Return the keys of the ReplicaSets of a rollout's Deployment."""
+        reference = get_controller_of(rollout)
+        return [key_of(each) for each in self._sets_by_owner.of(reference.uid)] if reference else ()
+
+    def _staged_owner(self, replica_set: apps_v1.ReplicaSet) -> apps_v1.Deployment | None:
+        """Return the Deployment that manages a ReplicaSet's pods in a staged rollout, if there is one."""
+        owners = filter(None, map(self.deployments.get, owner_keys(replica_set, "Deployment")))
+        return next((owner for owner in owners if is_controlled_by(replica_set, owner)), None)
+
+    def _staged_status(
+        self, replica_set: apps_v1.ReplicaSet, status: apps_v1.ReplicaSetStatus, *, owner: apps_v1.Deployment
+    ) -> apps_v1.ReplicaSetStatus:
+        """Omit the `observedGeneration` of a Deployment's new ReplicaSet until its rollout is complete.
+
+        Helm 3 ignores the Deployment's counts. Apart from this field, it only compares the new ReplicaSet's
+        ready pods with a number that can be 0.
+        """
+        rollout = self.rollouts.get(
+            Key(owner.metadata.namespace, rollout_name(owner.kind, owner.metadata.name))
+        )
+        is_awaited = outcome_of(rollout, owner).is_unfinished and is_same_template(
+            replica_set.spec.template, owner.spec.template
+        )
+        return msgspec.structs.replace(status, observed_generation=None) if is_awaited else status
 
     def _related_pods(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
         """Return the pods of all ReplicaSets that have the same controller as this one."""
@@ -179,6 +206,7 @@ def _build_controller(context: ControllerContext, adapter: ReplicaSetAdapter[T])
     controller = Controller(adapter.resource.kind.lower(), reconciler, workers=WORKERS)
     reconciler.pods.watch(controller, lambda owner: adapter.as_replica_set(owner).spec.selector)
     controller.watch(reconciler.deployments, reconciler.keys_of_deployment)
+    controller.watch(reconciler.rollouts, reconciler.keys_of_rollout)
     return controller
 
 

@@ -11,6 +11,8 @@ Only one task therefore changes a workload's pods at a time.
 - Otherwise, `download_first` only delays the update of pods until their images are there.
 
 Before that, `contents` makes the ConfigMaps and Secrets of a workload with a policy a part of its revisions.
+`placement` checks each step with `fit`, which applies the scheduler's filters. `recreation` records what a
+new pod inherits from a deleted one. `history` and `outcome` report the decisions.
 
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.
 """

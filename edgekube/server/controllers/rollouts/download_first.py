@@ -107,6 +107,7 @@ def _must_download(workload: Workload, replica: Replica, *, node: core_v1.Node |
     return (
         replica.revision != workload.revision
         and not workload.suspension
+        and workload.fit_of(replica, workload.revision).may_download
         and node is not None
         and (pod.status.phase == "Running" or is_started)
         and not is_replaced

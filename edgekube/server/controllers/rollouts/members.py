@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
+from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
@@ -22,6 +23,7 @@ from edgekube.server.controllers.rollouts.steps import (
     node_message,
 )
 from edgekube.server.controllers.rollouts.workload import (
+    Destination,
     Replica,
     Trial,
     Workload,
@@ -94,7 +96,7 @@ def members_of(
     before = {node.name: node for node in status.nodes}
     terminated = _terminated_pods(observed, status.revision)
     owed_nodes = set(owed.values())
-    hosts = by_node.keys() | owed_nodes if workload.daemon_nodes is None else workload.daemon_nodes.keys()
+    hosts = by_node.keys() | owed_nodes if workload.daemon_nodes is None else workload.daemon_nodes
     members = {}
     for name in sorted(observed.nodes.keys() & {*hosts, *before, *by_node, *terminated}):
         member = _member(
@@ -150,6 +152,7 @@ def _member(
     if is_testing and has_switched and failure is None:
         lost = None if before.proven else LOST
         doubt = lost if is_offline else _doubt(observed, updated, trials=trials, before=before)
+    may_wait = not (pin or failure or any(each.revision in status.withdrawn_revisions for each in replicas))
     works = not (is_offline or failure or doubt) and len(updated) == len(replicas)
     return Member(
         node=observed.nodes[name],
@@ -161,7 +164,9 @@ def _member(
         is_testing=is_testing,
         failure=failure,
         doubt=doubt,
-        outage=LOST if doubt == LOST else _outage(workload, observed.nodes[name], replicas=replicas),
+        outage=LOST
+        if doubt == LOST
+        else _outage(workload, observed.nodes[name], replicas=replicas, may_wait=may_wait),
         has_started=has_switched or failure is not None,
         ready_seconds=(
             min(map(observed.age, updated), default=None)
@@ -261,9 +266,14 @@ def _is_offline(node: core_v1.Node, replicas: Sequence[Replica]) -> bool:
     return not is_node_ready(node) or any(is_marked_not_ready(replica.pod) for replica in replicas)
 
 
-def _outage(workload: Workload, node: core_v1.Node, *, replicas: Sequence[Replica]) -> Obstacle | None:
+def _outage(
+    workload: Workload, node: core_v1.Node, *, replicas: Sequence[Replica], may_wait: bool
+) -> Obstacle | None:
+    """Return why a node cannot be updated. A cordon or a taint counts only if it need not go back."""
     if _is_offline(node, replicas):
         return Obstacle("NodeOffline", "The node is offline or not ready. It catches up when it returns.")
-    if workload.daemon_nodes is not None and not workload.daemon_nodes.get(node.metadata.name, True):
-        return Obstacle("NodeTainted", "The node has a NoSchedule taint that the pod does not tolerate.")
+    for replica in replicas if may_wait else ():
+        fit = workload.fit_of(replica, workload.revision)
+        if fit.destination is Destination.CLOSED:
+            return Obstacle(UNSCHEDULABLE, fit.message)
     return None

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
     NodeProgress,
@@ -124,7 +125,9 @@ def plan(observed: ObservedRollout) -> Plan:
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         replacements=owed | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status),
     )
-    halt = halt or _rejection(observed) or hold or _stall(observed, status.nodes)
+    halt = (
+        halt or _rejection(observed) or hold or _unschedulable(status.nodes) or _stall(observed, status.nodes)
+    )
     updated = {name for name, member in members.items() if member.is_testing and member.is_ready_for(0)}
     evidence = _evidence(observed, members, nodes=nodes, updated=updated)
     pings = {node.name for node in nodes if not node.soaked and is_soak_over(observed, members[node.name])}
@@ -231,7 +234,7 @@ def _owed_replacements(
     gone = {name: node for name, node in status.replacements.items() if name not in names}
     if workload.daemon_nodes is None:
         return gone if workload.missing > 0 else {}
-    empty = workload.daemon_nodes.keys() - {replica.node for replica in replicas}
+    empty = workload.daemon_nodes - {replica.node for replica in replicas}
     return {name: node for name, node in gone.items() if node in empty}
 
 
@@ -245,14 +248,24 @@ def _new_replacements(
 ) -> dict[str, str]:
     """Return the node of each pod whose replacement must get the revision of that node."""
     recreated = [step.replica for step in steps if step.action is Action.RECREATE]
-    if isinstance(observed.workload.owner, apps_v1.StatefulSet):
-        # A database must not change its version only because its pod was deleted by hand.
-        recreated += [
-            replica
-            for replica in replicas
-            if replica.node in goals and goals[replica.node].revision != status.stable_revision
-        ]
+    # A database must not change its version only because its pod was deleted by hand.
+    recreated += [
+        replica
+        for replica in replicas
+        if replica.node in goals
+        and goals[replica.node].revision != status.stable_revision
+        and _has_state(observed.workload, replica)
+    ]
     return {replica.pod.metadata.name: replica.node for replica in recreated}
+
+
+def _has_state(workload: Workload, replica: Replica) -> bool:
+    """Return whether a pod's replacement should inherit its node. `recreation` covers the data in claims."""
+    if isinstance(workload.owner, apps_v1.Deployment):
+        return replica.revision == workload.revision and any(
+            each.host_path for each in replica.pod.spec.volumes
+        )
+    return isinstance(workload.owner, apps_v1.StatefulSet)
 
 
 def _end_early(
@@ -294,6 +307,11 @@ def _rejection(observed: ObservedRollout) -> summary.Halt | None:
     if not observed.refusal:
         return None
     return summary.Halt("Blocked", "Rejected", f"The API server rejects the update: {observed.refusal}")
+
+
+def _unschedulable(nodes: Sequence[NodeProgress]) -> summary.Halt | None:
+    node = next((each for each in nodes if (each.state, each.reason) == ("Waiting", UNSCHEDULABLE)), None)
+    return summary.Halt("Blocked", UNSCHEDULABLE, f"Node {node.name}: {node.message}") if node else None
 
 
 def _stall(observed: ObservedRollout, nodes: Sequence[NodeProgress]) -> summary.Halt | None:
@@ -420,10 +438,7 @@ def _decisions(
         if replica.node not in goals:
             continue
         pod = replica.pod
-        node = observed.nodes[replica.node]
-        decision = decide(
-            workload, replica, goal=goals[replica.node], node=node, is_overdue=observed.is_overdue(pod)
-        )
+        decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
         if decision.action in REPLACEMENTS and observed.is_ready(pod):

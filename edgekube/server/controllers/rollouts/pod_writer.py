@@ -43,10 +43,10 @@ class StepWriter:
         self._timestamp = timestamp
         self._ready_timeout_seconds = ready_timeout_seconds
         self._min_ready_seconds = min_ready_seconds
-        self._previews: dict[str, core_v1.Pod] = {}
+        self._previews: dict[tuple[str, str], core_v1.Pod] = {}
 
-    async def apply(self, step: Step) -> None:
-        """Carry out a step.
+    async def apply(self, step: Step, *, may_overlap: bool = False) -> None:
+        """Carry out a step. `may_overlap` is whether a successor fits beside its predecessor.
 
         Raises:
             StatusError: The API server has rejected the change, or would reject the new pod.
@@ -54,14 +54,14 @@ class StepWriter:
         action, replica, goal = step
         match action:
             case Action.DOWNLOAD:
-                update = pod_update(await self._preview(replica, goal), goal, timestamp=self._timestamp)
+                update = pod_update(await self.preview(replica, goal), goal, timestamp=self._timestamp)
                 await self._patch(replica.pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
             case Action.SWITCH:
-                await self._writer.create(self._successor(replica, goal))
+                await self._writer.create(self._successor(replica, goal, may_overlap=may_overlap))
             case Action.SWITCH_IN_PLACE:
                 await self._switch_in_place(replica, goal)
             case Action.RECREATE:
-                await self._preview(replica, goal)
+                await self.preview(replica, goal)
                 await self._writer.delete(replica.pod)
             case Action.RELABEL:
                 await self._relabel(replica, goal)
@@ -70,12 +70,13 @@ class StepWriter:
             case Action.CANCEL:
                 await self._cancel(replica)
 
-    async def _preview(self, replica: Replica, goal: Goal) -> core_v1.Pod:
+    async def preview(self, replica: Replica, goal: Goal) -> core_v1.Pod:
         """Return a pod of the new revision as admission would store it.
 
         Admission adds the image pull Secrets of the service account, and a webhook may add or change images.
         """
-        if goal.revision not in self._previews:
+        key = (goal.revision, replica.node)
+        if key not in self._previews:
             pod = self._workload.new_pod(goal.revision, replica.node or "unscheduled")
             meta = replace(pod.metadata, name="", generate_name="preview-", owner_references=())
             try:
@@ -90,10 +91,10 @@ class StepWriter:
                     raise
                 secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets
                 pod = replace(pod, spec=replace(pod.spec, image_pull_secrets=secrets))
-            self._previews[goal.revision] = pod
-        return self._previews[goal.revision]
+            self._previews[key] = pod
+        return self._previews[key]
 
-    def _successor(self, replica: Replica, goal: Goal) -> core_v1.Pod:
+    def _successor(self, replica: Replica, goal: Goal, *, may_overlap: bool) -> core_v1.Pod:
         pod = self._workload.new_pod(goal.revision, replica.node)
         replacement = Replacement(
             name=replica.pod.metadata.name,
@@ -102,7 +103,7 @@ class StepWriter:
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
             checks_connection=goal.is_untested,
-            overlap=self._workload.surges,
+            overlap=self._workload.surges and may_overlap,
         )
         annotations = {
             **pod.metadata.annotations,
@@ -116,7 +117,7 @@ class StepWriter:
 
     async def _switch_in_place(self, replica: Replica, goal: Goal) -> None:
         running = {container.name: container.image for container in replica.pod.spec.containers}
-        preview = await self._preview(replica, goal)
+        preview = await self.preview(replica, goal)
         images = {each.name: each.image for each in preview.spec.containers if each.name in running}
         previous = config_of(replica.pod)
         config = config_of(self._workload.new_pod(goal.revision, replica.node))

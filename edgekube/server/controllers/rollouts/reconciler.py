@@ -1,7 +1,8 @@
 """Runs the rollouts of one kind of workload, on behalf of that workload's controller."""
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -18,6 +19,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutStatus,
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.index import namespace_of
@@ -33,17 +35,28 @@ from edgekube.server.controllers.controller_refs import (
     owner_keys,
 )
 from edgekube.server.controllers.pods import is_active
-from edgekube.server.controllers.rollouts import download_first
+from edgekube.server.controllers.rollouts import download_first, history
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
 from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, Prepared, W
 from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.pings import NodePings
+from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.plan import active_nodes, plan
 from edgekube.server.controllers.rollouts.pod_writer import StepWriter
-from edgekube.server.controllers.rollouts.steps import Action, Step
-from edgekube.server.controllers.rollouts.workload import Owner, Workload, policy_name, update_id
+from edgekube.server.controllers.rollouts.recreation import data_revision, returning_to, with_inheritance
+from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step
+from edgekube.server.controllers.rollouts.workload import (
+    Fit,
+    Owner,
+    Workload,
+    policy_name,
+    preferring_node,
+    update_id,
+)
+
+log = logging.getLogger(__name__)
 
 MAX_STEPS = 50
 """The number of steps that one reconcile applies. Their pod changes trigger the next reconcile."""
@@ -72,6 +85,23 @@ class Directions:
         pin = self.rollout.spec.pins.get(node, "")
         return self.revisions.get(node, pin if pin in status.revisions else status.stable_revision)
 
+    def replacement(self, name: str, build: Callable[[str], core_v1.Pod]) -> core_v1.Pod:
+        """Return a new pod of a Deployment or StatefulSet in a staged rollout.
+
+        Args:
+            name: The name of the pod that it replaces, or "" if there is none.
+            build: Builds the pod from a revision.
+        """
+        assert self.rollout is not None
+        status = self.rollout.status
+        node = status.replacements.get(name, "")
+        pod = build(self.revision_for(node))
+        if name in status.returning_pods:
+            return returning_to(pod, node)
+        if revision := data_revision(status, pod):
+            pod = build(revision)
+        return preferring_node(pod, node) if node else pod
+
     def revisions_in_use(self) -> set[str]:
         """Return the revisions that must stay in the workload's history."""
         if self.rollout is None:
@@ -82,6 +112,7 @@ class Directions:
             status.stable_revision,
             status.previous_revision,
             *filter(None, (status.tested_revision, *fallbacks)),
+            *status.data_revisions.values(),
             *self.rollout.spec.pins.values(),
         }
 
@@ -91,6 +122,7 @@ class _Memory:
     """The state of one workload that is kept between reconciles. Losing it only causes a delay."""
 
     pings: NodePings
+    placements: PlacementChecks
     update_id: str = ""
     activity: Sequence[tuple[str, str, str]] = ()
     """The name, state and reason of each node that was being updated at the last reconcile."""
@@ -112,7 +144,10 @@ class RolloutReconciler:
         self._policies = context.informers.of(ROLLOUT_POLICIES)
         self._nodes = context.informers.of(core.NODES)
         self._pods = context.informers.of(core.PODS)
+        self._pushed_images = context.informers.of(PUSHED_IMAGES)
         self._pushed = context.informers.index(PUSHED_IMAGES, namespace_of)
+        self._claim_templates = context.informers.of(RESOURCE_CLAIM_TEMPLATES)
+        self._placement = context.options.placement
         self._updating = context.informers.index(core.PODS, _namespace_if_updating)
         self._writer = ObjectWriter(context.client, self._rollouts)
         self._events = context.events.recorder("rollout-controller")
@@ -128,6 +163,8 @@ class RolloutReconciler:
         """Make a workload's controller reconcile when a rollout, a policy or a node changes."""
         controller.watch(self._rollouts, lambda rollout: owner_keys(rollout, self._kind))
         self._contents.watch(controller)
+        controller.wait_for(self._pushed_images)
+        controller.wait_for(self._claim_templates)
         controller.watch(self._policies, lambda _policy: self._staged_keys())
         controller.watch(self._nodes, lambda _node: self._staged_keys(), size=lambda _key: len(self._nodes))
 
@@ -143,6 +180,11 @@ class RolloutReconciler:
             or self._updating.count(owner.metadata.namespace)
             or self._rollouts.get(_rollout_key(owner))
         )
+
+    def returning_nodes(self, owner: Owner) -> set[str]:
+        """Return the nodes that get a new pod for a rollback, although they are cordoned or tainted."""
+        status = (self._rollouts.get(_rollout_key(owner)) or StagedRollout()).status
+        return {node for name, node in status.replacements.items() if name in status.returning_pods}
 
     def forget(self, key: Key) -> None:
         """Free the memory of a workload that no longer exists."""
@@ -161,7 +203,12 @@ class RolloutReconciler:
 
     async def reconcile(self, workload: Workload) -> Directions:
         """Advance a workload's rollout. The caller must read the workload's pods again afterward."""
-        memory = self._memories.setdefault(key_of(workload.owner), _Memory(self._new_pings()))
+        memory = self._memories.setdefault(
+            key_of(workload.owner),
+            _Memory(self._new_pings(), PlacementChecks(self._placement, self._claim_templates)),
+        )
+        rollout = self._rollouts.get(_rollout_key(workload.owner))
+        workload = memory.placements.begin(workload, rollout.status.withdrawn_revisions if rollout else ())
         nodes = {node.metadata.name: node for node in self._nodes}
         if policy_name(workload.owner):
             return await self._stage(workload, nodes, memory=memory)
@@ -183,7 +230,7 @@ class RolloutReconciler:
             min_ready_seconds=0,
             timestamp=format_time(self._clock()),
         )
-        retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
+        retry = await self._apply(workload, planned.steps, writer=writer, memory=memory)
         if any(step.action is Action.DOWNLOAD for step in planned.steps):
             message = "The pods keep running until their nodes have downloaded the new images"
             self._events.normal(owner, "DownloadingFirst", message)
@@ -235,7 +282,8 @@ class RolloutReconciler:
             memory.activity = activity
             memory.idle_since = now
         ping_delay = memory.pings.require(planned.pings, now)
-        status_delay = await self._write_status(owner, rollout, status=planned.status, memory=memory)
+        status = with_inheritance(planned.status, workload, steps=planned.steps)
+        status_delay = await self._write_status(owner, rollout, status=status, memory=memory)
         writer = StepWriter(
             self._client,
             self._pods,
@@ -244,9 +292,9 @@ class RolloutReconciler:
             min_ready_seconds=observed.min_ready_seconds,
             timestamp=observed.timestamp,
         )
-        retry = await self._apply(owner, planned.steps, writer=writer, memory=memory)
+        retry = await self._apply(workload, planned.steps, writer=writer, memory=memory)
         return Directions(
-            rollout=replace(rollout, status=planned.status),
+            rollout=replace(rollout, status=status),
             revisions=planned.revisions,
             requeue_after=_requeue_after(planned.requeue_after, ping_delay, status_delay, retry),
         )
@@ -276,7 +324,11 @@ class RolloutReconciler:
         now = self._tick()
         if _decisions(status) == _decisions(rollout.status) and now < memory.next_status_write:
             return memory.next_status_write - now
+        timestamp = format_time(self._clock())
+        status = history.with_history(rollout.status, status, time=timestamp)
         await self._writer.update(replace(rollout, status=status), subresource="status")
+        for entry in history.changes(rollout.status, status, time=timestamp):
+            log.info("%s %s, %s", self._kind, key_of(owner), history.describe(entry))
         memory.next_status_write = now + STATUS_INTERVAL_SECONDS
         self._record_events(owner, rollout.status, status=status)
         return None
@@ -298,9 +350,9 @@ class RolloutReconciler:
             self._events.normal(owner, "RolloutProgressing", f"Rolling out revision {status.revision}")
 
     async def _apply(
-        self, owner: Owner, steps: Sequence[Step], *, writer: StepWriter, memory: _Memory
+        self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter, memory: _Memory
     ) -> float | None:
-        """Apply steps, and return the seconds until they must be planned again because of a rejection.
+        """Apply steps, and return the seconds until they must be planned again.
 
         A rejection does not raise an error, because the workload's controller must keep its pods running.
         """
@@ -309,9 +361,14 @@ class RolloutReconciler:
         refusal = ""
         endings = [step for step in steps if step.action in {Action.COMMIT, Action.CANCEL}]
         starts = [step for step in steps if may_retry and step.action not in {Action.COMMIT, Action.CANCEL}]
-        for step in (endings + starts)[:MAX_STEPS]:
+        placements = memory.placements
+        work: list[Callable[..., Awaitable[object]]] = [
+            partial(self._take, workload, step) for step in endings + starts
+        ]
+        work += [partial(self._check, workload, step) for step in placements.due(now) if may_retry]
+        for perform in work[:MAX_STEPS]:
             try:
-                await writer.apply(step)
+                await perform(writer=writer, placements=placements)
             except (Conflict, NotFound):
                 # The pod has been deleted or replaced, and its watch event triggers another reconcile.
                 continue
@@ -324,13 +381,39 @@ class RolloutReconciler:
         if not refusal:
             was_refused = bool(memory.refusal)
             memory.refusal = ""
-            return 0.0 if was_refused else None
-        self._events.warning(owner, "UpdateRejected", refusal)
+            return 0.0 if was_refused else placements.requeue_after(now)
+        self._events.warning(workload.owner, "UpdateRejected", refusal)
         # Keep the first message, because each one names another generated pod and would cause a write.
         is_new = not memory.refusal
         memory.refusal = memory.refusal or refusal
         memory.retry_at = now + REJECTION_RETRY_SECONDS
         return 0.0 if is_new else REJECTION_RETRY_SECONDS
+
+    async def _take(
+        self, workload: Workload, step: Step, *, writer: StepWriter, placements: PlacementChecks
+    ) -> None:
+        """Apply and log a step, unless the scheduler's rules require another one."""
+        fit = Fit()
+        if step.action in {Action.DOWNLOAD, *REPLACEMENTS}:
+            fit = await self._check(workload, step, writer=writer, placements=placements)
+            if not placements.allows(workload, step, fit=fit):
+                return
+        await writer.apply(step, may_overlap=fit.may_overlap)
+        log.info(
+            "%s %s, revision %s: step %s for pod %s on node %s",
+            self._kind,
+            key_of(workload.owner),
+            step.goal.revision,
+            step.action.name,
+            step.replica.pod.metadata.name,
+            step.replica.node or "<none>",
+        )
+
+    async def _check(
+        self, workload: Workload, step: Step, *, writer: StepWriter, placements: PlacementChecks
+    ) -> Fit:
+        admitted = await writer.preview(step.replica, step.goal)
+        return await placements.check(workload, step, admitted=admitted, now=self._tick())
 
 
 def earliest(*delays: float | None) -> float | None:

@@ -12,12 +12,19 @@ from msgspec.structs import replace
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.offline_pods import stops_when_offline
 from edgekube.api.edge.pod_rollouts import MaintenanceWindow
-from edgekube.api.helpers import taints
-from edgekube.api.helpers.node_affinity import matches_node
+from edgekube.api.edge.resource_claims import pod_resource_claims
+from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeState
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.server.controllers.rollouts.workload import ENDING, INTERRUPTED, Replica, Trial, Workload
+from edgekube.server.controllers.rollouts.workload import (
+    ENDING,
+    INTERRUPTED,
+    Destination,
+    Replica,
+    Trial,
+    Workload,
+)
 
 MAX_MESSAGE_CHARACTERS = 300
 """The limit for a message from a node, so that the status of a large fleet stays small."""
@@ -89,16 +96,13 @@ class Decision(NamedTuple):
     action: Action | None = None
 
 
-def decide(
-    workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node, is_overdue: bool
-) -> Decision | None:
+def decide(workload: Workload, replica: Replica, *, goal: Goal, is_overdue: bool) -> Decision | None:
     """Decide what happens next to a replica. Return None if it has reached its goal.
 
     Args:
         workload: The replica's workload.
         replica: The replica.
         goal: The revision that it must get.
-        node: Its node.
         is_overdue: Whether the pod has not been ready for the policy's `readyTimeoutSeconds`.
     """
     pod = replica.pod
@@ -112,12 +116,10 @@ def decide(
         return Decision("Waiting", "Canceling", "An earlier download is being canceled.", Action.CANCEL)
     if has_goal:
         return None
-    return _decide_outdated(workload, replica, goal=goal, node=node, is_overdue=is_overdue)
+    return _decide_outdated(workload, replica, goal=goal, is_overdue=is_overdue)
 
 
-def _decide_outdated(
-    workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node, is_overdue: bool
-) -> Decision:
+def _decide_outdated(workload: Workload, replica: Replica, *, goal: Goal, is_overdue: bool) -> Decision:
     pod = replica.pod
     if workload.is_same_on(replica.node, replica.revision, goal.revision):
         return Decision("Waiting", "Unchanged", "The revision changes nothing on this node.", Action.RELABEL)
@@ -127,7 +129,7 @@ def _decide_outdated(
         return Decision("Waiting", "Paused", "The rollout starts no further updates at the moment.")
     if pod.status.phase != "Running":
         return _decide_pending(pod, is_overdue=is_overdue)
-    return _decide_running(workload, replica, goal=goal, node=node)
+    return _decide_running(workload, replica, goal=goal)
 
 
 def _decide_pending(pod: core_v1.Pod, *, is_overdue: bool) -> Decision:
@@ -137,7 +139,12 @@ def _decide_pending(pod: core_v1.Pod, *, is_overdue: bool) -> Decision:
     return Decision("Waiting", "PodNotRunning", f"Pod {pod.metadata.name} is not running yet.")
 
 
-def _decide_running(workload: Workload, replica: Replica, *, goal: Goal, node: core_v1.Node) -> Decision:
+def _decide_running(workload: Workload, replica: Replica, *, goal: Goal) -> Decision:
+    fit = workload.fit_of(replica, goal.revision)
+    if fit.is_refused:
+        return Decision("Waiting", UNSCHEDULABLE, fit.message)
+    if not fit.may_download:
+        return _decide_move(goal)
     update = pod_rollouts.update_of(replica.pod)
     condition = pod_rollouts.update_condition(replica.pod)
     is_downloaded = condition is not None and condition.status == "True"
@@ -151,8 +158,20 @@ def _decide_running(workload: Workload, replica: Replica, *, goal: Goal, node: c
         return Decision("Downloading", "Requested", "The node has not answered yet.")
     if condition.status != "True":
         return _decide_download(condition, goal.id)
-    action = _replacement(workload, replica, revision=goal.revision, node=node)
+    action = _replacement(workload, replica, revision=goal.revision)
     return Decision("Switching", pod_rollouts.WAITING, "The node is about to switch.", action)
+
+
+def _decide_move(goal: Goal) -> Decision:
+    """Replace a pod that must leave its node, although that node cannot download the new images first."""
+    if goal.window is None:
+        return Decision("Switching", "Recreating", "The pod is being moved to another node.", Action.RECREATE)
+    # A node reports its maintenance window only in the response to a download.
+    message = (
+        "The pod must move to another node with a new pull Secret. "
+        "To allow that outside the maintenance window, run `edgekube rollout promote`."
+    )
+    return Decision("Waiting", UNSCHEDULABLE, message)
 
 
 def cannot_start(pod: core_v1.Pod) -> bool:
@@ -201,15 +220,18 @@ def _decide_download(condition: core_v1.PodCondition, update_id: str) -> Decisio
     return Decision("Downloading", pod_rollouts.DOWNLOADING, message)
 
 
-def _replacement(workload: Workload, replica: Replica, *, revision: str, node: core_v1.Node) -> Action:
+def _replacement(workload: Workload, replica: Replica, *, revision: str) -> Action:
     """Choose how to replace a pod. A trial is preferred, because the node can undo it by itself."""
+    fit = workload.fit_of(replica, revision)
+    if fit.destination is Destination.ELSEWHERE:
+        return Action.RECREATE
     if isinstance(workload.owner, apps_v1.StatefulSet):
         is_possible = replica.revision in workload.revisions and _without_images(
             workload.template_of(replica.revision)
         ) == _without_images(workload.template_of(revision))
         return Action.SWITCH_IN_PLACE if is_possible else Action.RECREATE
     successor = workload.new_pod(revision, replica.node)
-    is_possible = _can_succeed(replica.pod, successor, node=node)
+    is_possible = fit.allows_successor and can_succeed(replica.pod, successor)
     return Action.SWITCH if is_possible else Action.RECREATE
 
 
@@ -218,15 +240,16 @@ def _without_images(template: core_v1.PodTemplateSpec) -> core_v1.PodTemplateSpe
     return replace(template, spec=replace(template.spec, containers=containers))
 
 
-def _can_succeed(pod: core_v1.Pod, successor: core_v1.Pod, *, node: core_v1.Node) -> bool:
-    """Return whether a new pod can be bound to the node of `pod` without the help of the scheduler."""
-    spec = successor.spec
-    name = node.metadata.name
+def needs_scheduler(pod: core_v1.Pod) -> bool:
+    """Return whether a new pod has devices, volumes or gates that rule out binding it directly."""
+    has_ephemeral_volume = any(volume.ephemeral for volume in pod.spec.volumes)
+    return bool(pod_resource_claims(pod) or pod.spec.scheduling_gates or has_ephemeral_volume)
+
+
+def can_succeed(pod: core_v1.Pod, successor: core_v1.Pod) -> bool:
+    """Return whether a new pod can run on trial instead of `pod`, provided that it fits on the node."""
     return (
-        spec.node_name in {"", name}
-        and matches_node(spec, name, node.metadata.labels)
-        and taints.find_untolerated_taint(node.spec.taints, spec.tolerations, (taints.NO_EXECUTE,)) is None
-        and not (spec.resource_claims or spec.scheduling_gates or pod.status.extended_resource_claim_status)
+        not (needs_scheduler(successor) or pod.status.extended_resource_claim_status)
         and set(pod_claims(successor)) <= set(pod_claims(pod))
         and not (stops_when_offline(pod) or stops_when_offline(successor))
     )

@@ -5,7 +5,8 @@ The functions in this module do no I/O.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -25,6 +26,41 @@ INTERRUPTED = "Interrupted"
 ENDING = "Ending"
 """The state of a trial whose successor is being deleted."""
 _PREFERENCE_WEIGHT = 100
+
+
+class Destination(Enum):
+    """The place where the scheduler's rules allow the next version of a pod."""
+
+    SAME_NODE = auto()
+    RETURN = auto()
+    """The same node, although it is cordoned or tainted, because it only goes back to what it ran before."""
+    ELSEWHERE = auto()
+    """Another node, or the same one after a preemption."""
+    CLOSED = auto()
+    """None for now. The node is cordoned or tainted, so it keeps its pod until it is opened or drained."""
+    NOWHERE = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fit:
+    """The result of checking a pod's next version. Two results are equal if they lead to the same step."""
+
+    destination: Destination = Destination.SAME_NODE
+    allows_successor: bool = True
+    may_download: bool = True
+    """False if a download would send a new pull Secret to a node that cannot run the new pod."""
+    may_overlap: bool = field(default=False, compare=False)
+    """Whether the new pod also fits beside the old one."""
+    needs_room: bool = field(default=False, compare=False)
+    """Whether the new pod needs more than the old one releases."""
+    node: str = field(default="", compare=False)
+    """The node that the scheduler would choose, if the destination is `ELSEWHERE`."""
+    message: str = field(default="", compare=False)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the old pod must be kept."""
+        return self.destination in {Destination.CLOSED, Destination.NOWHERE}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,10 +90,16 @@ class Workload:
     """The number of replicas that have no active pod. It is not used for a DaemonSet."""
     has_excluded_pods: bool = False
     """Whether a StatefulSet has further pods, which its partition excludes from `pods`."""
-    daemon_nodes: Mapping[str, bool] | None = None
-    """For a DaemonSet, the nodes that it runs on, and whether their taints allow a new pod."""
+    daemon_nodes: frozenset[str] | None = None
+    """For a DaemonSet, the nodes that it runs on."""
     suspension: str = ""
     """A sentence that explains why the workload's own settings forbid updates, or "" if they do not."""
+    fits: Mapping[tuple[str, str], Fit] = field(default_factory=dict)
+    """The results of the placement checks so far, by pod UID and revision."""
+
+    def fit_of(self, replica: "Replica", revision: str) -> Fit:
+        """Return the known placement of a replica's next version. It is checked again before each step."""
+        return self.fits.get((replica.pod.metadata.uid, revision), Fit())
 
 
 class Trial(NamedTuple):

@@ -28,6 +28,7 @@ from edgekube.server.controllers.pod_creation import PodControl, create_in_batch
 from edgekube.server.controllers.pods import desired_replicas
 from edgekube.server.controllers.rollouts.contents.keeper import Prepared
 from edgekube.server.controllers.rollouts.contents.revisions import history_of
+from edgekube.server.controllers.rollouts.outcome import outcome_of
 from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
 from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.server.controllers.statefulset.pods import (
@@ -139,6 +140,7 @@ class StatefulSetReconciler:
             now=self._clock(),
             parse=self._times.parse,
             held=directions.held,
+            outcome=outcome_of(directions.rollout, owner),
             is_staged=directions.rollout is not None,
         )
 

@@ -27,6 +27,7 @@ from edgekube.server.controllers.pods import (
     ready_since,
     seconds_until_next_available,
 )
+from edgekube.server.controllers.rollouts.outcome import NO_ROLLOUT, Outcome, with_failure
 from edgekube.server.controllers.statefulset.pods import pods_by_ordinal, start_ordinal
 
 PARALLEL = "Parallel"
@@ -50,6 +51,7 @@ class ObservedStatefulSet:
     """Converts the timestamp at which a pod became ready to Unix seconds."""
     held: Collection[str] = ()
     """The UIDs of the pods that must not be replaced yet, because their nodes are downloading images."""
+    outcome: Outcome = NO_ROLLOUT
     is_staged: bool = False
     """Whether a staged rollout replaces the pods instead of the rolling update."""
 
@@ -267,6 +269,7 @@ def status(observed: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSe
     updated = sum(revision_of(pod) == observed.update_revision for pod in remaining)
     current = sum(revision_of(pod) == observed.current_revision for pod in remaining)
     target = desired_replicas(owner)
+    updated = observed.outcome.updated_count(updated, min(target, len(remaining)) - partition(owner))
     current_revision = observed.current_revision
     strategy = owner.spec.update_strategy
     is_rolling_update = strategy is None or strategy.type != ON_DELETE
@@ -282,6 +285,6 @@ def status(observed: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSe
         current_revision=current_revision,
         update_revision=observed.update_revision,
         collision_count=collisions,
-        conditions=old.conditions,
+        conditions=with_failure(old.conditions, observed.outcome.failure, kind=apps_v1.StatefulSetCondition),
         observed_generation=owner.metadata.generation,
     )

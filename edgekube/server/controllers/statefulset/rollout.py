@@ -6,7 +6,7 @@ from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.controller_revisions import RevisionTemplates
 from edgekube.server.controllers.pods import desired_replicas, is_active
 from edgekube.server.controllers.rollouts.reconciler import Directions
-from edgekube.server.controllers.rollouts.workload import Workload, preferring_node
+from edgekube.server.controllers.rollouts.workload import Workload
 from edgekube.server.controllers.statefulset.plan import ON_DELETE, max_unavailable, partition, revision_of
 from edgekube.server.controllers.statefulset.pods import new_pod, ordinal_of, pod_name, start_ordinal
 
@@ -51,9 +51,8 @@ def describe(
 def staged_pod(
     owner: apps_v1.StatefulSet, ordinal: int, *, templates: RevisionTemplates, directions: Directions
 ) -> core_v1.Pod:
-    """Build a missing pod during a staged rollout. It gets the revision of the node that it last ran on."""
-    assert directions.rollout is not None
-    node = directions.rollout.status.replacements.get(pod_name(owner, ordinal), "")
-    revision = directions.revision_for(node)
-    pod = new_pod(owner, ordinal, templates.name(revision), templates.template(revision))
-    return preferring_node(pod, node) if node else pod
+    """Build a missing pod during a staged rollout. It gets the revision of its data or of its last node."""
+    return directions.replacement(
+        pod_name(owner, ordinal),
+        lambda revision: new_pod(owner, ordinal, templates.name(revision), templates.template(revision)),
+    )

@@ -7,6 +7,7 @@ from msgspec.structs import asdict
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
 from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from tests.support.rollout_states import (
     CANARY,
     NO_TRIALS,
@@ -26,7 +27,7 @@ from tests.support.tables import cases
 
 ORDERED = {"owner": owner("StatefulSet")}
 PARALLEL = {"owner": owner("StatefulSet", podManagementPolicy="Parallel")}
-DAEMONS = {"owner": owner("DaemonSet"), "daemon_nodes": dict.fromkeys("ab", True)}
+DAEMONS = {"owner": owner("DaemonSet"), "daemon_nodes": frozenset("ab")}
 TOLERANT = {"policy": {"max_failures": 1}}
 OWED = {"status": {"replacements": {"a": "a"}}}
 ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revisions": ("new",)}
@@ -147,7 +148,7 @@ def test_statefulset_pod_is_deleted_only_if_it_would_be_created_again(state, nod
         "pinned to an unknown revision": ({"spec": {"pins": {"a": "typo"}}}, "b"),
         "pinned to the new revision": ({"spec": {"pins": {"c": "new"}}}, "ac"),
         "offline": ({"nodes": {"a": OFFLINE}}, "b"),
-        "tainted": (DAEMONS | {"daemon_nodes": {"a": False, "b": True}}, "b"),
+        "tainted": (DAEMONS | {"fits": {("a", "new"): Fit(destination=Destination.CLOSED)}}, "b"),
         "policy was added with the change": (
             {"status": {"revision": "", "stable_revision": "", "phase": ""}},
             "a",

@@ -34,7 +34,7 @@ async def apply(action, pods, *, error=None, **fields):
     client = AsyncMock(create=AsyncMock(return_value=pod("a", "admitted"), side_effect=error))
     described = workload(pods, **fields)
     await pod_writer.StepWriter(client, None, workload=described, **TIMES).apply(
-        Step(action, replicas_of(described)[0], GOAL)
+        Step(action, replicas_of(described)[0], GOAL), may_overlap=True
     )
     assert all(call.kwargs["dry_run"] for call in client.create.mock_calls)
 

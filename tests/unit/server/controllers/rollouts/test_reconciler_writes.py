@@ -34,6 +34,7 @@ async def rollout(monkeypatch):
     context = offline_context({core.NODES: map(node, "abc"), ROLLOUT_POLICIES: [policy]}, tick=clock)
     writer = record_writes(monkeypatch, reconciler)
     writer.update.side_effect = lambda obj, **_: context.informers.of(STAGED_ROLLOUTS).set(obj)
+    context.client.create.side_effect = lambda _resource, obj, **_: obj
     apply = AsyncMock()
     monkeypatch.setattr(reconciler.StepWriter, "apply", apply)
     monkeypatch.setattr(reconciler.NodePings, "responded", lambda _self: frozenset("abc"))

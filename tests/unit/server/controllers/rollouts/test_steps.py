@@ -2,13 +2,12 @@
 
 from edgekube.api.edge.pod_rollouts import SWITCHED
 from edgekube.server.controllers.rollouts.steps import Goal, cannot_start, decide, node_message
-from edgekube.server.controllers.rollouts.workload import replicas_of
+from edgekube.server.controllers.rollouts.workload import Destination, Fit, replicas_of
 from tests.support.rollout_states import (
     TIME,
     WINDOW,
     announced,
     in_place,
-    node,
     owner,
     pod,
     successor,
@@ -19,19 +18,17 @@ from tests.support.tables import cases
 BACK = {"goal": {"revision": "old", "id": "old-0"}}
 FENCED = {"edgekube.io/when-offline": "stop"}
 CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
-TAINTED = {"host": {"taints": [{"key": "broken", "effect": "NoExecute"}]}}
 NOT_SWITCHED = {"type": SWITCHED, "status": "False", "reason": "Committed"}
 STATEFUL = {"owner": owner("StatefulSet")}
 
 
-def decided(pods, *, goal=(), host=(), is_overdue=False, **fields):
+def decided(pods, *, goal=(), is_overdue=False, **fields):
     described = workload(pods, **fields)
     target = Goal(**{"revision": "new", "id": "new-0"} | dict(goal))
     return decide(
         described,
         replicas_of(described)[-1],
         goal=target,
-        node=node("a", **dict(host)),
         is_overdue=is_overdue,
     )
 
@@ -113,10 +110,9 @@ def test_new_images_stay_only_after_they_have_passed_the_trial(old, state, expec
     "old, state, expected",
     {
         "same node": ({}, {"new_spec": {"nodeName": "a"}}, "SWITCH"),
-        "another node": ({}, {"new_spec": {"nodeName": "b"}}, "RECREATE"),
-        "node selector": ({}, {"new_spec": {"nodeSelector": {"usb": "yes"}}}, "RECREATE"),
-        "taint": ({}, TAINTED, "RECREATE"),
-        "tolerated taint": ({}, TAINTED | {"new_spec": {"tolerations": [{"operator": "Exists"}]}}, "SWITCH"),
+        "another node": ({}, {"fits": {("a", "new"): Fit(destination=Destination.ELSEWHERE)}}, "RECREATE"),
+        "no node": ({}, {"fits": {("a", "new"): Fit(destination=Destination.NOWHERE)}}, None),
+        "another scheduler": ({}, {"fits": {("a", "new"): Fit(allows_successor=False)}}, "RECREATE"),
         "resource claim": ({}, {"new_spec": {"resourceClaims": [{"name": "gpu"}]}}, "RECREATE"),
         "extended resource": (
             {"status": {"extendedResourceClaimStatus": {"resourceClaimName": "gpu", "requestMappings": []}}},

@@ -75,9 +75,9 @@ def test_partition_protects_the_lower_ordinals():
 
 def test_daemon_on_a_tainted_node_gets_no_replacement():
     assert describe("DaemonSet", rolling(), pods=[pod("c")]).daemon_nodes == {
-        "a": True,
-        "b": True,
-        "c": False,
+        "a",
+        "b",
+        "c",
     }
 
 

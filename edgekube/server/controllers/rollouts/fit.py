@@ -1,0 +1,86 @@
+"""Decides where the next version of a pod may run, with the scheduler's own filters.
+
+The functions in this module do no I/O.
+"""
+
+import dataclasses
+
+from msgspec.structs import replace
+
+from edgekube.api.helpers.pod_references import pod_claims
+from edgekube.api.helpers.taints import NO_SCHEDULE
+from edgekube.api.types import core_v1
+from edgekube.server.controllers.rollouts.steps import can_succeed, node_message
+from edgekube.server.controllers.rollouts.workload import Destination, Fit
+from edgekube.server.scheduler.node_info import Storage, pod_requests
+from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement
+
+_SPREAD = ("PodTopologySpread",)
+"""Exchanging two pods on one node changes no skew, so this filter prevents no overlap or rollback."""
+
+
+def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_going_back: bool) -> Fit:
+    """Decide where a new pod may run instead of an old one.
+
+    Args:
+        old: A pod that is bound to a node.
+        new: Its next version, as admission would store it.
+        placement: The scheduler's view, which includes `old`.
+        is_going_back: Whether `new` is the version that the node ran before a bad one.
+    """
+    node = old.spec.node_name
+    # Ephemeral volumes are provisioned only after their pod exists.
+    probe = replace(
+        new, spec=replace(new.spec, volumes=tuple(each for each in new.spec.volumes if not each.ephemeral))
+    )
+    if new.spec.node_name:
+        # As in Kubernetes, a template that names its node overrides a cordon.
+        probe = tolerating_closure(probe)
+    vacated = placement.without([old])
+    refusal = vacated.refusal(probe, node)
+    is_closed = refusal is not None and refusal.plugin in CLOSING_FILTERS
+    local = tolerating_closure(probe) if is_going_back else probe
+    if is_going_back:
+        refusal = vacated.refusal(local, node, ignoring=_SPREAD)
+    if refusal is None:
+        requests = pod_requests(old.spec)
+        return Fit(
+            destination=Destination.RETURN if is_closed else Destination.SAME_NODE,
+            allows_successor=can_succeed(old, new)
+            and placement.schedules(new)
+            and not _has_exclusive_mount(new, placement.snapshot.storage),
+            may_overlap=placement.refusal(local, node, ignoring=_SPREAD) is None,
+            needs_room=any(amount > requests.get(name, 0) for name, amount in pod_requests(new.spec).items()),
+        )
+    refused = Fit(
+        destination=Destination.NOWHERE,
+        may_download=set(new.spec.image_pull_secrets) <= set(old.spec.image_pull_secrets),
+        message=node_message(
+            f"Pod {old.metadata.name} is kept. Its next version cannot be scheduled: {refusal.message}."
+        ),
+    )
+    own = vacated.refusal(old, node)
+    if is_closed and not is_going_back and own is not None and own.plugin in CLOSING_FILTERS:
+        return dataclasses.replace(refused, destination=Destination.CLOSED)
+    if other := vacated.best_node(probe):
+        return Fit(
+            destination=Destination.ELSEWHERE, node=other, needs_room=True, may_download=refused.may_download
+        )
+    return refused
+
+
+def tolerating_closure(pod: core_v1.Pod) -> core_v1.Pod:
+    """Return a copy of a pod that tolerates a cordon and every NoSchedule taint."""
+    toleration = core_v1.Toleration(operator="Exists", effect=NO_SCHEDULE)
+    return replace(pod, spec=replace(pod.spec, tolerations=(*pod.spec.tolerations, toleration)))
+
+
+def _has_exclusive_mount(pod: core_v1.Pod, storage: Storage) -> bool:
+    """Return whether a CSI driver may refuse to mount a volume for a successor while the old pod has it."""
+    claims = filter(None, (storage.claims.get(key) for key, _ in pod_claims(pod)))
+    volumes = (
+        storage.volumes.get(each.spec.volume_name)
+        for each in claims
+        if "ReadWriteOncePod" in each.spec.access_modes
+    )
+    return any(volume is not None and volume.spec.csi is not None for volume in volumes)

@@ -1,0 +1,165 @@
+"""Checks each step against the scheduler's rules, just before the step is applied.
+
+A check needs a dry run of admission, which is too expensive for all pods in every reconcile. A plan therefore
+assumes the last known `Fit`, or else that the pod stays on its node. If the check has another result, the
+step is skipped and the next plan uses that result.
+"""
+
+import dataclasses
+from collections.abc import Awaitable, Callable, Collection
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.resource_claims import EXTENDED, KIND_OF_RESOURCE, generated_claim
+from edgekube.api.resource import Key
+from edgekube.api.types import apps_v1, core_v1, meta_v1, resource_v1
+from edgekube.client.control.informer import Informer
+from edgekube.server.controllers.devices.pod_claims import (
+    driver_classes,
+    extended_names,
+    extended_template,
+    request_mappings,
+)
+from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.rollouts.fit import find_fit
+from edgekube.server.controllers.rollouts.steps import Action, Step, cannot_start
+from edgekube.server.controllers.rollouts.workload import Fit, Workload
+from edgekube.server.scheduler.devices.selectors import precompile_selectors
+from edgekube.server.scheduler.placement import Placement
+
+RECHECK_SECONDS = 15.0
+
+
+class _Check(NamedTuple):
+    step: Step
+    fit: Fit
+    time: float
+
+
+class PlacementChecks:
+    """Checks the steps of one workload, and remembers the results that its plan must know."""
+
+    def __init__(
+        self,
+        placement: Callable[[], Awaitable[Placement]],
+        templates: Informer[resource_v1.ResourceClaimTemplate],
+    ) -> None:
+        self._placement = placement
+        self._templates = templates
+        self._checks: dict[tuple[str, str], _Check] = {}
+        self._is_room_promised = False
+        self._must_plan_again = False
+
+    def begin(self, workload: Workload, withdrawn: Collection[str]) -> Workload:
+        """Start a reconcile, and return the workload with the results that still apply."""
+        active = list(filter(is_active, workload.pods))
+        running = {pod.metadata.uid: workload.revision_of(pod) for pod in active}
+        self._checks = {
+            (uid, revision): check
+            for (uid, revision), check in self._checks.items()
+            if uid in running
+            and running[uid] != revision
+            and revision in workload.revisions
+            and revision not in withdrawn
+        }
+        self._must_plan_again = False
+        self._is_room_promised = workload.missing > 0 or any(
+            not (pod.spec.node_name or cannot_start(pod)) for pod in active
+        )
+        return dataclasses.replace(workload, fits={key: check.fit for key, check in self._checks.items()})
+
+    def due(self, now: float) -> list[Step]:
+        """Return the refused steps that must be checked again."""
+        return [
+            each.step
+            for each in self._checks.values()
+            if each.fit.is_refused and now - each.time >= RECHECK_SECONDS
+        ]
+
+    def requeue_after(self, now: float) -> float | None:
+        """Return the seconds until the workload must be planned or checked again."""
+        if self._must_plan_again:
+            return 0.0
+        return min(
+            (each.time + RECHECK_SECONDS - now for each in self._checks.values() if each.fit.is_refused),
+            default=None,
+        )
+
+    async def check(self, workload: Workload, step: Step, *, admitted: core_v1.Pod, now: float) -> Fit:
+        """Find and remember where the new pod of a step may run."""
+        old = step.replica.pod
+        if not old.spec.node_name:
+            return Fit()
+        new, claims = self._with_device_claims(
+            _with_own_volumes(workload, admitted, old=old), await self._placement()
+        )
+        await precompile_selectors(claims.values())
+        placement = await self._placement()
+        devices = placement.snapshot.devices
+        devices = dataclasses.replace(devices, claims=devices.claims | claims)
+        placement = dataclasses.replace(
+            placement, snapshot=dataclasses.replace(placement.snapshot, devices=devices)
+        )
+        is_going_back = step.goal.is_recovery and not step.goal.is_untested
+        fit = find_fit(old, new, placement=placement, is_going_back=is_going_back)
+        self._checks[old.metadata.uid, step.goal.revision] = _Check(step, fit, now)
+        self._must_plan_again |= fit != workload.fit_of(step.replica, step.goal.revision)
+        return fit
+
+    def allows(self, workload: Workload, step: Step, *, fit: Fit) -> bool:
+        """Return whether a step that has just been checked may be applied."""
+        if fit != workload.fit_of(step.replica, step.goal.revision):
+            return False
+        is_working = step.replica.pod.status.phase == "Running" and not step.goal.is_recovery
+        if step.action is Action.RECREATE and fit.needs_room and is_working and workload.daemon_nodes is None:
+            # The scheduler does not know the new pod yet, so a second pod could be promised the same room.
+            if self._is_room_promised:
+                return False
+            self._is_room_promised = True
+        return True
+
+    def _with_device_claims(
+        self, pod: core_v1.Pod, placement: Placement
+    ) -> tuple[core_v1.Pod, dict[Key, resource_v1.ResourceClaim]]:
+        """Return a pod as it would reach the scheduler, and the ResourceClaims that would be generated."""
+        specs = {
+            entry.name: template.spec.spec
+            for entry in pod.spec.resource_claims
+            if (
+                template := self._templates.get(
+                    Key(pod.metadata.namespace, entry.resource_claim_template_name)
+                )
+            )
+        }
+        snapshot = placement.snapshot
+        classes = driver_classes(
+            pod, snapshot.devices.classes.values(), nodes=[each.node for each in snapshot.nodes]
+        )
+        if classes or extended_names(pod.spec) & KIND_OF_RESOURCE.keys():
+            specs[EXTENDED] = extended_template(pod.spec, classes).spec
+            status = core_v1.PodExtendedResourceClaimStatus(
+                resource_claim_name=generated_claim(pod, EXTENDED).name,
+                request_mappings=tuple(request_mappings(pod.spec, classes)),
+            )
+            pod = replace(pod, status=replace(pod.status, extended_resource_claim_status=status))
+        claims = {}
+        for entry_name, spec in specs.items():
+            key = generated_claim(pod, entry_name)
+            meta = meta_v1.ObjectMeta(name=key.name, namespace=key.namespace)
+            claims[key] = resource_v1.ResourceClaim(
+                metadata=meta, spec=spec or resource_v1.ResourceClaimSpec()
+            )
+        return pod, claims
+
+
+def _with_own_volumes(workload: Workload, pod: core_v1.Pod, *, old: core_v1.Pod) -> core_v1.Pod:
+    """Give a StatefulSet's new pod the claims of `old`, because `Workload.new_pod` uses the first ordinal."""
+    if not isinstance(workload.owner, apps_v1.StatefulSet):
+        return pod
+    names = {each.metadata.name for each in workload.owner.spec.volume_claim_templates}
+    volumes = (
+        *(each for each in pod.spec.volumes if each.name not in names),
+        *(each for each in old.spec.volumes if each.name in names),
+    )
+    return replace(pod, spec=replace(pod.spec, volumes=volumes))

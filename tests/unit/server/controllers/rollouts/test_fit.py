@@ -1,0 +1,93 @@
+"""Tests where the next version of a pod may run. The pod is on node a, and node b has another pod."""
+
+from functools import partial
+from unittest.mock import AsyncMock
+
+import pytest
+
+from edgekube.server.controllers.rollouts.fit import find_fit
+from edgekube.server.controllers.rollouts.placement import PlacementChecks
+from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
+from edgekube.server.controllers.rollouts.workload import replicas_of
+from tests.support.controllers.placement import placement_of
+from tests.support.rollout_states import node, pod, workload
+from tests.support.tables import cases
+
+ANY_POD = {"labelSelector": {}, "topologyKey": "host"}
+REQUIRED = {"requiredDuringSchedulingIgnoredDuringExecution": [ANY_POD]}
+ON_B = {"nodeSelector": {"host": "b"}}
+TAINT = [{"key": "stolen", "effect": "NoSchedule"}]
+
+
+def container(**fields):
+    return {"containers": [{"name": "main", "image": "app", **fields}]}
+
+
+PORT = container(ports=[{"containerPort": 53, "hostPort": 53}])
+
+
+def fit(spec, *, old=None, taints=(), neighbors=(), is_going_back=False):
+    running = pod("a", spec=old)
+    nodes = [node("a", taints=taints, labels={"host": "a"}), node("b", labels={"host": "b"})]
+    placement = placement_of(nodes, [running, pod("b"), *neighbors])
+    return find_fit(
+        running, pod("new", spec={"nodeName": "", **spec}), placement=placement, is_going_back=is_going_back
+    )
+
+
+@cases(
+    "spec, state, expected",
+    {
+        "no change": ({}, {}, "SAME_NODE"),
+        "node name": ({"nodeName": "b"}, {}, "ELSEWHERE"),
+        "selector": (ON_B, {}, "ELSEWHERE"),
+        "architecture": ({"nodeSelector": {"kubernetes.io/arch": "riscv64"}}, {}, "NOWHERE"),
+        "taint": ({}, {"taints": TAINT}, "CLOSED"),
+        "taint in a rollback": ({}, {"taints": TAINT, "is_going_back": True}, "RETURN"),
+        "toleration removed": ({}, {"taints": TAINT, "old": {"tolerations": TAINT}}, "ELSEWHERE"),
+        "memory": (container(resources={"requests": {"memory": "2Gi"}}), {}, "NOWHERE"),
+        "own port": (PORT, {"old": PORT}, "SAME_NODE"),
+        "port of a neighbor": (PORT, {"neighbors": [pod("a2", spec=PORT)]}, "ELSEWHERE"),
+        "pod affinity": ({"affinity": {"podAffinity": REQUIRED}}, {}, "ELSEWHERE"),
+        "anti-affinity": ({"affinity": {"podAntiAffinity": REQUIRED}}, {"neighbors": [pod("a2")]}, "NOWHERE"),
+        "spread": (
+            {"topologySpreadConstraints": [ANY_POD | {"maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]},
+            {"neighbors": [pod("a2"), pod("a3")]},
+            "ELSEWHERE",
+        ),
+        "missing claim": (
+            {"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "x"}}]},
+            {},
+            "NOWHERE",
+        ),
+        "ephemeral volume": ({"volumes": [{"name": "v", "ephemeral": {}}]}, {}, "SAME_NODE"),
+        "missing device": ({"resourceClaims": [{"name": "gpu", "resourceClaimName": "x"}]}, {}, "NOWHERE"),
+        "preemption": (PORT | ON_B | {"priority": 9}, {"neighbors": [pod("b2", spec=PORT)]}, "ELSEWHERE"),
+    },
+)
+def test_next_version_obeys_every_filter(spec, state, expected):
+    assert fit(spec, **state).destination.name == expected
+
+
+@pytest.mark.parametrize(
+    ("permission", "spec"),
+    [
+        ("may_overlap", {"affinity": {"podAntiAffinity": REQUIRED}}),
+        ("allows_successor", {"schedulerName": "other"}),
+        ("may_download", ON_B | {"imagePullSecrets": [{"name": "login"}]}),
+    ],
+)
+def test_rules_limit_how_a_pod_is_replaced(permission, spec):
+    assert getattr(fit({}), permission)
+    assert not getattr(fit(spec), permission)
+
+
+async def test_two_pods_are_not_deleted_for_the_same_room():
+    described = workload([pod("a1"), pod("a2")], new_spec=ON_B)
+    placement = placement_of([node("a"), node("b", labels={"host": "b"})])
+    checks = PlacementChecks(AsyncMock(return_value=placement), {})
+    check = partial(checks.check, admitted=described.new_pod("new", ""), now=0)
+    steps = [Step(Action.RECREATE, each, Goal(revision="new", id="new-0")) for each in replicas_of(described)]
+    for expected in ([False, False], [True, False]):
+        known = checks.begin(described, ())
+        assert [checks.allows(known, step, fit=await check(known, step)) for step in steps] == expected

@@ -1,0 +1,47 @@
+"""Tests that the status of a workload shows success only for a complete rollout."""
+
+import asyncio
+
+import pytest
+
+from edgekube.api.edge.staged_rollouts import abort_patch, pin_patch, resume_patch
+from edgekube.api.helpers.rollouts import remaining_work
+from edgekube.api.kinds.apps_v1 import REPLICA_SETS
+from tests.support.rollouts import GOOD, KINDS, OLD, Fleet, start_app, start_fleet, until
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+pytestmark = pytest.mark.looptime
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_only_pod_counts_as_updated_after_its_soak(cluster, kind):
+    def unobserved_sets():
+        return sum(not each.status.observed_generation for each in cluster.informers.of(REPLICA_SETS))
+
+    def has_failed():
+        return any("rolled back" in each.message for each in fleet.workload.status.conditions)
+
+    fleet = await start_app(Fleet(cluster, kind))
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    await asyncio.sleep(3)
+    assert remaining_work(fleet.workload) == "0 of 1 pods are updated."
+    assert unobserved_sets() == (kind == "Deployment")
+    await fleet.control(abort_patch(fleet.rollout))
+    await until(has_failed, 10)
+    await until(lambda: fleet.node("pi000").state == "Pending")
+    await fleet.control(resume_patch(fleet.rollout))
+    await fleet.reach("Complete")
+    await until(lambda: not (remaining_work(fleet.workload) or unobserved_sets() or has_failed()), 10)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+async def test_pinned_node_does_not_keep_clients_waiting(cluster, kind):
+    fleet = await start_fleet(cluster, kind, boards=2)
+    await fleet.control(pin_patch("pi001", fleet.status.revision))
+    await fleet.update(image=GOOD)
+    await fleet.reach("Complete")
+    await until(lambda: not remaining_work(fleet.workload), 10)
+    assert fleet.images()["pi001"] == OLD

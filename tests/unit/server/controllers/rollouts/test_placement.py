@@ -1,0 +1,144 @@
+"""Tests in a simulated cluster that the pods of a rollout obey the scheduler's rules."""
+
+import asyncio
+
+import pytest
+
+from edgekube.api.edge.staged_rollouts import abort_patch
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
+from edgekube.api.resource import Key, key_of
+from tests.support.rollouts import GOOD, OLD, Fleet, start_app, until
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+pytestmark = pytest.mark.looptime
+
+CLOSED = {"unschedulable": True, "taints": [{"key": "stolen", "effect": "NoSchedule"}]}
+NEW = {"containers": [{"name": "main", "image": GOOD}]}
+VOLUME = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+
+
+def extended(*values):
+    return pytest.param(*values, marks=pytest.mark.extended)
+
+
+async def set_node(cluster, name, spec):
+    await cluster.client.patch(core.NODES, Key("", name), {"spec": spec})
+
+
+async def fleet_with_volume(cluster, kind, *, boards, mode="ReadWriteOnce"):
+    """Return a fleet with the claim `data`, which every node can use."""
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(boards)
+    common = {"accessModes": [mode], "storageClassName": "manual"}
+    size = {"storage": "1Mi"}
+    spec = common | {"capacity": size, "hostPath": {"path": str(cluster.folder)}}
+    await cluster.create(core.PERSISTENT_VOLUMES, "data", metadata={"namespace": ""}, spec=spec)
+    await cluster.create(
+        core.PERSISTENT_VOLUME_CLAIMS, "data", spec=common | {"resources": {"requests": size}}
+    )
+    return fleet
+
+
+async def test_two_versions_never_share_a_read_write_once_pod_volume(cluster):
+    fleet = await start_app(
+        await fleet_with_volume(cluster, "Deployment", boards=1, mode="ReadWriteOncePod"), **VOLUME
+    )
+    await fleet.change(NEW)
+    for _ in range(20):
+        assert "+" not in fleet.images()["pi000"]
+        await asyncio.sleep(0.5)
+    await fleet.settle({GOOD: 1})
+
+
+@pytest.mark.parametrize("kind", ["Deployment", extended("DaemonSet"), extended("StatefulSet")])
+async def test_closed_node_receives_no_new_secret_until_it_is_opened(cluster, kind):
+    fleet = await start_app(Fleet(cluster, kind))
+    secrets = fleet.boards["pi000"].link.cache.secrets
+    before = fleet.containers()
+    await cluster.create(core.SECRETS, "login")
+    await set_node(cluster, "pi000", CLOSED)
+    await fleet.change(NEW | {"imagePullSecrets": [{"name": "login"}]})
+    await asyncio.sleep(20)
+    assert (list(secrets), fleet.containers(), fleet.node("pi000").reason) == ([], before, "Unschedulable")
+    await set_node(cluster, "pi000", dict.fromkeys(CLOSED))
+    await fleet.settle({GOOD: 1}, 60)
+    assert list(secrets)
+
+
+@pytest.mark.parametrize("kind", ["StatefulSet", extended("DaemonSet"), extended("Deployment")])
+async def test_pod_keeps_running_while_its_admitted_replacement_fits_nowhere(cluster, kind):
+    fleet = await start_app(Fleet(cluster, kind))
+    before = fleet.containers()
+    scheduling = {"nodeSelector": {"sandbox": "yes"}}
+    await cluster.create(
+        RUNTIME_CLASSES, "safe", metadata={"namespace": ""}, handler="crun", scheduling=scheduling
+    )
+    await fleet.change(NEW | {"runtimeClassName": "safe"})
+    assert "node affinity/selector" in (await fleet.reach("Blocked", 20)).message
+    assert (fleet.containers(), fleet.pulled(GOOD)) == (before, set())
+    await cluster.client.patch(core.NODES, Key("", "pi000"), {"metadata": {"labels": {"sandbox": "yes"}}})
+    await until(lambda: fleet.pulled(GOOD), 30)
+
+
+@pytest.mark.parametrize(
+    ("kind", "when_offline"),
+    [
+        ("StatefulSet", "stop"),
+        ("DaemonSet", "stop"),
+        extended("Deployment", "stop"),
+        extended("StatefulSet", "run"),
+        extended("DaemonSet", "run"),
+        extended("Deployment", "run"),
+    ],
+)
+async def test_rollback_works_on_a_node_that_was_closed_during_the_soak(cluster, kind, when_offline):
+    """With `when-offline: stop`, the pod is recreated. Otherwise, it runs on trial."""
+    fleet = await start_app(Fleet(cluster, kind))
+    await fleet.change(NEW, annotations={"edgekube.io/when-offline": when_offline})
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    await set_node(cluster, "pi000", CLOSED)
+    await fleet.control(abort_patch(fleet.rollout))
+    await fleet.settle({OLD: 1}, 60)
+
+
+@pytest.mark.parametrize(
+    ("kind", "event"),
+    [
+        ("Deployment", "drain"),
+        ("StatefulSet", "removal"),
+        extended("Deployment", "deletion"),
+        extended("Deployment", "removal"),
+        extended("StatefulSet", "deletion"),
+        extended("StatefulSet", "drain"),
+    ],
+)
+async def test_old_version_never_starts_on_the_data_of_the_soaking_one(cluster, kind, event):
+    fleet = await start_app(await fleet_with_volume(cluster, kind, boards=2), **VOLUME)
+    (first,) = cluster.ready("app")
+    await fleet.change(NEW)
+    await until(lambda: fleet.node(first).reason == "Soaking" and len(cluster.pods("app")) == 1)
+    (pod,) = cluster.pods("app")
+    images = set()
+    cluster.informers.of(core.PODS).subscribe(
+        lambda _old, new: new and images.add(new.spec.containers[0].image)
+    )
+    if event == "drain":
+        await set_node(cluster, first, CLOSED)
+    elif event == "removal":
+        fleet.boards[first].cut_off()
+        await cluster.client.delete(core.NODES, Key("", first))
+    await cluster.client.delete(core.PODS, key_of(pod), grace=0 if event == "removal" else 1)
+    await fleet.reach("Complete", 200)
+    assert images == {pod.spec.containers[0].image}
+
+
+@pytest.mark.extended
+async def test_pod_moves_if_its_new_version_fits_only_on_another_node(cluster):
+    fleet = Fleet(cluster, "Deployment")
+    await fleet.add_boards(2)
+    await start_app(fleet, nodeSelector={"kubernetes.io/hostname": "pi000"})
+    await fleet.change(NEW | {"nodeSelector": {"kubernetes.io/hostname": "pi001"}})
+    await fleet.reach("Complete", 200)
+    assert fleet.images() == {"pi000": "", "pi001": GOOD}
