@@ -98,12 +98,12 @@ class RecordingMachine(FakeMachine):
 class Board:
     """A simulated board and the agent that runs on it."""
 
-    def __init__(self, cluster, name, cidr, *, machine=None):
+    def __init__(self, cluster, name, cidr):
         self.cluster = cluster
         self.name = name
         self.cidr = cidr
         self.folder = cluster.folder / name
-        self.machine = machine or RecordingMachine()
+        self.machine = RecordingMachine()
         self.hardware = FakeBoard()
         self.network = MemoryPodNetwork(cidr)
         self.machine.now = self.clock

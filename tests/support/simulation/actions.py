@@ -52,7 +52,7 @@ async def rename_config_map(world, step):
     await _release(world, step, "config", config_name=f"{step.app}-{step.index + 1}")
 
 
-@ACTIONS.add(weight=1, is_release=True)
+@ACTIONS.add(weight=2, is_release=True)
 async def rename_secret(world, step):
     await _release(world, step, "secret", secret_name=f"{step.app}-{step.index + 1}")
 
@@ -85,6 +85,7 @@ async def restart(world, step):
     metadata = {"annotations": {"kubectl.kubernetes.io/restartedAt": str(step.index)}}
     async with world.owner(f"restarts {app.name}") as client:
         app.attempt_at = now()
+        app.revised_at = now()
         await client.patch(app.resource, app.key, {"spec": {"template": {"metadata": metadata}}})
 
 
@@ -118,13 +119,13 @@ async def _delete_pods(world, node, apps):
 @ACTIONS.add(weight=2)
 async def cordon(world, step):
     async with _restricted(world, step.node, "cordon"):
-        await asyncio.sleep(step.seconds)
+        await asyncio.sleep(60 + step.seconds)
 
 
 @ACTIONS.add(weight=2)
 async def taint(world, step):
     async with _restricted(world, step.node, "taint"):
-        await asyncio.sleep(step.seconds)
+        await asyncio.sleep(60 + step.seconds)
 
 
 @ACTIONS.add(weight=2)
@@ -166,6 +167,7 @@ async def pause(world, step):
     async with world.owner(f"pauses {app.name}") as client:
         require(app.rollout)
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, pause_patch())
+        app.was_held = True
         app.paused_at = min(app.paused_at, now())
     await asyncio.sleep(step.seconds)
     await resume(world, step)
@@ -177,6 +179,7 @@ async def resume(world, step):
     async with world.owner(f"resumes {app.name}") as client:
         require(app.rollout)
         app.attempt_at = now()
+        app.revised_at = now()
         app.paused_at = math.inf
         app.is_aborted = False
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, resume_patch(app.rollout))
@@ -189,20 +192,25 @@ async def abort(world, step):
         require(app.rollout and app.rollout.status.phase not in {"Complete", "RolledBack"})
         app.paused_at = math.inf
         app.is_aborted = True
+        app.was_held = True
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, abort_patch(app.rollout))
 
 
 @ACTIONS.add(weight=4)
 async def close_window(world, step):
-    """Set a maintenance window that opens in a few minutes."""
     app = world.apps[step.app]
-    minutes = 2 + step.seconds // 60
+    require(app.policy)
+    await set_window(world, app, minutes=2 + step.seconds // 60)
+    await asyncio.sleep(app.window_closed[1] - now())
+
+
+async def set_window(world, app, *, minutes):
+    """Set a maintenance window that opens in a few minutes."""
     async with world.owner(f"closes the maintenance window of {app.name} for {minutes} minutes") as client:
-        require(app.policy and app.window_closed[1] < now())
+        app.was_held = True
         window = {"hours": f"{time_of_day(minutes)}-23:00"}
         await client.patch(ROLLOUT_POLICIES, app.key, {"spec": {"maintenanceWindow": window}})
         app.window_closed = (now(), now() + minutes * 60 - time.time() % 60)
-    await asyncio.sleep(app.window_closed[1] - now())
 
 
 @ACTIONS.add(weight=2)
@@ -220,6 +228,7 @@ async def restore_server(world, step):
             world.expect_moves()
             for app, release, replicas, stable, is_aborted in saved:
                 app.releases.append(release)
+                app.revised_at = now()
                 app.replicas = replicas
                 app.stable = stable
                 app.is_aborted = is_aborted

@@ -25,6 +25,10 @@ class App:
         stable: The version of the last rollout that the server has reported as complete.
         accepted: The parts of all such versions. Their failures only need to be reported.
         attempt_at: When the owner last did something that justifies a new first wave.
+        released_at: When the owner first applied each part.
+        revised_at: When the owner last changed something other than the build of a tag.
+        was_held: Whether the owner has ever paused or aborted a rollout, or closed its window.
+        window_closed: The start and the end of the last period without a maintenance window.
         moved_at: When something other than a rollout last had a reason to stop a pod.
     """
 
@@ -48,6 +52,8 @@ class App:
         self.moved_at = -math.inf
         self.paused_at = math.inf
         self.is_aborted = False
+        self.was_held = False
+        self.revised_at = 0.0
         self.window_closed = (-math.inf, -math.inf)
         self._server = server
         self._registry = registry
@@ -137,6 +143,8 @@ class App:
         self.releases.append(release)
         self.attempt_at = now()
         self.upgraded_at = now()
+        if release != replace(old, version=old.version._replace(image=release.version.image)):
+            self.revised_at = now()
         self.released_at = dict.fromkeys(release.version, now()) | self.released_at
         await self._publish(release)
         template = {"spec": manifests.pod_spec(self.spec, release)}

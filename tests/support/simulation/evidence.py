@@ -67,10 +67,13 @@ def harmed_nodes(app, part):
     return {run.node for run in app.runs if run.culprit and part in run.version}
 
 
-def unproven_parts(app):
-    """Return the parts that have run, and that belong to no completed rollout."""
-    parts = dict.fromkeys(part for run in app.runs for part in run.version)
-    return [part for part in parts if part not in app.accepted]
+def has_bad_release(world):
+    return any(not each.version.is_good for app in world.apps.values() for each in app.releases)
+
+
+def has_evicted(world):
+    """Return whether a disk was full. As in Kubernetes, evicted pods may return only after 15 minutes."""
+    return any(node.last_fault("full-disk") > 0 for node in world.nodes.values())
 
 
 def ongoing_failure(app, node):

@@ -103,9 +103,9 @@ async def server_restart(world, step):
 
 @FAULTS.add(weight=2)
 async def low_disk(world, step):
-    """Fill disks so far that the image garbage collector, which runs every five minutes, deletes images."""
+    """Fill disks so far that the image garbage collector deletes images."""
     with on_nodes(world, step.nodes, "low-disk"):
-        await asyncio.sleep(300)
+        await asyncio.sleep(120 + step.seconds)
 
 
 @FAULTS.add(weight=1)

@@ -34,7 +34,7 @@ EFFECTS = (
     (5, Effect.CRASH, (0.5, 0.8, 1.2, 1.4, 1.6, 2.5, 5)),
     (1, Effect.CRASH_REPEATEDLY, (0.5,)),
     (2, Effect.UNREADY, (0, 0, 0.6, 1.3)),
-    (2, Effect.DISCONNECT, (0,)),
+    (2, Effect.DISCONNECT, (0, 0, 0, 0.8)),
     (1, Effect.DISCONNECT_UNTIL_REBOOT, (0,)),
     (2, Effect.MISSING, (0,)),
 )

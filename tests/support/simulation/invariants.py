@@ -111,6 +111,29 @@ def missing_pods_are_reported(world, app):
         yield f"Fewer than {desired} pods have worked for two minutes without a problem."
 
 
+@invariant(When.PERIODICALLY)
+def good_update_raises_no_problem(world, app):
+    is_held = app.was_held or app.moved_at > 0 or any(node.has_had_fault for node in world.nodes.values())
+    if not is_held and not evidence.has_bad_release(world):
+        for problem in world.server.problems():
+            if app.name in problem.subject.name:
+                yield f"Nothing has gone wrong, but the list has {problem.reason}: {problem.message}"
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def kubectl_reports_success_after_the_soak(world, app):
+    workload = world.server.informers.of(app.resource).get(app.key)
+    if app.spec.kind != "Deployment" or workload is None or not app.stable.is_good:
+        return
+    status = workload.status
+    counts = {app.replicas, status.replicas, status.updated_replicas, status.available_replicas}
+    if status.observed_generation == workload.metadata.generation and len(counts) == 1:
+        for part in set(app.release.version) - app.accepted:
+            is_tested = evidence.soaked_nodes(app, part) or evidence.harmed_nodes(app, part)
+            if not is_tested and any(part in run.version for run in app.working()):
+                yield f"`kubectl rollout status` would report success, but no node has soaked {part}."
+
+
 @invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
 def complete_needs_a_success_in_each_wave(world, app, part):
     # Only the nodes that had a pod during the whole rollout are certain to belong to a wave.
@@ -264,6 +287,20 @@ def switch_respects_window_and_pause(world, app, run):
         yield f"{run.node} has switched to {run.version} although the rollout is paused."
 
 
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def moved_tag_waits_for_a_rollout(world, app, run):
+    pushed_at = app.released_at.get(run.version.image, 0)
+    if app.has("pushed") or not app.revised_at < pushed_at:
+        return
+    # The server learns which build a registry's tag names from the first node that runs the revision.
+    for each in app.runs:
+        known_at = max(each.started_at, calm_since(world.nodes[each.node])) + REACTION_SECONDS
+        is_same_revision = each.image_name == run.image_name and each.version[1:] == run.version[1:]
+        is_new_pod = each.previous is None or each.previous.version != each.version
+        if is_same_revision and is_new_pod and app.revised_at < each.started_at and known_at < pushed_at:
+            yield f"{run.node} runs {run.version.image}, but the revision began with {each.version.image}."
+
+
 # A node that boots alone runs what it ran before.
 
 
@@ -346,6 +383,13 @@ def unchanged_app_keeps_running(_world, app):
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
+def outage_does_not_fail_a_good_version(world, app):
+    is_excused = app.was_held or evidence.has_bad_release(world) or evidence.has_evicted(world)
+    if not is_excused and app.rollout and app.rollout.status.phase == "RolledBack":
+        yield app.rollout.status.message
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
 def fix_reaches_an_app_that_is_down(world, app):
     is_waiting = (
         not app.working()
@@ -353,6 +397,7 @@ def fix_reaches_an_app_that_is_down(world, app):
         and all(version.is_good for version in app.desired_versions())
         and not (app.is_aborted or app.paused_at < now())
         and evidence.is_fleet_calm(world, app)
+        and not evidence.has_evicted(world)
         # The delay between two pulls grows to five minutes.
         and all(
             node.last_fault("metered", "registry", "restricted") < now() - 300 for node in world.hosts(app)

@@ -77,6 +77,10 @@ class Node(Board):
     def is_reachable(self):
         return self.has_network and not self.faults["server-link"] and self.cluster.is_up
 
+    @property
+    def has_had_fault(self):
+        return bool(self.faults)
+
     def last_fault(self, *names):
         """Return the last time at which one of these faults was active."""
         return max(

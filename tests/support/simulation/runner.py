@@ -14,13 +14,14 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from edgekube.agent.kubelet.eviction import image_garbage_collection
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES
 from edgekube.api.resource import key_of
 from edgekube.testing import transport
 from tests.support.simulation import evidence, manifests
-from tests.support.simulation.actions import ACTIONS, set_replicas
+from tests.support.simulation.actions import ACTIONS, set_replicas, set_window
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import FAULTS
 from tests.support.simulation.oracle import CHECK_SECONDS, Oracle
@@ -47,6 +48,8 @@ async def simulate(scenario, folder, *, records, is_verbose=False):
     oracle = Oracle(world, is_verbose=is_verbose)
     logging.basicConfig(handlers=[oracle], level=oracle.level, force=True)
     transport.RECONNECT_SECONDS = 3.0
+    # With the real period of five minutes, a collection would rarely happen during a short soak.
+    image_garbage_collection.PERIOD_SECONDS = 40.0
     os.fsync = world.page_cache.fsync
     os.fdatasync = world.page_cache.fsync
     trace = hashlib.sha256()
@@ -126,11 +129,11 @@ def _has_settled(world, app):
 
 
 def _needs_owner(world, app):
-    has_bad_release = any(
-        not each.version.is_good for other in world.apps.values() for each in other.releases
-    )
-    was_evicted = any(node.last_fault("full-disk") > 0 for node in world.nodes.values())
-    return has_bad_release or was_evicted or len(world.hosts(app)) < evidence.desired_count(world, app)
+    return evidence.has_bad_release(world) or evidence.has_evicted(world) or _lacks_nodes(world, app)
+
+
+def _lacks_nodes(world, app):
+    return len(world.hosts(app)) < evidence.desired_count(world, app)
 
 
 async def _release_good_versions(world, oracle):
@@ -149,8 +152,12 @@ async def _release_good_versions(world, oracle):
 
 
 async def _repair(world, app):
-    if len(world.hosts(app)) < evidence.desired_count(world, app):
+    lacks_nodes = _lacks_nodes(world, app)
+    if lacks_nodes:
         await set_replicas(world, app, len(world.hosts(app)))
+    if app.policy and not app.working():
+        # An outage is usually noticed during business hours.
+        await set_window(world, app, minutes=3)
     async with world.owner(f"releases a good version of {app.name}") as client:
         if app.policy and app.policy.canary and world.nodes[app.policy.canary].is_removed:
             spec = manifests.policy_spec(replace(app.policy, canary=""))
@@ -162,7 +169,7 @@ async def _repair(world, app):
         await app.upgrade(
             replace(app.release, version=app.good_version("F"), image_name=app.image_name("final"))
         )
-        if app.policy is None and app.spec.kind == "StatefulSet":
+        if (app.policy is None or lacks_nodes) and app.spec.kind == "StatefulSet":
             # As in Kubernetes, a StatefulSet waits for its broken pods until the owner deletes them.
             world.expect_moves()
             for pod in pods:

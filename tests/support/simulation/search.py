@@ -154,6 +154,8 @@ def _search(options):
     for name, failed in sorted(failures.items()):
         print(f"  {name} ({len(failed)}):", *sorted(failed)[:15])
     print(f"Per seed: {cpu_seconds / len(seeds):.2f} s of CPU, {virtual_seconds / len(seeds):.0f} virtual s.")
+    if failures:
+        print(f"To see a short history, run: {COMMAND} replay --shrink SEED")
     return bool(failures)
 
 

@@ -1,0 +1,49 @@
+"""Runs fixed seeds of the simulation, and checks that it replays exactly and notices a broken rule."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.paths import REPO_ROOT
+
+pytestmark = pytest.mark.timeout(600)
+
+SEEDS_PER_TEST = 17
+WITHOUT_WAVES = """
+import runpy
+from tests.support.simulation import determinism
+determinism.take_over_process()
+from tests.support.simulation import manifests
+real = manifests.policy_spec
+manifests.policy_spec = lambda policy: real(policy) | {"waves": [], "soakSeconds": 1}
+runpy.run_module("tests.support.simulation", run_name="__main__")
+"""
+"""A simulation whose server receives a more careless policy than the invariants expect."""
+
+
+def simulate(*arguments, program=("-m", "tests.support.simulation")):
+    command = [sys.executable, *program, *map(str, arguments)]
+    return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.xfail(reason="Rollouts still have known faults.", strict=False)
+@pytest.mark.parametrize("first", [0, SEEDS_PER_TEST])
+def test_fixed_seeds_keep_the_promises(first):
+    result = simulate("search", first, SEEDS_PER_TEST)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_replay_repeats_a_run_of_a_search_exactly():
+    searched = re.findall(r"fingerprint (\w+)", simulate("search", 100, 2, "--verbose").stdout)
+    replayed = re.findall(r"Fingerprint: (\w+)", simulate("replay", 101, 100).stdout)
+    assert len(set(searched)) == 2
+    assert replayed == searched[::-1]
+
+
+@pytest.mark.extended
+def test_search_reports_a_rollout_that_skips_its_waves():
+    result = simulate("search", 0, 8, "--shrink", program=("-c", WITHOUT_WAVES))
+    assert result.returncode == 1
+    assert re.search(r"violates wave_waits_for_the_soak\.\nReplay: .* replay \d+ --steps", result.stdout)
