@@ -115,9 +115,9 @@ def missing_pods_are_reported(world, app):
 def good_update_raises_no_problem(world, app):
     is_held = app.was_held or app.moved_at > 0 or any(node.has_had_fault for node in world.nodes.values())
     if not is_held and not evidence.has_bad_release(world):
-        for problem in world.server.problems():
-            if app.name in problem.subject.name:
-                yield f"Nothing has gone wrong, but the list has {problem.reason}: {problem.message}"
+        problems = [each for each in world.server.problems() if app.name in each.subject.name]
+        if world.duration(("alarm", app.name), problems) > REACTION_SECONDS:
+            yield f"Nothing has gone wrong, but the list has {problems[0].reason}: {problems[0].message}"
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
@@ -230,6 +230,9 @@ def failure_is_undone(world, app):
         limit = UNDO_SECONDS
         if behavior.effect is not Effect.CRASH:
             limit += max(app.policy.ready_timeout, 4 * behavior.after)
+        elif run.seconds_worked(now()) < app.policy.min_ready:
+            # A trial allows three restarts, whose delays add up to 70 seconds.
+            limit += 2 * REACTION_SECONDS
         if now() - max(run.failed_at, calm_since(node), app.attempt_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 

@@ -13,7 +13,7 @@ from edgekube.testing.board import STATS
 from tests.support.simulated_cluster import Board
 from tests.support.simulation.determinism import now
 from tests.support.simulation.images import NetworkImages
-from tests.support.simulation.versions import Behavior, Effect, Part, Run, Version
+from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Run, Version
 
 DAMAGED = Part("a-damaged-setting", Behavior(Effect.CRASH))
 """Stands for a setting that is missing, or whose content the owner never wrote."""
@@ -113,6 +113,12 @@ class Node(Board):
         free = 0.01 if self.faults["full-disk"] else free
         self.hardware.set_stats(disk_available=int(STATS.disk_capacity * free))
 
+    def make_immune(self):
+        self.is_immune = True
+        self.apply_faults()
+        for run in self.containers_of:
+            run.is_cured = run.is_serving and not run.is_working
+
     async def power_off(self):
         self.begin_fault("power")
         self.before_power_cut = [
@@ -177,6 +183,8 @@ class Node(Board):
         startup = 0 if part.behavior.effect is Effect.UNREADY else self._startup_seconds
         if seconds := delays[part] + startup:
             await asyncio.sleep(seconds)
+        if self.is_immune and part.behavior.effect in DISCONNECTING:
+            await asyncio.Future()
         run.culprit = part
         run.failed_at = now()
         if part.behavior.effect is not Effect.CRASH_REPEATEDLY:

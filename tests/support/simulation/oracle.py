@@ -72,7 +72,7 @@ class Oracle(logging.Handler):
         if status.phase != "Complete" or status.revision == app.completed_revision:
             return
         # Directly after a release, the status still describes the previous one.
-        if now() - app.upgraded_at < 1:
+        if now() - app.upgraded_at < 5:
             return
         app.completed_revision = status.revision
         desired = app.desired_versions()

@@ -124,7 +124,9 @@ def _has_settled(world, app):
     if app.rollout and app.rollout.status.phase == "RolledBack" and is_whole:
         return (is_reported or app.is_aborted) and all(set(run.version) <= app.accepted for run in working)
     # Any other problem may be temporary. It counts only after the other invariants have had time to fail.
-    patience = 150 + (app.policy.ready_timeout if app.policy else 0)
+    failures = filter(None, (evidence.ongoing_failure(app, node) for node in world.nodes))
+    awaits_rollback = app.policy and any(run.culprit not in app.accepted for run in failures)
+    patience = 150 + (app.policy.ready_timeout if awaits_rollback else 0)
     return world.duration(("reported", app.name), is_reported) > patience and _needs_owner(world, app)
 
 
@@ -141,8 +143,7 @@ async def _release_good_versions(world, oracle):
     for app in apps:
         await _repair(world, app)
     for node in world.nodes.values():
-        node.is_immune = True
-        node.apply_faults()
+        node.make_immune()
     if not await _eventually(oracle, lambda: all(_is_done(world, app) for app in apps), hold=4):
         running = [f"{run.node}={run.version}" for app in apps for run in app.working()]
         oracle.fail("good_version_reaches_every_node", f"The working containers are {running}.")

@@ -89,6 +89,8 @@ class Run:
     ended_at: float = math.inf
     culprit: Part | None = None
     """The part that made the container fail."""
+    is_cured: bool = False
+    """Whether the owner has repaired the network that the container broke."""
     was_stopped: bool = False
     """Whether the container exited because the agent stopped it."""
 
@@ -98,7 +100,7 @@ class Run:
 
     @property
     def is_working(self):
-        return self.is_running and self.culprit is None
+        return self.is_running and (self.culprit is None or self.is_cured)
 
     @property
     def is_serving(self):
