@@ -309,15 +309,14 @@ def moved_tag_waits_for_a_rollout(world, app, run):
 
 @invariant(When.CONTAINER_STARTED, needs_policy=True)
 def restart_keeps_the_version(_world, app, run):
-    first = next(
-        each for each in app.runs if (each.pod_uid, each.image_name) == (run.pod_uid, run.image_name)
-    )
-    # A StatefulSet's pod gets new images in place.
-    expected = (
-        first.version._replace(image=run.version.image) if app.spec.kind == "StatefulSet" else first.version
-    )
-    if run.version != expected:
-        yield f"A pod on {run.node} ran {first.version}, and has restarted with {run.version}."
+    earlier = [each for each in app.runs if each.pod_uid == run.pod_uid and each.started_at < run.started_at]
+    if not earlier or any(each.version == run.version for each in earlier):
+        return
+    # A StatefulSet's pod is updated in place. The invariants of the waves check when that happens.
+    is_update = earlier[-1].was_stopped or earlier[-1].culprit
+    is_released = any(each.version == run.version for each in app.releases)
+    if not (app.spec.kind == "StatefulSet" and (is_update or is_released)):
+        yield f"A pod on {run.node} ran {earlier[-1].version}, and has restarted with {run.version}."
 
 
 @invariant(When.CONTAINER_STARTED)

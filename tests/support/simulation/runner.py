@@ -140,6 +140,9 @@ def _lacks_nodes(world, app):
 
 async def _release_good_versions(world, oracle):
     apps = world.apps.values()
+    # A node under disk pressure rejects pods, which would fail the rollout.
+    freed_at = max(node.last_fault("full-disk") for node in world.nodes.values())
+    await asyncio.sleep(max(0, freed_at + evidence.DISK_PRESSURE_SECONDS - now()))
     for app in apps:
         await _repair(world, app)
     for node in world.nodes.values():
