@@ -82,7 +82,7 @@ class Fleet:
         patch = {"spec": {"template": {"metadata": metadata, "spec": spec}}}
         changed = await self.cluster.client.patch(self.resource, APP, patch, kind=STRATEGIC_MERGE_PATCH)
         if POLICY_ANNOTATION in changed.metadata.annotations:
-            await until(lambda: self.status.workload_generation == changed.metadata.generation)
+            await until(lambda: self.status.workload_generation >= changed.metadata.generation)
 
     async def control(self, patch):
         """Patch the StagedRollout, and wait until its status reflects the change."""

@@ -32,8 +32,11 @@ class PodConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     A source without any ID does not exist for this pod. For an unlisted source, the pod reads the original.
     """
-    id: int = 0
-    """A number that the server increases when it gives a running pod other values."""
+    id: str = ""
+    """The pod's resourceVersion when it last got other values.
+
+    A counter would repeat after a rollback or a restore, and a node that missed the return would not restart.
+    """
     rotation: int = 0
     """A number that increases when a Secret is rotated that the containers read only at their start."""
 

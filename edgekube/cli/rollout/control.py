@@ -22,7 +22,7 @@ def add_restart(parser: argparse.ArgumentParser) -> None:
         The restart is a rollout, so it follows the waves and the maintenance window of a policy.
         """,
         examples="""
-        # Restart an app after you have changed its ConfigMap
+        # Restart an app without a policy after you have changed its ConfigMap
         edgekube rollout restart deployment/web
         """,
     )

@@ -160,3 +160,27 @@ async def test_command_shows_and_controls_a_rollout(cluster, command):
     await command("restart ds/app")
     assert "revision 1." in await command("undo ds/app")
     assert "Images: app:1" in await command("status ds/app")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [(), ("--server-side",)])
+async def test_kubectl_finds_no_drift_and_undoes_a_config_map(cluster, command, options):
+    manifest = WORKLOAD.replace('"app:1"', '"app:1", envFrom: [{configMapRef: {name: settings}}]')
+
+    async def template():
+        await command("status app --watch=false")
+        return (await cluster.client.get(apps.DAEMON_SETS, Key("default", "app"))).spec.template
+
+    await cluster.kubectl("create", "configmap", "settings", "--from-literal=COLOR=red")
+    await cluster.kubectl("apply", *options, "-f", "-", stdin=f"{POLICY}---{manifest}")
+    first = await template()
+    await cluster.kubectl("diff", *options, "-f", "-", stdin=manifest)
+    await cluster.kubectl("patch", "configmap/settings", "-p", '{"data": {"COLOR": "blue"}}')
+    assert await template() != first
+    await cluster.kubectl("rollout", "undo", "daemonset/app")
+    assert await template() == first
+
+    await cluster.kubectl("replace", "-f", "-", stdin=manifest.replace("settings", "absent"))
+    assert "Blocked: ConfigMap absent does not exist." in await command("status app --watch=false")
+    await command("undo app")
+    assert await template() == first

@@ -133,7 +133,9 @@ class StepWriter:
         )
         annotations = {pod_rollouts.IN_PLACE_ANNOTATION: pod_rollouts.encode(update)}
         if restarts_pod:
-            annotations[CONFIG_ANNOTATION] = replace(config, id=previous.id + 1).encode()
+            annotations[CONFIG_ANNOTATION] = replace(
+                config, id=replica.pod.metadata.resource_version
+            ).encode()
         await self._patch(replica.pod, annotations, images=images)
 
     async def _relabel(self, replica: Replica, goal: Goal) -> None:

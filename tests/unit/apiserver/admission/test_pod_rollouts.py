@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.edge.pod_config import SERVER_ONLY
 from edgekube.api.edge.pod_rollouts import IN_PLACE_ANNOTATION, REPLACES_ANNOTATION, UPDATE_ANNOTATION
 from edgekube.apiserver.base.user import User
 
@@ -20,7 +21,7 @@ def annotated(pod, annotations):
     return {**pod, "metadata": {**pod["metadata"], "annotations": annotations}}
 
 
-@pytest.mark.parametrize("name", [UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION])
+@pytest.mark.parametrize("name", [UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION, *SERVER_ONLY])
 async def test_owner_of_a_namespace_can_keep_or_remove_an_annotation_but_not_set_it(api, name):
     role = {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": "rbac.authorization.k8s.io"}
     subjects = [{"kind": "User", "name": "tenant"}]
@@ -48,3 +49,11 @@ async def test_controller_cannot_copy_an_update_from_a_template(api):
     for name in (UPDATE_ANNOTATION, IN_PLACE_ANNOTATION):
         assert name in (await api.post(PODS, annotated(POD, {name: "{}"}), code=403))["message"]
     await api.post(PODS, annotated(POD, {REPLACES_ANNOTATION: "{}"}))
+
+
+@pytest.mark.parametrize("name", SERVER_ONLY)
+async def test_template_cannot_have_an_annotation_that_controllers_add_to_pods(api, name):
+    path = "/api/v1/namespaces/default/podtemplates"
+    forged = {"metadata": {"name": "app"}, "template": annotated(POD, {name: "{}"})}
+    assert "only the server" in (await api.post(path, forged, code=422))["message"]
+    await api.post(path, {**forged, "template": POD})

@@ -88,6 +88,17 @@ def daemon_set(ring):
     return obj("DaemonSet", spec={"selector": {"matchLabels": WEB}, "template": template})
 
 
+def override(base="web", name="local", **scopes):
+    annotations = {f"edgekube.io/for-{scope}": target for scope, target in scopes.items()}
+    return obj("ConfigMap", {"name": name, "annotations": {"edgekube.io/overrides": base, **annotations}})
+
+
+def configured(policy="careful"):
+    containers = [{"name": "c", "image": "i", "envFrom": [{"configMapRef": {"name": "web"}}]}]
+    spec = {"selector": {"matchLabels": WEB}, "template": {**TEMPLATE, "spec": {"containers": containers}}}
+    return obj("DaemonSet", {"annotations": {"edgekube.io/rollout-policy": policy}}, spec=spec)
+
+
 def busy_cron_job(seconds):
     status = {"active": [{"name": "web-1"}], "lastScheduleTime": format_time(time.time() + 600 - seconds)}
     return {**cron_job(concurrencyPolicy="Forbid"), "status": status}
@@ -376,6 +387,18 @@ CASES = {
     "proxy": ("NotServed", "No proxy", *APP, ingress("m", entry=FAILED)),
     "class": ("ClaimWithoutVolume", "classes: local-path", claim("longhorn")),
     "sub-path": ("", "", CONFIG, mounting("./app.yaml", configMap={"name": "web"})),
+    "override": ("", "", configured(), override(node="pi")),
+    "override-name": ("OverrideUnused", "uses ConfigMap wbe", configured(), override("wbe", node="pi")),
+    "override-site": ("OverrideUnused", "no site north", configured(), override(site="north")),
+    "override-scope": ("OverrideUnused", "either", configured(), override()),
+    "override-policy": ("OverrideUnused", "no RolloutPolicy", configured(""), override(node="pi")),
+    "override-twice": (
+        "OverrideUnused",
+        "older",
+        configured(),
+        override(node="pi"),
+        override(name="z", node="pi"),
+    ),
     "sub-path-typo": ("SubPathMissing", "app.yaml?", CONFIG, mounting("app.yml", configMap={"name": "web"})),
     "script": ("ScriptNotExecutable", "0644", script("/a/run.sh")),
     "executable": ("", "", script("/a/run.sh", defaultMode=0o755)),

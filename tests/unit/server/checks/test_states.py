@@ -69,3 +69,12 @@ def test_out_of_service_taint_is_a_problem_when_the_node_is_back():
 
     assert find("True")[0][:2] == ("StillOutOfService", "Node")
     assert find("Unknown") == find("True", "other") == []
+
+
+def test_configuration_that_the_pods_do_not_get_is_a_problem():
+    status = {"workloadKind": "DaemonSet", "configObstacle": "missing", "configDrift": "undone"}
+    assert findings(states.check_rollout_config, StagedRollout, status=status) == [
+        ("ConfigNotApplied", "DaemonSet", "missing"),
+        ("ConfigDiffers", "DaemonSet", "undone"),
+    ]
+    assert findings(states.check_rollout_config, StagedRollout) == []

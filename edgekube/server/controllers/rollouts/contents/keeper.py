@@ -1,7 +1,6 @@
 """Keeps the copies, the stamp and the pods of a workload in line with its ConfigMaps and Secrets."""
 
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -168,14 +167,14 @@ class ContentKeeper:
             # The workload's controller must keep the pods of the existing revisions running.
             outcome = _Outcome(RETRY_SECONDS, f"The configuration cannot be stored in a revision: {error}")
             record = record_of(rollout)
-        await self._report(owner, rollout, outcome=outcome)
         is_held = outcome.wait_seconds is not None
-        if is_held:
-            owner = _before_change(owner, history)
-        contents = self._contents(owner, history, record=record)
+        visible = _before_change(owner, history) if is_held else owner
+        contents = self._contents(visible, history, record=record)
         pods = (pod for pod in history.pods if history.revision_of(pod) in history.templates)
-        await self._configure((pod, contents.config_for(pod)) for pod in pods)
-        return Prepared(owner=owner, is_held=is_held, contents=contents, requeue_after=outcome.wait_seconds)
+        refusal = await self._configure((pod, contents.config_for(pod)) for pod in pods)
+        await self._report(owner, rollout, outcome=outcome._replace(obstacle=outcome.obstacle or refusal))
+        delay = outcome.wait_seconds or (RETRY_SECONDS if refusal else None)
+        return Prepared(owner=visible, is_held=is_held, contents=contents, requeue_after=delay)
 
     async def release(self, owner: W, history: History) -> Prepared[W]:
         """Return a workload without a policy to its originals. Outdated pods keep their copies to the end."""
@@ -252,10 +251,12 @@ class ContentKeeper:
         with_overrides = known is None and isinstance(owner, apps_v1.DaemonSet)
         found = self._originals.used_by(namespace, spec, with_overrides=with_overrides)
         if known is not None:
+            # Pods may run on overrides alone. A shared object that appears later is then a change.
+            sources = set(map(source_of, known))
             found = {
                 entry: obj
                 for entry, obj in {**found, **self._just_replaced(owner)}.items()
-                if entry not in known
+                if entry not in sources
             }
             for entry, copy_id in known.items():
                 is_lost = (
@@ -378,8 +379,12 @@ class ContentKeeper:
         if outcome.obstacle not in {"", old.config_obstacle}:
             self._events.warning(owner, "UpdateRejected", outcome.obstacle)
 
-    async def _configure(self, configs: Iterable[tuple[core_v1.Pod, PodConfig]]) -> None:
-        """Patch the pods whose configuration differs, except for those that have another one on trial."""
+    async def _configure(self, configs: Iterable[tuple[core_v1.Pod, PodConfig]]) -> str:
+        """Patch the pods whose configuration differs, except for those that have another one on trial.
+
+        Returns:
+            The reason why the API server has refused a patch, or "".
+        """
         outdated = (
             (pod, config)
             for pod, config in configs
@@ -389,8 +394,13 @@ class ContentKeeper:
         )
         for pod, config in islice(outdated, MAX_POD_PATCHES):
             patch = metadata_patch(pod.metadata.uid, annotations={CONFIG_ANNOTATION: config.encode()})
-            with suppress(Conflict, NotFound):
+            try:
                 await self._pods.patch(key_of(pod), patch)
+            except (Conflict, NotFound):
+                continue
+            except StatusError as error:
+                return f"Pod {pod.metadata.name} cannot get its configuration: {error}"
+        return ""
 
 
 def used_sources(owner: Owner) -> Iterable[Key]:

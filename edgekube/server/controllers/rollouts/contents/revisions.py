@@ -146,7 +146,8 @@ class RevisionContents:
         )
         if must_restart and self.missing(revision, target_node(pod)):
             return old
-        return replace(new, id=old.id + must_restart, rotation=max(old.rotation, new.rotation))
+        config_id = pod.metadata.resource_version if must_restart else old.id
+        return replace(new, id=config_id, rotation=max(old.rotation, new.rotation))
 
     def _template(self, revision: str) -> core_v1.PodTemplateSpec:
         return self._history.templates.get(revision, self._owner.spec.template)

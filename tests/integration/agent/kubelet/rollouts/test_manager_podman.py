@@ -2,8 +2,10 @@
 
 import pytest
 
+from edgekube.api.edge.pod_config import PodConfig, with_config
 from edgekube.api.edge.pod_rollouts import SWITCHED
 from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.runtime.base import ContainerPhase
 from tests.support.kubelet.podman_harness import node
 from tests.support.kubelet.updates import announcing, app_pod, replacing
@@ -60,3 +62,27 @@ async def test_node_goes_back_from_an_unready_version_and_commits_a_ready_one(no
     node.put(replacing(version("good", probe="exit 0"), min_ready_seconds=1))
     await node.until(lambda: is_true("good", SWITCHED))
     assert await running() == ["good"]
+
+
+async def test_new_configuration_restarts_the_pod_with_new_variables_and_sub_paths(node):
+    container = {
+        "command": ["sh", "-c", SERVE.replace("echo run", "echo $COLOR $(cat /color)")],
+        "envFrom": [{"configMapRef": {"name": "settings"}}],
+        "volumeMounts": [
+            {"name": "runs", "mountPath": "/runs"},
+            {"name": "files", "mountPath": "/color", "subPath": "COLOR"},
+        ],
+    }
+    volumes = [*SPEC["volumes"], {"name": "files", "configMap": {"name": "settings"}}]
+    pod = app_pod("app", IMAGE, container=container, spec={**SPEC, "volumes": volumes})
+
+    def log():
+        return "".join(each.read_text() for each in node.config().pods_dir.glob("*_app/.volumes/runs/log"))
+
+    node.start()
+    for count, color in enumerate(("red", "blue", "red"), 1):
+        meta = meta_v1.ObjectMeta(name=f"settings.rev-{color}", namespace=pod.metadata.namespace)
+        node.cache.config_maps.set(core_v1.ConfigMap(metadata=meta, data={"COLOR": color}))
+        node.put(with_config(pod, PodConfig(id=color, copies={"ConfigMap/settings": (color,)})))
+        await node.until(lambda count=count: log().count("\n") == count)
+    assert log() == "red red\nblue blue\nred red\n"

@@ -132,6 +132,7 @@ async def test_good_config_map_goes_through_the_waves_and_an_undo_lasts(cluster,
     undo = {"spec": {"template": {**first, "$patch": "replace"}}}
     await cluster.client.patch(shops.resource, APP, undo, kind=STRATEGIC_MERGE_PATCH)
     await shops.run("red", "red")
+    assert "ConfigMap settings was undone" in shops.status.config_drift
     await shops.update(image=GOOD)
     await shops.run("blue", "blue")
 
@@ -274,3 +275,69 @@ async def test_new_shop_gets_its_values_without_disturbing_a_rollout(cluster):
     assert shops.status.revision == revision
     await cluster.client.delete(CONFIG_MAPS, Key("default", "settings-pi002"))
     await until(lambda: shops.status.revision != revision, 30)
+
+
+async def test_shared_object_that_appears_below_the_overrides_goes_through_the_waves(cluster):
+    shops = await start(cluster)
+    for node in shops.boards:
+        await shops.override("local", "node", node, RUN="true", SIZE="1")
+    await shops.patch(spec={"template": pod_template("local")})
+    await shops.run("1", "1", name="SIZE")
+    await shops.reach("Complete")
+    await cluster.create(CONFIG_MAPS, "local", data={"COLOR": "blue"})
+    await asyncio.sleep(15)
+    assert shops.values() == ["blue", None]
+
+
+async def test_each_trial_in_place_has_a_new_version_even_if_the_node_misses_the_return(cluster):
+    shops = await start(cluster, "StatefulSet", boards=1, minReadySeconds=9)
+    versions = set()
+    for color in ("blue", "green"):
+        await shops.edit(COLOR=color)
+        await shops.run(color)
+        versions.add(shops.specs()[0].labels["edgekube.io/config-version"])
+    assert len(versions) == 2
+
+
+async def test_node_that_overrides_the_changed_key_is_no_canary(cluster):
+    shops = await start(cluster, boards=3, soak=5)
+    await shops.override("settings", "node", "pi000", RUN="true")
+    await asyncio.sleep(10)
+    before = shops.containers()
+    await shops.edit(RUN="exit")
+    await shops.reach("RolledBack")
+    assert [name for name, ids in shops.containers().items() if ids != before[name]] == ["pi001"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", KINDS)
+async def test_workload_that_is_created_again_adopts_its_copies(cluster, kind):
+    shops = await start(cluster, kind, boards=1)
+    before = shops.containers()
+    await cluster.client.delete(shops.resource, APP, propagation="Orphan")
+    await until(lambda: shops.workload is None)
+    await shops.deploy(template=pod_template())
+    await asyncio.sleep(20)
+    assert (shops.containers(), len(shops.copies())) == (before, 1)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("kind", "hold", "release"),
+    [
+        ("Deployment", {"paused": True}, {"paused": None}),
+        ("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 1}}}, {"updateStrategy": None}),
+    ],
+)
+async def test_pod_that_is_excluded_from_updates_is_replaced_with_its_old_values(
+    cluster, kind, hold, release
+):
+    shops = await start(cluster, kind, boards=1)
+    await shops.patch(spec=hold)
+    await shops.edit(COLOR="blue")
+    await asyncio.sleep(10)
+    await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(30)
+    assert shops.values() == ["red"]
+    await shops.patch(spec=release)
+    await shops.run("blue")
