@@ -145,7 +145,11 @@ class Fleet:
 
     def pulled(self, image):
         """Return the names of the boards that have tried to pull an image."""
-        return {name for name, board in self.boards.items() if image in board.machine.pulls}
+        return {
+            name
+            for name, board in self.boards.items()
+            if any(each.partition("@")[0] == image for each in board.machine.pulls)
+        }
 
 
 async def start_fleet(cluster, kind, *, boards=3, policy=None, **spec):

@@ -12,12 +12,13 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION
 from edgekube.api.names import with_suffix
 from edgekube.api.types import core_v1
 
 CONFIG_ANNOTATION = "edgekube.io/config"
 """The annotation of a pod that holds a `PodConfig` as JSON."""
-SERVER_ONLY = (CONFIG_ANNOTATION,)
+SERVER_ONLY = (CONFIG_ANNOTATION, IMAGES_ANNOTATION)
 """The annotations that the controllers add to new pods. A pod template must not have them."""
 
 ConfigObject = core_v1.ConfigMap | core_v1.Secret

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 import msgspec
 
 from edgekube.api.edge.budgets import parse_hours
-from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, parse_digests
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages, parse_digests
 from edgekube.api.edge.pod_config import PodConfig
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
@@ -31,7 +31,7 @@ REPLACES_ANNOTATION = "edgekube.io/replaces"
 """The annotation of a successor that holds a `Replacement` as JSON."""
 IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
 """The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
-ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION, IMAGES_ANNOTATION)
+ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION)
 
 UPDATE_READY = "edgekube.io/UpdateReady"
 """The condition in which a node answers a `PodUpdate`. Its status is True only with the reason Downloaded."""
@@ -158,7 +158,7 @@ class InPlaceUpdate(_Value, frozen=True, kw_only=True):
     """The configuration to go back to, if the trial also changes that. The node keeps its copies."""
 
 
-def encode(value: PodUpdate | Replacement | InPlaceUpdate) -> str:
+def encode(value: PodUpdate | Replacement | InPlaceUpdate | PodImages) -> str:
     """Return the text of the annotation that holds a value."""
     return msgspec.json.encode(value).decode()
 
@@ -181,7 +181,7 @@ def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
 def takes_part_in_update(pod: core_v1.Pod) -> bool:
     """Return whether a pod has one of the annotations of this module, or pinned images."""
     annotations = pod.metadata.annotations
-    return any(name in annotations for name in ANNOTATIONS)
+    return IMAGES_ANNOTATION in annotations or any(name in annotations for name in ANNOTATIONS)
 
 
 def labeled_revision(pod: core_v1.Pod) -> str:

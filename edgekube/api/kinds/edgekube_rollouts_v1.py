@@ -145,6 +145,21 @@ class HistoryEntry(_Value, frozen=True, kw_only=True):
     """A sentence that explains the state."""
 
 
+class ImageDigest(_Value, frozen=True, kw_only=True):
+    """The content of one image of a revision."""
+
+    revision: str
+    """The revision."""
+    image: str
+    """The name of the image in the pod template."""
+    digest: str
+    """The digest of the image, which covers all of its architectures."""
+    pushed: bool = False
+    """Whether the image was pushed to the cluster."""
+    reported_by: str = ""
+    """The only node that has reported this digest. It is empty once the digest is confirmed."""
+
+
 class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The progress of the workload's latest rollout."""
 
@@ -184,6 +199,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The spec.attempt that this status describes."""
     images: tuple[str, ...] = ()
     """The container images of the workload's current pod template."""
+    image_digests: tuple[ImageDigest, ...] = ()
+    """The known digests of the images of each revision."""
     started_at: str = ""
     """The time at which this rollout started, in RFC 3339 format."""
     waves: tuple[WaveStatus, ...] = ()

@@ -181,9 +181,9 @@ def _run(command: Sequence[str], *, stdout: int = subprocess.DEVNULL) -> str:
 
 def _warn_of_moved_tag(image: str) -> None:
     warn(
-        f"this push replaced another image named {image}. Containers get the new image when they "
-        "restart, regardless of rollout waves, and a rollback cannot restore the earlier one. To go back, "
-        "push the earlier image again. To keep rollbacks working, give each version its own tag."
+        f"this push replaced another image named {image}. Workloads with a RolloutPolicy now roll it out "
+        "in waves. Other containers get it when they restart, and `kubectl rollout undo` cannot restore "
+        "their earlier image."
     )
 
 

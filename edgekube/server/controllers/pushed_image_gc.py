@@ -2,14 +2,16 @@
 
 An image is in use while a pod, a workload or a revision of a workload names it, so a rollback always finds
 its image. The newest push of each repository is never deleted. The servers then delete the layers themselves.
+They keep those of an earlier push of a tag while a revision of a workload with a RolloutPolicy contains it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pushed_images import (
     PushedImage,
     pod_spec_images,
@@ -20,8 +22,9 @@ from edgekube.api.edge.pushed_images import (
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
-from edgekube.api.resource import AnyResource
+from edgekube.api.resource import AnyResource, Key
 from edgekube.client.control.index import namespace_of
 from edgekube.client.control.informer import Informer
 from edgekube.client.control.reconcile import Controller
@@ -50,18 +53,24 @@ class ImagePlan:
     """The changes to the PushedImages of one namespace."""
 
     updates: tuple[PushedImage, ...]
-    """The objects with a new `status.unusedSince`."""
+    """The objects with a new status."""
     deletions: tuple[PushedImage, ...]
 
 
 def plan(
-    images: Iterable[PushedImage], used: set[str], *, now: float, parse: ParseTime = parse_time
+    images: Iterable[PushedImage],
+    used: set[str],
+    *,
+    pinned: Container[str] = (),
+    now: float,
+    parse: ParseTime = parse_time,
 ) -> ImagePlan:
     """Decide which PushedImages of a namespace to mark as used or unused, and which to delete.
 
     Args:
         images: All PushedImages of the namespace.
         used: The names of those that are in use.
+        pinned: The digests that a revision or a pod contains.
         now: The current Unix time.
         parse: Converts `status.unusedSince` to Unix time.
     """
@@ -74,8 +83,11 @@ def plan(
     for pushed in images:
         before = pushed.status.unused_since
         after = "" if pushed.metadata.name in used else before or format_time(now)
-        if after != before:
-            updates.append(replace(pushed, status=replace(pushed.status, unused_since=after)))
+        stored = {pushed.spec.digest, *pushed.spec.previous_digests, *pushed.status.retained_digests}
+        retained = tuple(sorted(digest for digest in stored if digest in pinned))
+        status = replace(pushed.status, unused_since=after, retained_digests=retained)
+        if status != pushed.status:
+            updates.append(replace(pushed, status=status))
         elif (
             after
             and _pushed_at(pushed) < newest[_repository(pushed)]
@@ -122,6 +134,8 @@ class PushedImageCollector:
     def __init__(self, context: ControllerContext) -> None:
         self.images = context.informers.of(PUSHED_IMAGES)
         self.users: list[Informer[Any]] = [context.informers.of(resource) for resource in USERS]
+        self.rollouts = context.informers.of(STAGED_ROLLOUTS)
+        self._pods = context.informers.of(core.PODS)
         self._writer = ObjectWriter(context.client, self.images)
         self._times = context.recorded_times()
 
@@ -136,12 +150,27 @@ class PushedImageCollector:
             for obj in informer:
                 if obj.metadata.namespace == key:
                     used |= names_used_by(informer.resource, obj)
-        changes = plan(images, used, now=self._times.now(), parse=self._times.parse)
+        changes = plan(images, used, pinned=self._pinned(key), now=self._times.now(), parse=self._times.parse)
         for pushed in changes.deletions:
             await self._writer.delete(pushed)
         for pushed in changes.updates:
             await self._writer.update(pushed, subresource="status")
         return CHECK_PERIOD_SECONDS
+
+    def namespaces_to_check(self, rollout: StagedRollout) -> Iterator[str]:
+        """Yield the namespace of a rollout that contains a push which is not retained yet."""
+        namespace = rollout.metadata.namespace
+        for entry in rollout.status.image_digests:
+            pushed = self.images.get(Key(namespace, pushed_image_name(entry.image))) if entry.pushed else None
+            if pushed is not None and entry.digest not in pushed.status.retained_digests:
+                yield namespace
+
+    def _pinned(self, namespace: str) -> set[str]:
+        self.rollouts.require_complete(namespace)
+        rollouts = (each for each in self.rollouts if each.metadata.namespace == namespace)
+        pods = (each for each in self._pods if each.metadata.namespace == namespace)
+        of_revisions = {entry.digest for each in rollouts for entry in each.status.image_digests}
+        return of_revisions | {pin.digest for pod in pods for pin in pod_images_of(pod).pins}
 
 
 def build(context: ControllerContext) -> Controller[str]:
@@ -149,6 +178,7 @@ def build(context: ControllerContext) -> Controller[str]:
     collector = PushedImageCollector(context)
     controller = Controller("pushed-image-gc", collector)
     controller.watch(collector.images, namespace_of)
+    controller.watch(collector.rollouts, collector.namespaces_to_check)
     for informer in collector.users:
         controller.wait_for(informer)
     return controller

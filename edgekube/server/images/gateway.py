@@ -166,18 +166,24 @@ class RegistryGateway:
             )
 
     async def _require_readable(self, user: User, key: Key, digest: str) -> None:
-        """Raise an error if the user is a node and the digest is not a part of the image's newest push."""
+        """Raise an error if the user is a node and the digest is not in the newest or a retained push."""
         if not node_of(user):
             return
         pushed = self._images.get(key)
         if pushed is None:
             raise NotFound(f"the pushed image {key} does not exist")
-        try:
-            contents = await self._storage.run(self._storage.contents, key.namespace, pushed.spec.digest)
-        except MissingContent as error:
-            raise self._no_copy() from error
-        if digest not in {pushed.spec.digest, *(part.digest for part in contents.manifests + contents.blobs)}:
-            raise Forbidden(f"{digest} is not a part of the newest push of {pushed.spec.image}")
+        is_incomplete = False
+        for index in dict.fromkeys((pushed.spec.digest, *pushed.status.retained_digests)):
+            try:
+                contents = await self._storage.run(self._storage.contents, key.namespace, index)
+            except MissingContent:
+                is_incomplete = True
+                continue
+            if digest in {index, *(part.digest for part in contents.manifests + contents.blobs)}:
+                return
+        if is_incomplete:
+            raise self._no_copy()
+        raise Forbidden(f"{digest} is not a part of the newest push of {pushed.spec.image} or of a revision")
 
     def _no_copy(self) -> StatusError:
         self._storage.content_lost.set()

@@ -31,6 +31,7 @@ from edgekube.server.security.rotation_service import OtherServers
 
 READ_METHOD = "read-image"
 CHUNK_BYTES = 2 << 20
+RETAINED_RETRY_SECONDS = 120.0
 PROBLEM_AFTER_SECONDS = 60.0
 """The time for which an image may be missing before that is a problem. A new push needs time to spread."""
 
@@ -188,7 +189,25 @@ class CopyReconciler:
                 status = replace(current.status, copies=copies)
                 await self._writer.update(replace(current, status=status), subresource="status")
         self._report_problem()
-        return self._backoff.next(key) if key in self._missing else None
+        has_retained = pushed is None or await self._obtain_retained(pushed)
+        if key in self._missing:
+            return self._backoff.next(key)
+        return None if has_retained else RETAINED_RETRY_SECONDS
+
+    async def _obtain_retained(self, pushed: PushedImage) -> bool:
+        """Copy the earlier pushes that revisions contain. Return False if that must be tried again."""
+        if self._copier is None:
+            return True
+        namespace = pushed.metadata.namespace
+        missing = set(pushed.status.retained_digests) - {pushed.spec.digest}
+        for source in self._copier.others.names():
+            for digest in sorted(missing):
+                # The status does not show which server has an earlier push, so each one is tried.
+                with suppress(EdgekubeError, OSError):
+                    if not await self._storage.run(self._storage.is_complete, namespace, digest):
+                        await self._copier.copy(source, namespace, digest=digest)
+                    missing.remove(digest)
+        return not missing
 
     async def _obtain(self, pushed: PushedImage) -> ImageCopy:
         """Return this server's entry for `status.copies`, after copying the image if necessary."""

@@ -35,7 +35,11 @@ def needed_digests(images: Iterable[PushedImage]) -> dict[str, set[str]]:
     """Return the index digests of the images that a server keeps, by namespace."""
     digests = defaultdict[str, set[str]](set)
     for pushed in images:
-        digests[pushed.metadata.namespace] |= {pushed.spec.digest, *pushed.spec.previous_digests}
+        digests[pushed.metadata.namespace] |= {
+            pushed.spec.digest,
+            *pushed.spec.previous_digests,
+            *pushed.status.retained_digests,
+        }
     return digests
 
 

@@ -4,6 +4,7 @@ This state outlives a runtime client, just as real containers outlive an agent.
 """
 
 import asyncio
+import hashlib
 import itertools
 import time
 from collections import deque
@@ -24,6 +25,7 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.cri_log import CriLogWriter
 from edgekube.host.runtime.spec import ContainerSpec
+from edgekube.lib.oci.reference import parse_reference
 from edgekube.testing.runtime.process import FakeProcess, ProcessContext
 from edgekube.testing.runtime.shell import Builtin, run
 
@@ -160,9 +162,12 @@ class FakeMachine:
             return self.image(full_name).info.id
         except ImageNotFound:
             image_id = self.next_id()
-            digest = f"{full_name.rpartition(':')[0]}@sha256:{image_id}"
+            # As with a registry, an image has the same digest on every machine.
+            reference = parse_reference(name)
+            content = reference.digest or f"sha256:{hashlib.sha256(reference.exact.encode()).hexdigest()}"
+            digest = f"{reference.repository}@{content}"
             info = ImageInfo(id=image_id, names=(full_name,), digests=(digest,), size=size)
-            self.images[image_id] = FakeImage(info, default_command(name))
+            self.images[image_id] = FakeImage(info, default_command(name.partition("@")[0]))
             return image_id
 
     def tag(self, image_id: str, name: str) -> None:

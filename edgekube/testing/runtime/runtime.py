@@ -310,15 +310,16 @@ class FakeImages:
         """
         self._machine.check("pull")
         self._machine.pulls.append(image)
-        for key in (image, image.partition("/")[0]):
+        tagged = image.partition("@")[0]
+        for key in (image, tagged, image.partition("/")[0]):
             if key in self._machine.pull_errors:
                 message = f"{image}: {self._machine.pull_errors[key]}"
                 if key in self._machine.unreachable:
                     raise RegistryUnavailable(message, problem_reason="RegistryUnreachable")
                 raise ImagePullError(message, problem_reason="ImageNotFound")
-        if self._machine.private.get(image, credentials) != credentials:
+        if self._machine.private.get(tagged, credentials) != credentials:
             raise ImagePullError(f"{image}: unauthorized", problem_reason="ImageAccessDenied")
-        if max_bytes is not None and self._machine.download_bytes.get(image, 0) > max_bytes:
+        if max_bytes is not None and self._machine.download_bytes.get(tagged, 0) > max_bytes:
             raise PullTooLarge(image)
         return self._machine.add_image(image)
 

@@ -515,7 +515,7 @@ class NodeImages:
                 failures.append(error.with_traceback(None))
                 is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
             else:
-                info = await self._images.inspect(image)
+                info = await self._images.inspect(identity)
                 await self._pulled.add(image, identity, login, digests=info.digests)
                 self._backoff.forget(image)
                 return info

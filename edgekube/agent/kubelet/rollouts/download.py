@@ -22,6 +22,7 @@ from edgekube.api.edge.pod_rollouts import (
     DOWNLOADED,
     DOWNLOADING,
     PodUpdate,
+    in_place_update_of,
 )
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -91,7 +92,8 @@ def own_images(pod: core_v1.Pod, update_id: str, *, update: PodUpdate | None) ->
         namespace=pod.metadata.namespace,
         images=tuple(dict.fromkeys((each.image, pull_policy(each)) for each in containers)),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
-        pins=(*pod_images_of(pod).pins, *(update.pins if update else ())),
+        # During a switch in place, the pod still has the pins of its old revision.
+        pins=update.pins if update and in_place_update_of(pod) else pod_images_of(pod).pins,
         is_recovery=update is not None and update.is_recovery,
     )
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.admission.admitter import PodAdmission
+from edgekube.agent.kubelet.common.container_labels import has_other_config
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.common.loops import LoopSet
 from edgekube.agent.kubelet.common.pod_spec import grace_of
@@ -199,7 +200,8 @@ class PodRollouts:
         for uid, record in self._records.current.items():
             if record.previous_images and record.phase != COMMITTED and uid in self._pods:
                 ids = {
-                    name: record.image_ids.get(image, image) for name, image in record.previous_images.items()
+                    name: record.previous_image_ids.get(image, image)
+                    for name, image in record.previous_images.items()
                 }
                 yield switch.with_images(self._pods[uid].pod, ids)
 
@@ -257,7 +259,10 @@ class PodRollouts:
         # until the update is over and the pod is ready again. A pod with pins keeps them permanently.
         keeps_images = worker.state.update is not None and worker.state.update.image_ids and not worker.ready
         if entry.update is not None or keeps_images or entry.images.pins:
-            in_use = switch.images_in_use(self._containers.of_pod(entry.pod.metadata.uid))
+            infos = self._containers.of_pod(entry.pod.metadata.uid)
+            in_use = switch.images_in_use(
+                [each for each in infos if not has_other_config(each.labels, worker.pod)]
+            )
             conditions = {**state.conditions, **self._report_digests(entry, in_use)}
             state = state._replace(image_ids={**in_use, **state.image_ids}, conditions=conditions)
         worker.set_update_state(state if any(state) else None)
@@ -266,6 +271,8 @@ class PodRollouts:
         self, entry: _AnnotatedPod, in_use: Mapping[str, str]
     ) -> dict[str, tuple[bool, str, str]]:
         """Return the condition `IMAGE_DIGESTS`. `in_use` has the image IDs of the pod's containers."""
+        if isinstance(entry.request, InPlaceUpdate):
+            return {}  # The containers may belong to either of two revisions.
         image_ids = dict(in_use)
         for volumes in entry.worker.state.volume_image_ids.values():
             image_ids |= volumes
@@ -397,7 +404,7 @@ class PodRollouts:
             worker.update(pod)
         return UpdateState(
             conditions={SWITCHED: (phase == COMMITTED, phase, update_message(request, message))},
-            image_ids=record.image_ids,
+            image_ids=record.image_ids if phase in {TRIAL, COMMITTED} else record.previous_image_ids,
         )
 
     def _advance(

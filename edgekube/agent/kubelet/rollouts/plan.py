@@ -57,6 +57,8 @@ class SwitchRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the server has not responded since the last of those trials."""
     previous_images: dict[str, str] = {}
     """For a switch within one pod, the images to go back to, by container name."""
+    previous_image_ids: dict[str, str] = {}
+    """Their IDs, by reference. The new version may use the same reference for another image."""
     image_ids: dict[str, str] = {}
     """The IDs of the images that the switch needs, by reference. They make the registry unnecessary."""
 

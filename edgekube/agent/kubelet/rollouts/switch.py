@@ -69,13 +69,13 @@ def first_in_place_record(
     if earlier is not None and earlier.phase != COMMITTED:
         # The containers may still run the earlier update, which has not passed its trial.
         previous |= earlier.previous_images
-        image_ids |= earlier.image_ids
+        image_ids |= earlier.previous_image_ids
     changed = {
         each.name: previous[each.name]
         for each in pod.spec.containers
         if previous.get(each.name, each.image) != each.image
     }
-    return SwitchRecord(id=update_id, previous_images=changed, image_ids=image_ids)
+    return SwitchRecord(id=update_id, previous_images=changed, previous_image_ids=image_ids)
 
 
 def has_started(pod: core_v1.Pod, record: SwitchRecord, *, infos: Sequence[ContainerInfo]) -> bool:

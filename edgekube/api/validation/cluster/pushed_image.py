@@ -27,6 +27,8 @@ def pushed_image(tree: JsonObject, errors: FieldErrors) -> None:
         errors.at_most_items(f"spec.{field}", values, limit=limit)
         for index, value in enumerate(values[:limit]):
             errors.each(f"spec.{field}[{index}]", value, rule(value))
+    for index, value in enumerate(tree.get("status", {}).get("retainedDigests", ())):
+        errors.each(f"status.retainedDigests[{index}]", value, _digest(value))
 
 
 def _image(text: str) -> list[str]:

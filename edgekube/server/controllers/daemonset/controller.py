@@ -94,7 +94,7 @@ class DaemonSetReconciler:
             return at_revision(owner, templates, revision_on(node))
 
         def pod_for(node: str) -> core_v1.Pod:
-            pod = prepared.pod(new_pod(owner_on(node), node, revision_on(node)))
+            pod = prepared.pod(directions.pinned(new_pod(owner_on(node), node, revision_on(node))))
             return returning_to(pod, node) if node in returning else pod
 
         observed = ObservedDaemonSet(

@@ -153,7 +153,8 @@ class DeploymentReconciler:
             deployment, sets, pods=self._pods(sets), directions=directions, now=self._clock()
         )
         retry = await self._scale(
-            deployment, scaling._replace(create=list(map(prepared.pod, scaling.create)))
+            deployment,
+            scaling._replace(create=[prepared.pod(directions.pinned(pod)) for pod in scaling.create]),
         )
         # A paused Deployment gets no ReplicaSet for a new template, so its rollout describes an earlier one.
         is_current = find_new_replica_set(deployment, sets) is not None

@@ -6,9 +6,10 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
-from edgekube.api.errors import StatusError, is_rejection
+from edgekube.api.errors import Conflict, NotFound, StatusError, is_rejection
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
@@ -54,7 +55,12 @@ class StepWriter:
         action, replica, goal = step
         match action:
             case Action.DOWNLOAD:
-                update = pod_update(await self.preview(replica, goal), goal, timestamp=self._timestamp)
+                update = pod_update(
+                    await self.preview(replica, goal),
+                    goal,
+                    timestamp=self._timestamp,
+                    pins=self._workload.pins_of(goal.revision, replica.node),
+                )
                 await self._patch(replica.pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
             case Action.SWITCH:
                 await self._writer.create(self._successor(replica, goal, may_overlap=may_overlap))
@@ -122,7 +128,7 @@ class StepWriter:
         previous = config_of(replica.pod)
         config = config_of(self._workload.new_pod(goal.revision, replica.node))
         # If only the names of images change, the other containers keep running.
-        restarts_pod = config.copies != previous.copies or images == running
+        restarts_pod = config.copies != previous.copies or images == running or self._moves_tag(replica, goal)
         update = InPlaceUpdate(
             id=goal.id,
             ready_timeout_seconds=self._ready_timeout_seconds,
@@ -132,6 +138,10 @@ class StepWriter:
             previous_config=previous if restarts_pod else None,
         )
         annotations = {pod_rollouts.IN_PLACE_ANNOTATION: pod_rollouts.encode(update)}
+        if download := pod_rollouts.update_of(replica.pod):
+            # The digests may have become known only through this download.
+            pins = self._workload.pins_of(goal.revision, replica.node)
+            annotations[pod_rollouts.UPDATE_ANNOTATION] = pod_rollouts.encode(replace(download, pins=pins))
         if restarts_pod:
             annotations[CONFIG_ANNOTATION] = replace(
                 config, id=replica.pod.metadata.resource_version
@@ -146,6 +156,21 @@ class StepWriter:
         owners = [*new.owner_references, *(each for each in old.owner_references if not each.controller)]
         patch = metadata_patch(old.uid, labels=labels, ownerReferences=to_builtins(owners))
         await self._writer.patch(key_of(replica.pod), patch)
+
+    def _moves_tag(self, replica: Replica, goal: Goal) -> bool:
+        """Return whether an image keeps its name in the new revision, but gets another digest."""
+        old = {pin.image: pin.digest for pin in self._workload.pins_of(replica.revision, replica.node)}
+        new = self._workload.pins_of(goal.revision, replica.node)
+        return any(old.get(pin.image, pin.digest) != pin.digest for pin in new)
+
+    async def set_images(self, pod: core_v1.Pod, images: PodImages) -> None:
+        """Change the images that are pinned and kept for a pod, unless the pod is gone."""
+        try:
+            await self._patch(pod, {IMAGES_ANNOTATION: pod_rollouts.encode(images)})
+        except StatusError as error:
+            # A rejection must not stop the workload's controller. The next step for this pod reports it.
+            if not (isinstance(error, Conflict | NotFound) or is_rejection(error)):
+                raise
 
     async def _commit(self, replica: Replica, goal: Goal) -> None:
         if replica.successors:
@@ -183,9 +208,11 @@ class StepWriter:
         await self._writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH)
 
 
-def pod_update(pod: core_v1.Pod, goal: Goal, *, timestamp: str = "") -> PodUpdate:
+def pod_update(
+    pod: core_v1.Pod, goal: Goal, *, timestamp: str = "", pins: tuple[ImagePin, ...] = ()
+) -> PodUpdate:
     """Return the request to download the images of a new pod."""
-    pulls = list(_images(pod.spec))
+    pulls = list(images_with_policies(pod.spec))
     return PodUpdate(
         id=goal.id,
         images=tuple(dict.fromkeys(image for image, _ in pulls)),
@@ -193,13 +220,14 @@ def pod_update(pod: core_v1.Pod, goal: Goal, *, timestamp: str = "") -> PodUpdat
         never_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Never")),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
         window=goal.window,
+        pins=pins,
         is_recovery=goal.is_recovery,
         keeps_node=goal.keeps_node,
         requested_at=timestamp,
     )
 
 
-def _images(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
+def images_with_policies(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
     """Yield each image of a pod together with its pull policy."""
     for container in (*spec.init_containers, *spec.containers):
         yield container.image, container.image_pull_policy

@@ -5,9 +5,11 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
@@ -40,6 +42,7 @@ from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_
 from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, Prepared, W
 from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
+from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.pings import NodePings
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
@@ -75,8 +78,13 @@ class Directions:
     """The UIDs of the pods that must not be deleted for an update yet."""
     rollout: StagedRollout | None = None
     """The staged rollout, if there is one. The controller must then not update pods itself."""
+    images: RevisionImages | None = None
     revisions: Mapping[str, str] = field(default_factory=dict)
     requeue_after: float | None = None
+
+    def pinned(self, pod: core_v1.Pod) -> core_v1.Pod:
+        """Give a new pod the image digests of its revision, if the workload has a staged rollout."""
+        return self.images.pinned(pod) if self.images else pod
 
     def revision_for(self, node: str) -> str:
         """Return the revision that a new pod on a node gets in a staged rollout. The node may be ""."""
@@ -239,6 +247,10 @@ class RolloutReconciler:
         memory.download_failures = planned.failures
         rollout = self._rollouts.get(_rollout_key(owner))
         if rollout is not None and is_controlled_by(rollout, owner):
+            # The pods keep their pins, because a node that has pulled a digest does not have the tag.
+            for pod in workload.pods:
+                if (images := pod_images_of(pod)).fallbacks:
+                    await writer.set_images(pod, replace(images, fallbacks=()))
             await self._writer.delete(rollout)
         return Directions(held=frozenset(planned.held), requeue_after=_requeue_after(retry))
 
@@ -260,9 +272,11 @@ class RolloutReconciler:
         memory.health = observe_health(
             memory.health, workload, nodes=nodes, soak_seconds=soak_seconds, now=now
         )
+        known = replace(rollout.status, image_digests=learn_digests(workload, rollout.status))
+        workload = RevisionImages(workload, known).describe()
         observed = ObservedRollout(
             workload=workload,
-            rollout=rollout,
+            rollout=replace(rollout, status=known),
             policy=policy.spec if policy else None,
             nodes=nodes,
             health=memory.health,
@@ -293,7 +307,11 @@ class RolloutReconciler:
             timestamp=observed.timestamp,
         )
         retry = await self._apply(workload, planned.steps, writer=writer, memory=memory)
+        images = RevisionImages(workload, status)
+        for pod, pinned in islice(images.changes(), MAX_STEPS):
+            await writer.set_images(pod, pinned)
         return Directions(
+            images=images,
             rollout=replace(rollout, status=status),
             revisions=planned.revisions,
             requeue_after=_requeue_after(planned.requeue_after, ping_delay, status_delay, retry),

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.image_pins import ImagePin
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -84,6 +85,10 @@ class Workload:
     """The number of pods that may be replaced at the same time."""
     is_same_on: Callable[[str, str, str], bool] = lambda _node, first, second: first == second
     """Takes a node name and two revisions, and returns whether the node would run exactly the same."""
+    pushes_of: Callable[[str], Mapping[str, str]] = lambda _revision: {}
+    """Returns the digests of a revision's pushed images, by image name."""
+    pins_of: Callable[[str, str], tuple[ImagePin, ...]] = lambda _revision, _node: ()
+    """Returns the image pins of a revision on a node. Only a staged rollout has pins."""
     surges: bool = False
     """Whether the workload's strategy starts a new pod before it stops the old one."""
     missing: int = 0

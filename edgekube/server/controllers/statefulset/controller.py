@@ -161,7 +161,7 @@ class StatefulSetReconciler:
                 pod = staged_pod(owner, ordinal, templates=RevisionTemplates(history), directions=directions)
             else:
                 pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
-            return self._create_one(owner, ordinal, prepared.pod(pod))
+            return self._create_one(owner, ordinal, prepared.pod(directions.pinned(pod)))
 
         try:
             await create_in_batches(planned.create, create, owner=owner, owners=self.sets)

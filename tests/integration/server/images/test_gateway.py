@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import yaml
 
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.api.errors import BadRequest, Forbidden, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import PODS
@@ -126,3 +127,17 @@ async def test_node_can_download_only_the_images_of_its_own_pods(server, tmp_pat
     path = registry_path("default", "app:1", "blobs/uploads/")
     with pytest.raises(Forbidden, match='cannot create resource "pushedimages/registry"'):
         await server.call(lambda client: client.request("POST", path), "node1")
+
+
+async def test_node_can_download_an_earlier_push_only_if_it_is_pinned(server, tmp_path):
+    layouts = [small_layout(tmp_path, seed=seed) for seed in range(5)]
+    digest = (await server.push(layouts[0])).pushed.spec.digest
+    images = PodImages(pins=(ImagePin(image="app:1", digest=digest, source="Push"),))
+    await server.bind_pod("node1", "app:1", annotations={IMAGES_ANNOTATION: encode(images)})
+    for layout in layouts[1:]:
+        await server.push(layout)
+    await until(lambda: layer_of(layouts[1]).digest not in server.blobs)
+    layer = layer_of(layouts[0])
+    assert await server.read(f"blobs/{layer.digest}", user="node1") == layer.path.read_bytes()
+    with pytest.raises(Forbidden, match="or of a revision"):
+        await server.read(f"blobs/{layer_of(layouts[3]).digest}", user="node1")

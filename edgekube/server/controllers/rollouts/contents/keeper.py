@@ -9,11 +9,13 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, ConfigObject, PodConfig, config_of
 from edgekube.api.edge.pod_rollouts import IN_PLACE_ANNOTATION
+from edgekube.api.edge.pushed_images import PushedImage, pod_spec_images
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating
 from edgekube.api.helpers.pod_references import config_uses, pod_configs
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import AnyResource, Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.client.control.reconcile import Controller
@@ -31,6 +33,7 @@ from edgekube.server.controllers.rollouts.contents.originals import (
     scopes_of,
 )
 from edgekube.server.controllers.rollouts.contents.plan import ObservedContents, Plan, plan
+from edgekube.server.controllers.rollouts.contents.pushes import newest_pushes, push_entry
 from edgekube.server.controllers.rollouts.contents.revisions import NEXT, History, RevisionContents
 from edgekube.server.controllers.rollouts.contents.stamp import (
     Contents,
@@ -114,6 +117,7 @@ class ContentKeeper:
         self._originals = Originals(informers)
         self._store = CopyStore(context)
         self._users = informers.index(_WORKLOADS[kind], used_sources)
+        self._pushed = informers.of(PUSHED_IMAGES)
         self._nodes = informers.of(core.NODES)
         self._owners = ObjectWriter[Any](context.client, informers.of(_WORKLOADS[kind]))
         self._pods = ObjectWriter(context.client, informers.of(core.PODS))
@@ -128,6 +132,7 @@ class ContentKeeper:
         for cache in self._store.caches.values():
             controller.watch(cache, self._affected_by, size=lambda _key: len(self._nodes))
             cache.subscribe(self._note_replaced)
+        controller.watch(self._pushed, self._users_of_push)
 
     def concerns(self, owner: Owner) -> bool:
         """Return whether a workload has a policy, or anything that a removed policy has left behind."""
@@ -218,6 +223,10 @@ class ContentKeeper:
             # Only an older revision may still use the Secret.
             yield from (key for key in self._memories if key.namespace == source.namespace)
 
+    def _users_of_push(self, pushed: PushedImage) -> Iterable[Key]:
+        source = Key(pushed.metadata.namespace, push_entry(pushed.spec.image))
+        return [key_of(owner) for owner in self._users.of(source) if policy_name(owner)]
+
     def _note_replaced(self, old: ConfigObject | None, _new: ConfigObject | None) -> None:
         """Remember what the pods have started with, because a release may add the policy a moment later."""
         now = self._tick()
@@ -264,7 +273,9 @@ class ContentKeeper:
                 )
                 if is_lost and (original := self._originals.find(namespace, entry)):
                     found[entry] = original
-        return {
+        pushes = newest_pushes(namespace, spec, pushed=self._pushed)
+        added = {entry: digest for entry, digest in pushes.items() if entry not in (known or ())}
+        return added | {
             entry: await copies.ensure(entry, obj, preferred=seen.get(entry, "")) if obj else ""
             for entry, obj in found.items()
         }
@@ -405,7 +416,9 @@ class ContentKeeper:
 
 def used_sources(owner: Owner) -> Iterable[Key]:
     """Return the index values of a workload, which are the sources of its pod template."""
-    return {Key(owner.metadata.namespace, use.source) for use in config_uses(owner.spec.template.spec)}
+    spec = owner.spec.template.spec
+    sources = {use.source for use in config_uses(spec)}.union(map(push_entry, pod_spec_images(spec)))
+    return {Key(owner.metadata.namespace, source) for source in sources}
 
 
 def _started_nodes(history: History) -> list[str]:
@@ -430,7 +443,7 @@ def _before_change(owner: W, history: History) -> W:
 
 def _refs(*contents: Contents) -> set[CopyRef]:
     entries = set[tuple[str, str]]().union(*(each.items() for each in contents))
-    return {CopyRef(source_of(entry), copy_id) for entry, copy_id in entries}
+    return {CopyRef(source_of(entry), copy_id) for entry, copy_id in entries if stamp.is_config(entry)}
 
 
 def _used_by(pods: Iterable[core_v1.Pod]) -> set[CopyRef]:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from edgekube.api.edge.pod_config import ConfigObject
 from edgekube.server.controllers.rollouts.contents.copies import CopyRef
 from edgekube.server.controllers.rollouts.contents.originals import values_of
+from edgekube.server.controllers.rollouts.contents.pushes import without_unpushed
 from edgekube.server.controllers.rollouts.contents.revisions import NEXT
 from edgekube.server.controllers.rollouts.contents.stamp import (
     Contents,
@@ -66,7 +67,7 @@ def plan(observed: ObservedContents) -> Plan:
             return Plan(observed.stamp, Record(seen=dict(live), supplements=supplements), undone)
     # Without these entries, the stamp could equal that of a revision whose supplement has a deleted override.
     deleted = {entry: "" for each in supplements.values() for entry in each if scope_of(entry)}
-    return Plan({**deleted, **live}, Record(seen=dict(live), supplements=supplements))
+    return Plan({**deleted, **without_unpushed(live)}, Record(seen=dict(live), supplements=supplements))
 
 
 def _unused_overrides(observed: ObservedContents, seen: Contents) -> dict[str, str]:

@@ -15,6 +15,7 @@ from edgekube.server.controllers.controller_revisions import REVISION_LABEL, rev
 from edgekube.server.controllers.daemonset.daemon_pods import target_node
 from edgekube.server.controllers.rollouts.contents.copies import CopyRef, rotation_of
 from edgekube.server.controllers.rollouts.contents.originals import copied_uses, scopes_of, values_of
+from edgekube.server.controllers.rollouts.contents.pushes import pushes_in
 from edgekube.server.controllers.rollouts.contents.stamp import (
     STAMP_ANNOTATION,
     Contents,
@@ -116,6 +117,7 @@ class RevisionContents:
             new_pod=lambda revision, node: self.pod(workload.new_pod(revision, node)),
             template_of=lambda revision: stamped(workload.template_of(revision), {}),
             is_same_on=is_same_on,
+            pushes_of=lambda revision: pushes_in(self.of(revision), self._template(revision).spec),
             missing_config=self.missing,
         )
 

@@ -67,11 +67,11 @@ def test_restarts_of_the_old_version_do_not_count():
 )
 def test_node_goes_back_to_the_last_image_that_has_passed_a_trial(phase, image):
     earlier = SwitchRecord(
-        id="1", phase=phase, previous_images={"main": "first"}, image_ids={"first": "id-first"}
+        id="1", phase=phase, previous_images={"main": "first"}, previous_image_ids={"first": "id-first"}
     )
     infos = [container(1, image="second"), container(0, image="ancient")]
     record = first_in_place_record(POD, "2", infos=infos, earlier=earlier)
-    assert (record.previous_images, record.image_ids[image]) == ({"main": image}, f"id-{image}")
+    assert (record.previous_images, record.previous_image_ids[image]) == ({"main": image}, f"id-{image}")
     assert not has_started(POD, record, infos=infos)
     assert has_started(POD, record, infos=[*infos, container(2)])
 

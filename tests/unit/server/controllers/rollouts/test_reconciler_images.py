@@ -7,9 +7,11 @@ import pytest
 from edgekube.api.edge.budgets import METERED_HOURS
 from edgekube.api.edge.pushed_images import pushed_image_name
 from edgekube.api.edge.staged_rollouts import abort_patch
+from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
-from edgekube.api.resource import Key
-from tests.support.rollouts import GOOD, MISTYPED, OLD, Fleet, start_fleet, until
+from edgekube.api.resource import Key, key_of
+from edgekube.server.images.service import needed_digests
+from tests.support.rollouts import GOOD, KINDS, MISTYPED, OLD, Fleet, start_fleet, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -81,5 +83,54 @@ async def test_rollback_does_not_wait_for_the_end_of_the_metered_hours(cluster):
     await asyncio.sleep(20)
     del board.machine.images[lost.id]
     board.machine.download_bytes |= dict.fromkeys((OLD, *lost.digests), 10**8)
+    await fleet.control(abort_patch(fleet.rollout))
+    await fleet.settle({OLD: 1}, 60)
+
+
+def running_pushes(fleet):
+    """Return the number of the push that each running container has."""
+    return [
+        int(board.machine.image(info.image_id).info.names[0].rpartition("-")[2])
+        for board in fleet.boards.values()
+        for info in board.containers("app")
+        if info.id in board.running("app")
+    ]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_push_of_the_same_tag_goes_through_the_waves_and_stays_rolled_back(cluster, kind):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(2)
+    await push(cluster, OLD, 1)
+    await fleet.create_policy()
+    await fleet.deploy()
+    await push(cluster, OLD, 2)
+    await until(lambda: any(node.reason == "Soaking" for node in fleet.status.nodes), 40)
+    assert running_pushes(fleet) == [2, 1]
+    await fleet.control(abort_patch(fleet.rollout))
+    await fleet.boards["pi001"].reboot()
+    await asyncio.sleep(30)
+    assert running_pushes(fleet) == [1, 1]
+    for pod in cluster.pods("app"):
+        await cluster.client.delete(PODS, key_of(pod))
+    await asyncio.sleep(10)
+    assert running_pushes(fleet) == [1, 1]
+    assert len(fleet.boards["pi001"].machine.pulls) == 1
+
+    await push(cluster, OLD, 3)
+    await push(cluster, OLD, 4)
+    (pushed,) = cluster.informers.of(PUSHED_IMAGES)
+    assert f"sha256:{1:064}" in needed_digests([pushed])["default"]
+    await until(lambda: running_pushes(fleet) == [4, 4], 200)
+
+
+async def test_rollback_needs_no_registry_after_the_disk_was_full(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=1, policy={"soakSeconds": 900})
+    board = fleet.boards["pi000"]
+    board.hardware.set_stats(disk_capacity=100 << 30, disk_available=14 << 30)
+    await fleet.update(image=GOOD)
+    await asyncio.sleep(620)
+    assert await cluster.events("FreeDiskSpaceFailed")
+    cut_internet(board)
     await fleet.control(abort_patch(fleet.rollout))
     await fleet.settle({OLD: 1}, 60)

@@ -15,6 +15,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     RolloutPolicySpec,
     Wave,
 )
+from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.types import meta_v1
 from edgekube.server.controllers.rollouts import reconciler
 from tests.support.controllers.offline_context import offline_context, record_writes
@@ -37,6 +38,7 @@ async def rollout(monkeypatch):
     context.client.create.side_effect = lambda _resource, obj, **_: obj
     apply = AsyncMock()
     monkeypatch.setattr(reconciler.StepWriter, "apply", apply)
+    monkeypatch.setattr(reconciler.StepWriter, "set_images", AsyncMock())
     monkeypatch.setattr(reconciler.NodePings, "responded", lambda _self: frozenset("abc"))
     subject = reconciler.RolloutReconciler(context, "Deployment")
     return SimpleNamespace(
@@ -200,6 +202,7 @@ async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
         STAGED_ROLLOUTS,
         core.CONFIG_MAPS,
         core.SECRETS,
+        PUSHED_IMAGES,
         ROLLOUT_POLICIES,
         core.NODES,
     ]

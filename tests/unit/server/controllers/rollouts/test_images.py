@@ -1,0 +1,84 @@
+"""Tests how the server learns the digests of a revision from its nodes."""
+
+import dataclasses
+
+import pytest
+
+from edgekube.api.edge.image_pins import IMAGE_DIGESTS, pod_images_of
+from edgekube.api.kinds.edgekube_rollouts_v1 import ImageDigest, NodeProgress, StagedRolloutStatus
+from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
+from tests.support.rollout_states import pod, workload
+from tests.support.tables import cases
+
+REAL = f"sha256:{'1' * 64}"
+FORGED = f"sha256:{'2' * 64}"
+
+
+def reporting(name, digest, revision="new"):
+    return pod(
+        name, revision, conditions=[{"type": IMAGE_DIGESTS, "status": "True", "message": f"app:new@{digest}"}]
+    )
+
+
+@cases(
+    "pods, stable, expected",
+    {
+        "one node": ([reporting("a", FORGED)], "old", (FORGED, "Tag")),
+        "two pods of one node": ([reporting("a1", FORGED), reporting("a2", FORGED)], "old", (FORGED, "Tag")),
+        "two nodes": (
+            [reporting("a", FORGED), reporting("b", REAL), reporting("c", REAL)],
+            "old",
+            (REAL, "Digest"),
+        ),
+        "node of a later wave": ([reporting("a", FORGED, "old")], "old", ("", "Tag")),
+        "malformed": ([reporting("a", "../x")], "old", ("", "Tag")),
+        "only node of the workload": ([reporting("a", REAL)], "new", (REAL, "Digest")),
+        "one of two nodes": ([reporting("a", FORGED), pod("b")], "new", (FORGED, "Tag")),
+    },
+)
+def test_another_node_pulls_a_digest_only_if_it_is_confirmed(pods, stable, expected):
+    app = workload(pods)
+    digests = learn_digests(app, StagedRolloutStatus(stable_revision=stable))
+    status = StagedRolloutStatus(stable_revision=stable, image_digests=digests)
+    assert learn_digests(app, status) == digests
+    (pin,) = RevisionImages(app, status).pins("new", "z")
+    assert (pin.digest, pin.source) == expected
+
+
+@cases(
+    "policy, annotations, is_kept",
+    {
+        "other setting": ("IfNotPresent", {}, True),
+        "pull policy Always": ("Always", {}, False),
+        "restart": ("IfNotPresent", {"kubectl.kubernetes.io/restartedAt": "now"}, False),
+    },
+)
+def test_new_revision_keeps_the_digest_of_an_unchanged_image(policy, annotations, is_kept):
+    container = {"name": "main", "image": "app:old", "imagePullPolicy": policy, "args": ["-v"]}
+    templates = {"old": pod("a"), "new": pod("a", spec={"containers": [container]}, annotations=annotations)}
+    known = ImageDigest(revision="old", image="app:old", digest=REAL)
+    status = StagedRolloutStatus(revision="old", stable_revision="old", image_digests=(known,))
+    digests = learn_digests(dataclasses.replace(workload([]), template_of=templates.get), status)
+    assert ("new" in {each.revision for each in digests}) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("stable", "fallback", "fallbacks", "spares"),
+    [
+        ("old", "", ["app:old"], []),
+        ("new", "older", ["app:older"], ["app:old"]),
+        ("new", "new", [], ["app:old"]),
+    ],
+)
+def test_pod_keeps_the_images_that_its_node_may_return_to(stable, fallback, fallbacks, spares):
+    node = NodeProgress(name="a", state="Updated", fallback_revision=fallback)
+    status = StagedRolloutStatus(stable_revision=stable, previous_revision="old", nodes=(node,))
+    images = pod_images_of(RevisionImages(workload([]), status).pinned(pod("a", "new")))
+    assert [pin.image for pin in images.fallbacks] == fallbacks
+    assert [pin.image for pin in images.spares] == spares
+
+
+@pytest.mark.parametrize(("name", "expected"), [("a", True), ("b", False)])
+def test_only_a_recreated_pod_ignores_metered_hours(name, expected):
+    images = RevisionImages(workload([]), StagedRolloutStatus(replacements={"gone": "a"}))
+    assert pod_images_of(images.pinned(pod(name))).is_recovery == expected
