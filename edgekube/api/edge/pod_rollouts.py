@@ -31,6 +31,8 @@ REPLACES_ANNOTATION = "edgekube.io/replaces"
 """The annotation of a successor that holds a `Replacement` as JSON."""
 IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
 """The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
+DOWNLOADS_FOR_ANNOTATION = "edgekube.io/downloads-for"
+"""The annotation of a pod that never runs and only carries a `PodUpdate`. It holds a workload's KIND/NAME."""
 ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION)
 
 UPDATE_READY = "edgekube.io/UpdateReady"
@@ -181,7 +183,12 @@ def in_place_update_of(pod: core_v1.Pod) -> InPlaceUpdate | None:
 def takes_part_in_update(pod: core_v1.Pod) -> bool:
     """Return whether a pod has one of the annotations of this module, or pinned images."""
     annotations = pod.metadata.annotations
-    return IMAGES_ANNOTATION in annotations or any(name in annotations for name in ANNOTATIONS)
+    return any(name in annotations for name in (*ANNOTATIONS, DOWNLOADS_FOR_ANNOTATION, IMAGES_ANNOTATION))
+
+
+def only_downloads(pod: core_v1.Pod) -> bool:
+    """Return whether a pod exists only so that its node downloads the images of another pod's update."""
+    return DOWNLOADS_FOR_ANNOTATION in pod.metadata.annotations
 
 
 def labeled_revision(pod: core_v1.Pod) -> str:

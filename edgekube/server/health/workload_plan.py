@@ -12,6 +12,7 @@ from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_REA
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import (
     DOWNLOAD_BLOCKED,
+    only_downloads,
     update_of,
 )
 from edgekube.api.edge.pushed_images import PushedImage
@@ -486,6 +487,8 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod, *, failing: Container[s
     # After an outage, the pod's status is stale until its node has reported it again.
     if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
         return None
+    if node is not None and only_downloads(pod) and update_of(pod):
+        return download_problem(pod, node, now=workload.now)
     if failure := slow_start(pod, workload.warnings(pod.metadata.uid), failing=failing, now=workload.now):
         return failure.with_values(node=pod.spec.node_name)
     return download_problem(pod, node, now=workload.now) if node else None

@@ -65,6 +65,7 @@ from edgekube.api.edge.pod_rollouts import (
     Replacement,
     in_place_update_of,
     is_replaced_by,
+    only_downloads,
     replacement_of,
     update_message,
     update_of,
@@ -240,6 +241,7 @@ class PodRollouts:
         for key in self._downloads.keys() - demands.downloads:
             self._download_loops.stop(key)
             del self._downloads[key]
+        demands.held.update(uid for uid, worker in self._workers.items() if only_downloads(worker.pod))
         self._apply_holds(demands.held)
         return demands.next_check
 

@@ -14,5 +14,7 @@ Before that, `contents` makes the ConfigMaps and Secrets of a workload with a po
 `placement` checks each step with `fit`, which applies the scheduler's filters. `recreation` records what a
 new pod inherits from a deleted one. `history` and `outcome` report the decisions.
 
+`images` fixes the image digests of each revision, and `download_pods` prepares the node to which a pod moves.
+
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.
 """

@@ -27,6 +27,8 @@ class Plan(NamedTuple):
     """The UIDs of the pods that must not be deleted for an update yet."""
     failures: set[str]
     """A message for each node that cannot download the images."""
+    recreations: list[Step]
+    """The working pods whose replacements must find their images on the node, wherever that is."""
 
 
 def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
@@ -42,12 +44,15 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     )
     is_given_up = has_survivors and _is_given_up(workload, online)
     skips_offline = bool(online) and _is_rolling_deployment(workload)
-    planned = Plan([], set(), set())
+    planned = Plan([], set(), set(), [])
     for replica in replicas:
         pod = replica.pod
         update = pod_rollouts.update_of(pod)
         condition = pod_rollouts.update_condition(pod)
-        must_download = _must_download(workload, replica, node=nodes.get(pod.spec.node_name))
+        is_due = _must_download(workload, replica, node=nodes.get(pod.spec.node_name))
+        if is_due and goal.keeps_node and not _is_down(pod):
+            planned.recreations.append(Step(Action.RECREATE, replica, goal))
+        must_download = is_due and workload.fit_of(replica, workload.revision).may_download
         has_trial = replica.trial is not None and replica.trial.state != ENDING
         if has_trial or (not must_download and pod_rollouts.UPDATE_ANNOTATION in pod.metadata.annotations):
             planned.steps.append(Step(Action.CANCEL, replica, goal))
@@ -107,7 +112,6 @@ def _must_download(workload: Workload, replica: Replica, *, node: core_v1.Node |
     return (
         replica.revision != workload.revision
         and not workload.suspension
-        and workload.fit_of(replica, workload.revision).may_download
         and node is not None
         and (pod.status.phase == "Running" or is_started)
         and not is_replaced

@@ -61,7 +61,7 @@ def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_goi
     )
     own = vacated.refusal(old, node)
     if is_closed and not is_going_back and own is not None and own.plugin in CLOSING_FILTERS:
-        return dataclasses.replace(refused, destination=Destination.CLOSED)
+        return dataclasses.replace(refused, destination=Destination.CLOSED, node=vacated.best_node(probe))
     if other := vacated.best_node(probe):
         return Fit(
             destination=Destination.ELSEWHERE, node=other, needs_room=True, may_download=refused.may_download

@@ -55,13 +55,7 @@ class StepWriter:
         action, replica, goal = step
         match action:
             case Action.DOWNLOAD:
-                update = pod_update(
-                    await self.preview(replica, goal),
-                    goal,
-                    timestamp=self._timestamp,
-                    pins=self._workload.pins_of(goal.revision, replica.node),
-                )
-                await self._patch(replica.pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
+                await self.request_download(replica.pod, replica, goal=goal)
             case Action.SWITCH:
                 await self._writer.create(self._successor(replica, goal, may_overlap=may_overlap))
             case Action.SWITCH_IN_PLACE:
@@ -75,6 +69,12 @@ class StepWriter:
                 await self._commit(replica, goal)
             case Action.CANCEL:
                 await self._cancel(replica)
+
+    async def request_download(self, pod: core_v1.Pod, replica: Replica, *, goal: Goal) -> None:
+        """Make the node of `pod` download the images of a replica's next version."""
+        pins = self._workload.pins_of(goal.revision, pod.spec.node_name)
+        update = pod_update(await self.preview(replica, goal), goal, timestamp=self._timestamp, pins=pins)
+        await self._patch(pod, {pod_rollouts.UPDATE_ANNOTATION: pod_rollouts.encode(update)})
 
     async def preview(self, replica: Replica, goal: Goal) -> core_v1.Pod:
         """Return a pod of the new revision as admission would store it.

@@ -41,6 +41,7 @@ from edgekube.server.controllers.rollouts import download_first, history
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
 from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, Prepared, W
 from edgekube.server.controllers.rollouts.contents.revisions import History
+from edgekube.server.controllers.rollouts.download_pods import DownloadPods
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
@@ -66,6 +67,8 @@ MAX_STEPS = 50
 STATUS_INTERVAL_SECONDS = 3.0
 """The shortest time between two status writes that only report progress, which limits flash writes."""
 REJECTION_RETRY_SECONDS = 15.0
+NODE_CHECK_SECONDS = 30.0
+"""The interval at which the node of a download pod is checked, because it may go offline."""
 MIN_REQUEUE_SECONDS = 0.5
 """The shortest requeue delay. Each pod has its own deadlines, and each reconcile reads all pods."""
 
@@ -159,6 +162,7 @@ class RolloutReconciler:
         self._updating = context.informers.index(core.PODS, _namespace_if_updating)
         self._writer = ObjectWriter(context.client, self._rollouts)
         self._events = context.events.recorder("rollout-controller")
+        self._download_pods = DownloadPods(context, kind)
         self._clock = context.clock
         self._tick = context.tick
         self._new_pings = partial(
@@ -173,6 +177,7 @@ class RolloutReconciler:
         self._contents.watch(controller)
         controller.wait_for(self._pushed_images)
         controller.wait_for(self._claim_templates)
+        self._download_pods.watch(controller)
         controller.watch(self._policies, lambda _policy: self._staged_keys())
         controller.watch(self._nodes, lambda _node: self._staged_keys(), size=lambda _key: len(self._nodes))
 
@@ -252,7 +257,11 @@ class RolloutReconciler:
                 if (images := pod_images_of(pod)).fallbacks:
                     await writer.set_images(pod, replace(images, fallbacks=()))
             await self._writer.delete(rollout)
-        return Directions(held=frozenset(planned.held), requeue_after=_requeue_after(retry))
+        waiting = await self._download_pods.sync(workload, planned.recreations, writer=writer)
+        return Directions(
+            held=frozenset(planned.held | waiting),
+            requeue_after=_requeue_after(retry, NODE_CHECK_SECONDS if waiting else None),
+        )
 
     async def _stage(
         self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
@@ -306,7 +315,16 @@ class RolloutReconciler:
             min_ready_seconds=observed.min_ready_seconds,
             timestamp=observed.timestamp,
         )
-        retry = await self._apply(workload, planned.steps, writer=writer, memory=memory)
+        recreations = [
+            step
+            for step in planned.steps
+            if step.action is Action.RECREATE
+            and observed.is_ready(step.replica.pod)
+            and not step.goal.is_recovery
+        ]
+        waiting = await self._download_pods.sync(workload, recreations, writer=writer)
+        steps = [step for step in planned.steps if step.replica.pod.metadata.uid not in waiting]
+        retry = await self._apply(workload, steps, writer=writer, memory=memory)
         images = RevisionImages(workload, status)
         for pod, pinned in islice(images.changes(), MAX_STEPS):
             await writer.set_images(pod, pinned)

@@ -147,20 +147,17 @@ def _decide_running(workload: Workload, replica: Replica, *, goal: Goal) -> Deci
         return _decide_move(goal)
     update = pod_rollouts.update_of(replica.pod)
     condition = pod_rollouts.update_condition(replica.pod)
+    pins = workload.pins_of(goal.revision, replica.node)
+    downloaded = pod_rollouts.downloaded_digests(replica.pod)
+    has_other_image = any(pin.digest and downloaded.get(pin.image, pin.digest) != pin.digest for pin in pins)
     is_downloaded = condition is not None and condition.status == "True"
     if (
         update is None
         or update.window != goal.window
+        or (has_other_image and update.pins != pins)
         or (goal.is_recovery and not (update.is_recovery or is_downloaded))
     ):
         return Decision("Downloading", "Requested", "The node has not answered yet.", Action.DOWNLOAD)
-    pins = workload.pins_of(goal.revision, replica.node)
-    downloaded = pod_rollouts.downloaded_digests(replica.pod)
-    has_other_image = any(pin.digest and downloaded.get(pin.image, pin.digest) != pin.digest for pin in pins)
-    if has_other_image and update.pins != pins:
-        return Decision(
-            "Downloading", "Requested", "Another node has reported another digest.", Action.DOWNLOAD
-        )
     if condition is None or has_other_image:
         return Decision("Downloading", "Requested", "The node has not answered yet.")
     if condition.status != "True":

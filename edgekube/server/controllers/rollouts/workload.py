@@ -55,7 +55,7 @@ class Fit:
     needs_room: bool = field(default=False, compare=False)
     """Whether the new pod needs more than the old one releases."""
     node: str = field(default="", compare=False)
-    """The node that the scheduler would choose, if the destination is `ELSEWHERE`."""
+    """The node that the scheduler would choose, if the destination is `ELSEWHERE` or `CLOSED`."""
     message: str = field(default="", compare=False)
 
     @property

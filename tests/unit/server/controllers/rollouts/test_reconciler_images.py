@@ -38,11 +38,12 @@ async def push(cluster, image, number):
     await asyncio.sleep(5)
 
 
-async def start_dns_server(cluster, kind, spec):
+async def start_dns_server(cluster, kind, spec, *, policy=""):
     """Return a fleet whose only pod runs on pi000. The registry is unreachable once that pod has stopped."""
     fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
-    await fleet.deploy(policy="", **spec)
+    await fleet.create_policy()
+    await fleet.deploy(policy=policy, **spec)
     if kind != "DaemonSet":
         fleet.boards["pi001"] = await cluster.add_board("pi001")
     (container,) = fleet.boards["pi000"].machine.containers.values()
@@ -59,6 +60,16 @@ async def test_new_pod_needs_no_registry_after_the_old_one_has_stopped(cluster, 
     await fleet.update(image=GOOD, imagePullPolicy="Always")
     await until(lambda: GOOD in fleet.images().values(), 30)
     assert fleet.boards["pi000"].machine.pulls == [OLD, GOOD]
+
+
+@pytest.mark.parametrize("policy", ["", "careful"])
+async def test_another_node_downloads_first_if_the_new_pod_cannot_stay_on_its_node(cluster, policy):
+    fleet = await start_dns_server(cluster, "Deployment", RECREATE, policy=policy)
+    container = {"name": "main", "image": GOOD, "imagePullPolicy": "Always"}
+    spec = {"nodeSelector": {"kubernetes.io/hostname": "pi001"}, "containers": [container]}
+    await cluster.client.patch(fleet.resource, key_of(fleet.workload), {"spec": {"template": {"spec": spec}}})
+    await until(lambda: fleet.images() == {"pi000": "", "pi001": GOOD} and len(cluster.pods()) == 1, 60)
+    assert len(fleet.boards["pi001"].starts) == 1
 
 
 async def test_mistyped_pushed_tag_blocks_the_rollout_until_it_is_pushed(cluster):

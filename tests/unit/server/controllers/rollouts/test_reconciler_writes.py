@@ -203,6 +203,7 @@ async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
         core.CONFIG_MAPS,
         core.SECRETS,
         PUSHED_IMAGES,
+        core.PODS,
         ROLLOUT_POLICIES,
         core.NODES,
     ]

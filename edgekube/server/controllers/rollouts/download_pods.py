@@ -1,0 +1,121 @@
+"""Makes another node download an update's images if the new pod cannot stay on the old pod's node.
+
+A node receives a request and its pull Secrets only for one of its pods. The request therefore goes on a
+*download pod*, whose containers never start. A workload has at most one, which the old pod owns.
+"""
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+
+from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
+from edgekube.api.errors import StatusError, is_rejection
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.reconcile import Controller
+from edgekube.client.control.writer import ObjectWriter
+from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import controller_reference, is_controlled_by
+from edgekube.server.controllers.nodes.health import is_node_ready
+from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.rollouts.pod_writer import StepWriter
+from edgekube.server.controllers.rollouts.steps import Step
+from edgekube.server.controllers.rollouts.workload import Workload
+
+
+def download_pod(workload: Workload, old: core_v1.Pod, *, new: core_v1.Pod, node: str) -> core_v1.Pod:
+    """Build the download pod for the replacement of `old` by `new`. It needs no volume, port or device."""
+    owner = workload.owner
+    first = new.spec.containers[0]
+    return core_v1.Pod(
+        metadata=meta_v1.ObjectMeta(
+            generate_name="download-",
+            namespace=old.metadata.namespace,
+            annotations={DOWNLOADS_FOR_ANNOTATION: f"{owner.kind}/{owner.metadata.name}"},
+            owner_references=(controller_reference(old),),
+        ),
+        spec=core_v1.PodSpec(
+            node_name=node,
+            containers=(
+                core_v1.Container(
+                    name=first.name, image=first.image, security_context=first.security_context
+                ),
+            ),
+            security_context=new.spec.security_context,
+            service_account_name=new.spec.service_account_name,
+            automount_service_account_token=False,
+            tolerations=new.spec.tolerations,
+            termination_grace_period_seconds=new.spec.termination_grace_period_seconds,
+        ),
+    )
+
+
+class DownloadPods:
+    """Creates and deletes the download pods of one kind of workload."""
+
+    def __init__(self, context: ControllerContext, kind: str) -> None:
+        self._kind = kind
+        self._pods = context.informers.of(core.PODS)
+        self._nodes = context.informers.of(core.NODES)
+        self._by_workload = context.informers.index(core.PODS, _workload_of)
+        self._writer = ObjectWriter(context.client, self._pods)
+        self._events = context.events.recorder("rollout-controller")
+
+    def watch(self, controller: Controller[Key]) -> None:
+        """Make a workload's controller reconcile when its download pod changes."""
+        controller.watch(
+            self._pods, lambda pod: [key for kind, key in _workload_of(pod) if kind == self._kind]
+        )
+
+    async def sync(self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter) -> set[str]:
+        """Return the UID of the old pod that must wait for another node, if any.
+
+        Args:
+            steps: The intended recreations of working pods.
+        """
+        for pod in tuple(self._by_workload.of((self._kind, key_of(workload.owner)))):
+            if pod.metadata.deletion_timestamp:
+                continue
+            step = next((each for each in steps if is_controlled_by(pod, each.replica.pod)), None)
+            update = pod_rollouts.update_of(pod)
+            if (
+                step is None
+                or update is None
+                or update.id != step.goal.id
+                or not self._is_online(pod.spec.node_name)
+            ):
+                await self._writer.delete(pod)
+                continue
+            condition = pod_rollouts.update_condition(pod)
+            is_over = not is_active(pod) or (condition is not None and condition.status == "True")
+            return set() if is_over else {step.replica.pod.metadata.uid}
+        for _, replica, goal in steps:
+            node = workload.fit_of(replica, goal.revision).node
+            if node == replica.node or not self._is_online(node):
+                continue
+            try:
+                new = await writer.preview(replica, goal)
+                pod = await self._writer.create(download_pod(workload, replica.pod, new=new, node=node))
+            except StatusError as error:
+                if not is_rejection(error):
+                    raise
+                # A quota that has no room for another pod must not block the update.
+                self._events.warning(
+                    workload.owner, "UpdateDownloadFailed", f"Node {node} cannot download first: {error}"
+                )
+                break
+            await writer.request_download(
+                pod, replica, goal=dataclasses.replace(goal, window=None, keeps_node=True)
+            )
+            return {replica.pod.metadata.uid}
+        return set()
+
+    def _is_online(self, name: str) -> bool:
+        node = self._nodes.get(Key("", name))
+        return node is not None and is_node_ready(node)
+
+
+def _workload_of(pod: core_v1.Pod) -> Iterable[tuple[str, Key]]:
+    kind, _, name = pod.metadata.annotations.get(DOWNLOADS_FOR_ANNOTATION, "").partition("/")
+    return ((kind, Key(pod.metadata.namespace, name)),) if name else ()
