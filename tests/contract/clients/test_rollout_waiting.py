@@ -20,7 +20,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 from edgekube.api.resource import Key
 from edgekube.api.types.meta_v1 import ObjectMeta
 from tests.support.helm import ONE_THREAD
-from tests.support.served_api import controlled, serving
+from tests.support.served_api import controlled, serving, tasks_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(240)]
 HELM_POLL_SECONDS = 2
@@ -35,14 +35,22 @@ class Release:
         self.kind = kind
         self.key = Key("default", rollout_name(kind, "app"))
 
-    async def upgrade(self, version):
+    async def upgrade(self, version="v1", setting="first"):
         labels = {"app": "app"}
         template = {
             "metadata": {
                 "labels": labels | {"version": version},
                 "annotations": {"edgekube.io/when-offline": "stop"},
             },
-            "spec": {"containers": [{"name": "main", "image": f"app:{version}"}]},
+            "spec": {
+                "containers": [
+                    {
+                        "name": "main",
+                        "image": f"app:{version}",
+                        "envFrom": [{"configMapRef": {"name": "app"}}],
+                    }
+                ]
+            },
         }
         workload = {
             "apiVersion": "apps/v1",
@@ -54,13 +62,20 @@ class Release:
         (chart / "templates").mkdir(parents=True, exist_ok=True)
         (chart / "Chart.yaml").write_text("{apiVersion: v2, name: app, version: 1.0.0}")
         (chart / "templates/app.yaml").write_text(json.dumps(workload))
+        config = {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "app"},
+            "data": {"SETTING": setting},
+        }
+        (chart / "templates/config.yaml").write_text(json.dumps(config))
         env = (
             os.environ
             | ONE_THREAD
             | {"KUBECONFIG": str(self.cluster.config), "HOME": str(self.cluster.folder)}
         )
         return await self.cluster.call(
-            self.helm, "upgrade", "--install", "--wait", "app", chart, env=env, seconds=100
+            self.helm, "upgrade", "--install", "--atomic", "app", chart, env=env, seconds=100
         )
 
     async def is_soaking(self):
@@ -97,6 +112,14 @@ async def test_clients_succeed_only_after_the_soak(release):
         assert [task.result() for task in finished] == []
         await cluster.client.patch(ROLLOUT_POLICIES, Key("default", "careful"), {"spec": {"soakSeconds": 0}})
     assert (helm.result()[0], kubectl.result()[0]) == (0, 0)
+
+
+async def test_helm_waits_for_the_rollout_of_a_changed_config_map(release):
+    async def is_progressing():
+        return (await release.cluster.client.get(STAGED_ROLLOUTS, release.key)).status.phase == "Progressing"
+
+    async with tasks_of(release.upgrade(setting="second")):
+        await release.cluster.eventually(is_progressing)
 
 
 async def test_waiting_kubectl_reports_a_rollback(release):

@@ -466,7 +466,7 @@ async def test_rollout_is_deleted_with_its_workload(cluster):
 
 
 @for_each_kind
-async def test_without_a_policy_only_metered_nodes_download_first(cluster, kind):
+async def test_without_a_policy_a_pod_waits_for_the_end_of_metered_hours(cluster, kind):
     fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
     await fleet.deploy(policy="", **(RECREATE if kind == "Deployment" else {}))
@@ -480,7 +480,3 @@ async def test_without_a_policy_only_metered_nodes_download_first(cluster, kind)
         assert (fleet.pulled(image), fleet.containers()) == ({"pi000"}, before)
     await fleet.settle({GOOD: 1}, 1800)
     assert fleet.rollout is None
-
-    await board.annotate({"edgekube.io/metered-hours": None})
-    await fleet.update(image=MISTYPED)
-    await until(lambda: fleet.images() == {"pi000": ""})

@@ -29,6 +29,8 @@ class Plan(NamedTuple):
     """A message for each node that cannot download the images."""
     recreations: list[Step]
     """The working pods whose replacements must find their images on the node, wherever that is."""
+    obstacles: list[str]
+    """A message for each working pod that is held because its next version fits on no node."""
 
 
 def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
@@ -44,8 +46,14 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     )
     is_given_up = has_survivors and _is_given_up(workload, online)
     skips_offline = bool(online) and _is_rolling_deployment(workload)
-    planned = Plan([], set(), set(), [])
-    for replica in replicas:
+    # These pods get no download, because that step is what repeats the check after a restart of the server.
+    stuck = {
+        each.pod.metadata.uid: message
+        for each in online
+        if (message := _obstacle(workload, each, node=nodes[each.node]))
+    }
+    planned = Plan(steps=[], held=set(stuck), failures=set(), recreations=[], obstacles=list(stuck.values()))
+    for replica in (each for each in replicas if each.pod.metadata.uid not in stuck):
         pod = replica.pod
         update = pod_rollouts.update_of(pod)
         condition = pod_rollouts.update_condition(pod)
@@ -70,6 +78,13 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
         if not is_skipped and (not is_given_up or is_metered(node.metadata.annotations)):
             planned.held.add(pod.metadata.uid)
     return planned
+
+
+def _obstacle(workload: Workload, replica: Replica, *, node: core_v1.Node) -> str:
+    """Return why the next version of a working pod is known to fit nowhere, or "" if it is not."""
+    fit = workload.fit_of(replica, workload.revision)
+    is_working = _must_download(workload, replica, node=node) and not _is_down(replica.pod)
+    return fit.message if is_working and fit.is_refused and not fit.node and replica.trial is None else ""
 
 
 def _is_rolling_deployment(workload: Workload) -> bool:

@@ -15,6 +15,7 @@ from edgekube.api.edge.resource_claims import EXTENDED, KIND_OF_RESOURCE, genera
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1, resource_v1
 from edgekube.client.control.informer import Informer
+from edgekube.server.controllers.deployment.rollout import is_recreate
 from edgekube.server.controllers.devices.pod_claims import (
     driver_classes,
     extended_names,
@@ -24,7 +25,7 @@ from edgekube.server.controllers.devices.pod_claims import (
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts.fit import find_fit
 from edgekube.server.controllers.rollouts.steps import Action, Step, cannot_start
-from edgekube.server.controllers.rollouts.workload import Fit, Workload
+from edgekube.server.controllers.rollouts.workload import Fit, Workload, policy_name
 from edgekube.server.scheduler.devices.selectors import precompile_selectors
 from edgekube.server.scheduler.placement import Placement
 
@@ -48,11 +49,18 @@ class PlacementChecks:
         self._placement = placement
         self._templates = templates
         self._checks: dict[tuple[str, str], _Check] = {}
+        self._offline: Collection[str] = ()
         self._is_room_promised = False
         self._must_plan_again = False
 
-    def begin(self, workload: Workload, withdrawn: Collection[str]) -> Workload:
-        """Start a reconcile, and return the workload with the results that still apply."""
+    def begin(
+        self, workload: Workload, withdrawn: Collection[str], *, offline: Collection[str] = ()
+    ) -> Workload:
+        """Start a reconcile, and return the workload with the results that still apply.
+
+        The refusals of the nodes in `offline` are not checked again until those nodes return.
+        """
+        self._offline = offline
         active = list(filter(is_active, workload.pods))
         running = {pod.metadata.uid: workload.revision_of(pod) for pod in active}
         self._checks = {
@@ -71,18 +79,14 @@ class PlacementChecks:
 
     def due(self, now: float) -> list[Step]:
         """Return the refused steps that must be checked again."""
-        return [
-            each.step
-            for each in self._checks.values()
-            if each.fit.is_refused and now - each.time >= RECHECK_SECONDS
-        ]
+        return [each.step for each in self._refusals() if now - each.time >= RECHECK_SECONDS]
 
     def requeue_after(self, now: float) -> float | None:
         """Return the seconds until the workload must be planned or checked again."""
         if self._must_plan_again:
             return 0.0
         return min(
-            (each.time + RECHECK_SECONDS - now for each in self._checks.values() if each.fit.is_refused),
+            (each.time + RECHECK_SECONDS - now for each in self._refusals()),
             default=None,
         )
 
@@ -101,6 +105,10 @@ class PlacementChecks:
         placement = dataclasses.replace(
             placement, snapshot=dataclasses.replace(placement.snapshot, devices=devices)
         )
+        owner = workload.owner
+        if isinstance(owner, apps_v1.Deployment) and is_recreate(owner) and not policy_name(owner):
+            # All old pods end before the first new one is created.
+            placement = placement.without(workload.pods)
         is_going_back = step.goal.is_recovery and not step.goal.is_untested
         fit = find_fit(old, new, placement=placement, is_going_back=is_going_back)
         self._checks[old.metadata.uid, step.goal.revision] = _Check(step, fit, now)
@@ -118,6 +126,13 @@ class PlacementChecks:
                 return False
             self._is_room_promised = True
         return True
+
+    def _refusals(self) -> list[_Check]:
+        return [
+            each
+            for each in self._checks.values()
+            if each.fit.is_refused and each.step.replica.node not in self._offline
+        ]
 
     def _with_device_claims(
         self, pod: core_v1.Pod, placement: Placement

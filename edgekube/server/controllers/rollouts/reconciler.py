@@ -28,6 +28,7 @@ from edgekube.client.control.index import namespace_of
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.clock import format_time
+from edgekube.lib.problems import Problem, Subject
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import (
     adoption_patch,
@@ -36,6 +37,7 @@ from edgekube.server.controllers.controller_refs import (
     is_controlled_by,
     owner_keys,
 )
+from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts import download_first, history
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
@@ -158,6 +160,7 @@ class RolloutReconciler:
         self._pushed_images = context.informers.of(PUSHED_IMAGES)
         self._pushed = context.informers.index(PUSHED_IMAGES, namespace_of)
         self._claim_templates = context.informers.of(RESOURCE_CLAIM_TEMPLATES)
+        self._problems = context.options.problems
         self._placement = context.options.placement
         self._updating = context.informers.index(core.PODS, _namespace_if_updating)
         self._writer = ObjectWriter(context.client, self._rollouts)
@@ -190,6 +193,7 @@ class RolloutReconciler:
         return bool(
             policy_name(owner)
             or is_outdated
+            or Subject(self._kind, *key_of(owner)) in self._problems
             or self._updating.count(owner.metadata.namespace)
             or self._rollouts.get(_rollout_key(owner))
         )
@@ -202,6 +206,7 @@ class RolloutReconciler:
     def forget(self, key: Key) -> None:
         """Free the memory of a workload that no longer exists."""
         self._memories.pop(key, None)
+        self._report(key, ())
         self._contents.forget(key)
 
     async def prepare(self, owner: W, history: Callable[[], History]) -> Prepared[W]:
@@ -221,11 +226,25 @@ class RolloutReconciler:
             _Memory(self._new_pings(), PlacementChecks(self._placement, self._claim_templates)),
         )
         rollout = self._rollouts.get(_rollout_key(workload.owner))
-        workload = memory.placements.begin(workload, rollout.status.withdrawn_revisions if rollout else ())
         nodes = {node.metadata.name: node for node in self._nodes}
+        offline = {name for name, node in nodes.items() if not is_node_ready(node)}
+        workload = memory.placements.begin(
+            workload, rollout.status.withdrawn_revisions if rollout else (), offline=offline
+        )
         if policy_name(workload.owner):
+            self._report(key_of(workload.owner), ())
             return await self._stage(workload, nodes, memory=memory)
         return await self._download_first(workload, nodes, memory=memory)
+
+    def _report(self, key: Key, obstacles: Sequence[str]) -> None:
+        """Raise or clear the problem of a workload that has no StagedRollout in which to show it."""
+        subject = Subject(self._kind, *key)
+        if obstacles:
+            self._problems[subject] = Problem(
+                subject=subject, reason="UpdateNotApplied", message=obstacles[0]
+            )
+        else:
+            self._problems.pop(subject, None)
 
     def _staged_keys(self) -> Iterable[Key]:
         return [key for rollout in self._rollouts for key in owner_keys(rollout, self._kind)]
@@ -235,6 +254,7 @@ class RolloutReconciler:
     ) -> Directions:
         owner = workload.owner
         planned = download_first.plan(workload, nodes)
+        self._report(key_of(owner), planned.obstacles)
         writer = StepWriter(
             self._client,
             self._pods,

@@ -3,8 +3,11 @@
 from functools import partial
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 
+from edgekube.api.resource import Key
+from edgekube.api.types import resource_v1
 from edgekube.server.controllers.rollouts.fit import find_fit
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
@@ -91,3 +94,37 @@ async def test_two_pods_are_not_deleted_for_the_same_room():
     for expected in ([False, False], [True, False]):
         known = checks.begin(described, ())
         assert [checks.allows(known, step, fit=await check(known, step)) for step in steps] == expected
+
+
+@pytest.mark.parametrize(("holder", "expected"), [("a", "SAME_NODE"), ("other", "NOWHERE")])
+async def test_next_version_gets_the_device_that_the_old_pod_releases(holder, expected):
+    def build(kind, **tree):
+        return msgspec.convert({"metadata": {"name": "gpu", "namespace": "default"}, **tree}, kind)
+
+    described = workload(
+        [pod("a")], new_spec={"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "gpu"}]}
+    )
+    placement = placement_of([node("a")], described.pods)
+    devices = placement.snapshot.devices
+    pool = {"name": "a", "generation": 1, "resourceSliceCount": 1}
+    request = {"name": "gpu", "exactly": {"deviceClassName": "gpu", "count": 1}}
+    status = {
+        "allocation": {
+            "devices": {"results": [{"request": "gpu", "driver": "gpu", "pool": "a", "device": "0"}]}
+        },
+        "reservedFor": [{"resource": "pods", "name": holder, "uid": holder}],
+    }
+    devices.class_changed(None, build(resource_v1.DeviceClass, spec={}))
+    devices.slice_changed(
+        None,
+        build(
+            resource_v1.ResourceSlice,
+            spec={"driver": "gpu", "nodeName": "a", "pool": pool, "devices": [{"name": "0"}]},
+        ),
+    )
+    devices.claim_changed(None, build(resource_v1.ResourceClaim, spec={}, status=status))
+    template = build(resource_v1.ResourceClaimTemplate, spec={"spec": {"devices": {"requests": [request]}}})
+    checks = PlacementChecks(AsyncMock(return_value=placement), {Key("default", "gpu"): template})
+    step = Step(Action.RECREATE, replicas_of(described)[0], Goal(revision="new", id="new-0"))
+    found = await checks.check(described, step, admitted=described.new_pod("new", ""), now=0)
+    assert found.destination.name == expected

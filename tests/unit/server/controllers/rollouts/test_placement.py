@@ -142,3 +142,16 @@ async def test_pod_moves_if_its_new_version_fits_only_on_another_node(cluster):
     await fleet.change(NEW | {"nodeSelector": {"kubernetes.io/hostname": "pi001"}})
     await fleet.reach("Complete", 200)
     assert fleet.images() == {"pi000": "", "pi001": GOOD}
+
+
+@pytest.mark.parametrize("kind", ["Deployment", extended("DaemonSet"), extended("StatefulSet")])
+async def test_pod_without_a_policy_is_also_kept_if_its_next_version_fits_nowhere(cluster, kind):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
+    before = fleet.containers()
+    await fleet.update(image=GOOD, resources={"requests": {"memory": "64Gi"}})
+    await asyncio.sleep(20)
+    assert fleet.containers() == before
+    await fleet.update(resources={"requests": {"memory": "64Mi"}})
+    await fleet.settle({GOOD: 1}, 30)

@@ -45,6 +45,7 @@ async def rollout(monkeypatch):
         writer=writer,
         apply=apply,
         clock=clock,
+        problems=context.options.problems,
         informers=context.informers,
         events=context.events.recorder(),
         concerns=subject.concerns,
@@ -207,3 +208,14 @@ async def test_rollout_reacts_to_its_owner_its_policy_and_its_nodes():
         ROLLOUT_POLICIES,
         core.NODES,
     ]
+
+
+async def test_update_without_a_policy_that_fits_nowhere_is_reported_until_it_is_undone(rollout):
+    fields = {"owner": owner(policy=""), "new_spec": {"nodeSelector": {"tpyo": "yes"}}}
+    for _ in range(2):
+        assert (await rollout.reconcile(PODS, **fields)).held == set("abc")
+    (problem,) = rollout.problems.values()
+    assert "affinity/selector" in problem.message
+    assert rollout.concerns(fields["owner"], is_outdated=False)
+    await rollout.reconcile(PODS, revision="old", **fields)
+    assert not rollout.problems
