@@ -75,7 +75,7 @@ def observe_health(
         may_have_booted = before.boot_id not in {"", boot_id} if before else bool(statuses)
         current = PodHealth(
             revision=workload.revision_of(pod),
-            is_online=node is not None and is_node_ready(node) and not is_marked_not_ready(pod),
+            is_online=node is not None and _can_run(pod, node),
             is_ready=ready_since(pod) is not None,
             since=now,
             restarts=sum(status.restart_count for status in statuses),
@@ -90,6 +90,12 @@ def observe_health(
         )
         found[uid] = _continued(before, current, soak_seconds=soak_seconds) if before else current
     return found
+
+
+def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
+    """Return whether a pod's state is evidence about its revision. That of a drained pod is not."""
+    is_drained = node.spec.unschedulable and not pod.spec.node_name
+    return is_node_ready(node) and not (is_drained or is_marked_not_ready(pod))
 
 
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:

@@ -33,6 +33,7 @@ from edgekube.server.controllers.rollouts import budget, summary
 from edgekube.server.controllers.rollouts.members import Member, members_of
 from edgekube.server.controllers.rollouts.observed import WITNESS_SECONDS, ObservedRollout, is_in_progress
 from edgekube.server.controllers.rollouts.progress import is_soak_over, node_progress
+from edgekube.server.controllers.rollouts.recreation import data_revision
 from edgekube.server.controllers.rollouts.steps import (
     REPLACEMENTS,
     Action,
@@ -497,12 +498,14 @@ def _unavailable(
 
 
 def _unplaced_steps(replicas: Sequence[Replica], status: StagedRolloutStatus) -> list[Step]:
-    """Recreate the pods that fit on no node and do not have the stable revision."""
+    """Recreate the pods that fit on no node and have neither the stable revision nor that of their data."""
     goal = Goal(revision=status.stable_revision, id=update_id(status.stable_revision, status.attempt))
     return [
         Step(Action.RECREATE, replica, goal)
         for replica in replicas
-        if not replica.node and replica.revision != goal.revision and cannot_start(replica.pod)
+        if not replica.node
+        and replica.revision not in {goal.revision, data_revision(status, replica.pod)}
+        and cannot_start(replica.pod)
     ]
 
 

@@ -70,7 +70,7 @@ def _data_revisions(
 def data_revision(status: StagedRolloutStatus, pod: core_v1.Pod) -> str:
     """Return the revision that the data in a new pod's claims requires, or "" if it requires none."""
     found = filter(None, (status.data_revisions.get(key.name) for key, _ in pod_claims(pod)))
-    return max(found, key=lambda revision: status.revisions[revision], default="")
+    return max(found, key=lambda revision: status.revisions.get(revision, 0), default="")
 
 
 def returning_to(pod: core_v1.Pod, node: str) -> core_v1.Pod:

@@ -155,3 +155,16 @@ async def test_pod_without_a_policy_is_also_kept_if_its_next_version_fits_nowher
     assert fleet.containers() == before
     await fleet.update(resources={"requests": {"memory": "64Mi"}})
     await fleet.settle({GOOD: 1}, 30)
+
+
+@pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
+async def test_drained_pod_keeps_its_version_while_it_waits_for_its_only_node(cluster, kind):
+    fleet = await start_app(await fleet_with_volume(cluster, kind, boards=1), **VOLUME)
+    await fleet.change(NEW)
+    await until(lambda: fleet.node("pi000").reason == "Soaking" and len(cluster.pods("app")) == 1)
+    await set_node(cluster, "pi000", {"unschedulable": True})
+    await cluster.client.delete(core.PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(100)
+    assert [pod.spec.containers[0].image for pod in cluster.pods("app")] == [GOOD]
+    await set_node(cluster, "pi000", {"unschedulable": None})
+    await fleet.reach("Complete", 60)
