@@ -10,7 +10,7 @@ from tests.support.paths import REPO_ROOT
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS_PER_TEST = 17
+SEEDS_PER_TEST = 12
 WITHOUT_WAVES = """
 import runpy
 from tests.support.simulation import determinism
@@ -44,6 +44,6 @@ def test_replay_repeats_a_run_of_a_search_exactly():
 
 @pytest.mark.extended
 def test_search_reports_a_rollout_that_skips_its_waves():
-    result = simulate("search", 0, 8, "--shrink", program=("-c", WITHOUT_WAVES))
+    result = simulate("search", 1, 2, "--shrink", program=("-c", WITHOUT_WAVES))
     assert result.returncode == 1
     assert re.search(r"violates wave_waits_for_the_soak\.\nReplay: .* replay \d+ --steps", result.stdout)

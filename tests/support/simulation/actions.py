@@ -17,7 +17,7 @@ from edgekube.apiserver.store.memory import MemoryStore
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import on_nodes, time_of_day
 from tests.support.simulation.scenario import StepKinds, require
-from tests.support.simulation.versions import Behavior, Effect
+from tests.support.simulation.versions import Effect
 
 ACTIONS = StepKinds()
 
@@ -59,8 +59,11 @@ async def rename_secret(world, step):
 
 async def _release(world, step, field, **names):
     app = world.apps[step.app]
-    is_impossible = step.behavior.effect is Effect.MISSING and "image_name" not in names
-    part = app.new_part(field, step.index + 1, Behavior() if is_impossible else step.behavior)
+    if step.behavior.effect is Effect.MISSING:
+        # Any kind of release can contain a mistyped tag.
+        field = "image"
+        names["image_name"] = app.image_name(step.index + 1)
+    part = app.new_part(field, step.index + 1, step.behavior)
     async with world.owner(f"{step.kind}: {part} ({part.behavior})"):
         version = app.release.version._replace(**{field: part})
         await app.upgrade(replace(app.release, version=version, **names))
