@@ -28,7 +28,6 @@ def simulate(*arguments, program=("-m", "tests.support.simulation")):
     return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.xfail(reason="Rollouts still have known faults.", strict=False)
 @pytest.mark.parametrize("first", [0, SEEDS_PER_TEST])
 def test_fixed_seeds_keep_the_promises(first):
     result = simulate("search", first, SEEDS_PER_TEST)
