@@ -231,7 +231,7 @@ def test_mistyped_tag_stops_no_container(shop):
 def test_good_version_arrives_despite_cuts_during_the_download_the_trial_and_the_commit(shop):
     shop.lab.link(REGISTRY_MACHINE, "down")
     shop.roll_out("second")
-    shop.wait_for_conditions("Downloading", "is unavailable")
+    shop.wait_for_conditions("DownloadBlocked", "is unavailable")
     shop.reboot_offline()
     shop.lab.link(REGISTRY_MACHINE, "up")
     shop.wait_until_serving("first")

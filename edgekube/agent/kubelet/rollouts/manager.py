@@ -279,7 +279,7 @@ class PodRollouts:
         for volumes in entry.worker.state.volume_image_ids.values():
             image_ids |= volumes
         message = format_digests(self._images.registry_digests(image_ids, entry.images.pins))
-        return {IMAGE_DIGESTS: (True, "", message[:MAX_MESSAGE_LENGTH])} if message else {}
+        return {IMAGE_DIGESTS: (True, "Pulled", message[:MAX_MESSAGE_LENGTH])} if message else {}
 
     # Downloading first.
 
@@ -313,7 +313,11 @@ class PodRollouts:
         if cause:
             conditions[DOWNLOAD_CAUSE] = (True, cause, image[:MAX_MESSAGE_LENGTH])
         if digests := format_digests(self._images.registry_digests(download.image_ids, update.pins)):
-            conditions[UPDATE_DIGESTS] = (True, "", update_message(update, digests)[:MAX_MESSAGE_LENGTH])
+            conditions[UPDATE_DIGESTS] = (
+                True,
+                "Pulled",
+                update_message(update, digests)[:MAX_MESSAGE_LENGTH],
+            )
         return conditions
 
     def _download(

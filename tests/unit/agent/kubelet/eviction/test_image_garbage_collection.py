@@ -18,6 +18,9 @@ from edgekube.agent.kubelet.eviction.image_garbage_collection import (
     removable_images,
 )
 from edgekube.agent.kubelet.eviction.plan import Observation
+from edgekube.agent.kubelet.images.handovers import Handover
+from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
+from edgekube.api.edge.pod_rollouts import encode
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.config.kubelet import ImageGcSettings
@@ -337,3 +340,28 @@ def test_image_that_cannot_be_pulled_again_is_kept_while_a_digest_names_it(diges
         [loaded], {"a": ImageRecord(0)}, set(), SETTINGS, pulled=lambda _id: False, now=1000
     )
     assert found == ([] if digests else [loaded])
+
+
+async def test_disk_pressure_keeps_the_images_of_a_rollback_and_of_a_handover():
+    stored = [ImageInfo(id=name, names=(), size=1) for name in ("fallback", "spare", "next", "last")]
+    images = AsyncMock(list=AsyncMock(return_value=stored))
+    kept = PodImages(
+        fallbacks=(ImagePin(image="app", digest="fallback"),), spares=(ImagePin(image="app", digest="spare"),)
+    )
+    await ImageGc(
+        settings=SETTINGS,
+        board=Mock(),
+        images=images,
+        pulled=MagicMock(at=lambda _id: 0, keep=AsyncMock(), ids_of=lambda _image, digest: [digest]),
+        imported=Mock(ids={}),
+        pushed=Mock(references=set),
+        handovers=[
+            Handover(namespace="default", revision="new", image_ids={"app": "next"}, fallback_ids={"last"})
+        ],
+        containers=Mock(all=list),
+        pods=lambda: [build_pod("p", annotations={IMAGES_ANNOTATION: encode(kept)})],
+        events=Mock(),
+        errors=ObjectErrors(),
+        clock=lambda: 1000,
+    ).delete_unused()
+    assert {call.args[0] for call in images.remove.mock_calls} == {"spare"}
