@@ -30,12 +30,12 @@ NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
 """A change for which pods must be recreated."""
 
 
-def node(name, *, ready=True, taints=(), boot_id="", **metadata):
+def node(name, *, ready=True, taints=(), boot_id="", conditions=(), **metadata):
     required = [each.encode_name for each in msgspec.structs.fields(core_v1.NodeSystemInfo) if each.required]
     status = {
         "allocatable": ALLOCATABLE,
         "nodeInfo": dict.fromkeys(required, "") | {"bootID": boot_id},
-        "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
+        "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}, *conditions],
     }
     tree = {"metadata": {"name": name, **metadata}, "spec": {"taints": taints}, "status": status}
     return msgspec.convert(tree, core_v1.Node)

@@ -126,6 +126,8 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """Whether it has stayed ready for another hour. The node's outage then no longer delays the rollout."""
     fallback_revision: str = ""
     """The last stable revision that worked on this node. The node returns to it after a failure."""
+    fallback_failed: bool = False
+    """Whether the node could not return to its fallback, so that it goes directly to the next revision."""
 
 
 class HistoryEntry(_Value, frozen=True, kw_only=True):

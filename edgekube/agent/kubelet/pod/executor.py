@@ -333,6 +333,9 @@ class ContainerCreator:
             worker_state.restarts[container.name] = backoff.after_restart(
                 restart, _ended_at(previous, worker_state), now=self._clock()
             )
+            if not is_same and worker_state.update is not None:
+                # A version on trial gets the delays of a new pod, so that it fails its trial equally soon.
+                del worker_state.restarts[container.name]
         self._events.pod_event(pod, "Created", "Container created", container=container.name)
         # Inspecting the container now would only delay its start. It is inspected after the start.
         self._containers.record_created(

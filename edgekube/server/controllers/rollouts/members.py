@@ -11,6 +11,7 @@ from typing import NamedTuple
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
@@ -59,6 +60,8 @@ class Member:
     pin: str
     fallback: str
     """The last stable revision that has worked on the node, or "" if none has worked anywhere."""
+    must_go_back: bool
+    """Whether the node has failed, or runs an earlier revision that was withdrawn or has failed on it."""
     is_unaffected: bool
     """Whether the unfinished rollout changes nothing on this node, so that the node cannot test it."""
     is_testing: bool
@@ -152,7 +155,13 @@ def _member(
     if is_testing and has_switched and failure is None:
         lost = None if before.proven else LOST
         doubt = lost if is_offline else _doubt(observed, updated, trials=trials, before=before)
-    may_wait = not (pin or failure or any(each.revision in status.withdrawn_revisions for each in replicas))
+    must_go_back = not pin and (
+        failure is not None
+        or any(
+            each.revision != fallback and _is_abandoned(observed, each, status=status) for each in replicas
+        )
+    )
+    may_wait = not (pin or must_go_back)
     works = not (is_offline or failure or doubt) and len(updated) == len(replicas)
     return Member(
         node=observed.nodes[name],
@@ -160,6 +169,7 @@ def _member(
         before=before,
         pin=pin,
         fallback=fallback,
+        must_go_back=must_go_back,
         is_unaffected=is_unaffected,
         is_testing=is_testing,
         failure=failure,
@@ -196,6 +206,19 @@ def _fallback(
     # Being ready is not enough for a node that catches up, because it may have to go back during its soak.
     has_worked = before.soaked if known and stable == status.revision else stable in working
     return stable if has_worked else known
+
+
+def _is_abandoned(observed: ObservedRollout, replica: Replica, *, status: StagedRolloutStatus) -> bool:
+    """Return whether a pod's revision was withdrawn, or has failed after another one superseded it."""
+    if replica.revision in status.withdrawn_revisions:
+        return True
+    is_superseded = replica.revision not in {status.revision, status.stable_revision}
+    # The health of a pod is not measured during a trial, so a return that has begun must be finished.
+    trial = replica.trial
+    is_returning = trial is not None and trial.id != update_id(status.revision, status.attempt)
+    return is_superseded and (
+        is_returning or observed.is_down(replica.pod) or observed.has_crashed(replica.pod)
+    )
 
 
 def _had_switched(before: NodeProgress, revision: str) -> bool:
@@ -272,6 +295,10 @@ def _outage(
     """Return why a node cannot be updated. A cordon or a taint counts only if it need not go back."""
     if _is_offline(node, replicas):
         return Obstacle("NodeOffline", "The node is offline or not ready. It catches up when it returns.")
+    is_outdated = not replicas or any(replica.revision != workload.revision for replica in replicas)
+    if may_wait and is_outdated and has_condition(node.status.conditions, "DiskPressure"):
+        # The node rejects even the pods that tolerate its taint, which would count against the revision.
+        return Obstacle(UNSCHEDULABLE, "The node's disk is full. It catches up when it has room again.")
     for replica in replicas if may_wait else ():
         fit = workload.fit_of(replica, workload.revision)
         if fit.destination is Destination.CLOSED:

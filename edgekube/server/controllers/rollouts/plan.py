@@ -210,7 +210,9 @@ def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRoll
 def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
     """Return the part of a node's progress that outlasts a rollout."""
     fallback = old.stable_revision if node.soaked and old.phase == "Complete" else node.fallback_revision
-    return NodeProgress(name=node.name, state="Pending", fallback_revision=fallback)
+    return NodeProgress(
+        name=node.name, state="Pending", fallback_revision=fallback, fallback_failed=node.fallback_failed
+    )
 
 
 def _most_common_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> str:
@@ -390,8 +392,6 @@ def _goal(
     """
     revisions = observed.workload.revisions
     fallback = member.fallback or status.stable_revision
-    runs_withdrawn = any(replica.revision in status.withdrawn_revisions for replica in member.replicas)
-    must_leave = not member.pin and (runs_withdrawn or member.failure is not None)
     if member.pin in revisions:
         revision = member.pin
     elif member.pin:
@@ -400,12 +400,16 @@ def _goal(
     elif status.phase == "RolledBack" or member.failure:
         revision = fallback
     else:
-        must_wait = is_halted or (is_held and (runs_withdrawn or not member.replicas))
+        # Going back needs no download, so it ends an outage sooner than going forward does.
+        goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
+        must_wait = is_halted or goes_back_first or (is_held and not member.replicas)
         revision = status.revision if is_open and (member.has_started or not must_wait) else fallback
     is_down = any(
         replica.revision != revision and observed.is_down(replica.pod) for replica in member.replicas
     )
-    is_recovery = must_leave or is_down
+    # The members were collected before this plan decided to roll back.
+    is_withdrawn = status.phase == "RolledBack" and member.has_started and not member.pin
+    is_recovery = member.must_go_back or is_withdrawn or is_down
     is_going_back = is_recovery and revision == fallback
     return Goal(
         revision=revision,

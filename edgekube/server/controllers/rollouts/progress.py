@@ -5,6 +5,8 @@ The functions in this module do no I/O.
 
 from collections.abc import Mapping
 
+from edgekube.api.edge.pod_rollouts import DOWNLOAD_BLOCKED, DOWNLOAD_FAILED, ROLLED_BACK
+from edgekube.api.helpers.taints import UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     NodeState,
@@ -18,6 +20,7 @@ from edgekube.server.controllers.rollouts.steps import (
 )
 
 _URGENCY = ("Failed", "Switching", "Downloading", "Waiting")
+_DEAD_ENDS = frozenset({ROLLED_BACK, DOWNLOAD_FAILED, DOWNLOAD_BLOCKED, UNSCHEDULABLE, "ConfigMissing"})
 
 
 def node_progress(
@@ -43,6 +46,7 @@ def node_progress(
     is_proven = member.before.proven or (
         member.is_testing and has_soaked and member.is_ready_for(observed.soak_seconds + PROOF_SECONDS)
     )
+    is_stuck = goal.revision == member.fallback and decision is not None and decision.reason in _DEAD_ENDS
     if member.failure:
         decision = Decision("Failed", *member.failure)
     elif member.pin:
@@ -65,6 +69,7 @@ def node_progress(
         soaked=has_soaked and not member.failure and not member.pin,
         proven=is_proven and not member.failure and not member.pin,
         fallback_revision=member.fallback,
+        fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),
     )
 
 

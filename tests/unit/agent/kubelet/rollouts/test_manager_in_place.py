@@ -44,7 +44,7 @@ async def test_node_returns_to_the_image_that_it_ran_without_server_and_registry
     node.go_offline()
     if reboots:
         await node.reboot()
-    assert "exited with code 7" in await node.reach("db", SWITCHED, "RolledBack")
+    assert "exited with code 7" in await node.reach("db", SWITCHED, "RolledBack", 90 if reboots else 45)
     await node.runs_only(OLD)
     await node.reboot()
     await node.runs_only(OLD)

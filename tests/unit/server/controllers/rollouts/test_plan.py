@@ -148,6 +148,7 @@ def test_statefulset_pod_is_deleted_only_if_it_would_be_created_again(state, nod
         "pinned to an unknown revision": ({"spec": {"pins": {"a": "typo"}}}, "b"),
         "pinned to the new revision": ({"spec": {"pins": {"c": "new"}}}, "ac"),
         "offline": ({"nodes": {"a": OFFLINE}}, "b"),
+        "full disk": ({"nodes": {"a": {"conditions": [{"type": "DiskPressure", "status": "True"}]}}}, "b"),
         "tainted": (DAEMONS | {"fits": {("a", "new"): Fit(destination=Destination.CLOSED)}}, "b"),
         "policy was added with the change": (
             {"status": {"revision": "", "stable_revision": "", "phase": ""}},
@@ -327,7 +328,7 @@ def test_failed_node_keeps_its_revision_after_the_rollout_is_complete():
         "update from a withdrawn revision": (
             "older",
             {"status": {"withdrawn_revisions": ("older",)}},
-            ("new", None),
+            ("old", None),
         ),
     },
 )
@@ -547,3 +548,18 @@ def test_node_that_a_change_does_not_affect_cannot_be_its_canary(unaffected, can
 )
 def test_rollout_without_progress_is_reported(pods, seconds, reason):
     assert plan(replace(observe(pods), idle_seconds=seconds)).status.reason == reason
+
+
+@pytest.mark.parametrize(("age", "revision"), [(89, "new"), (90, "old")])
+def test_node_leaves_a_superseded_revision_that_fails_without_waiting_for_the_next_download(age, revision):
+    assert planned([pod("a", "older", ready=False)], age=age).revisions == {"a": revision}
+
+
+def test_fix_reaches_a_node_whose_fallback_no_longer_works():
+    status = {"withdrawn_revisions": ("older",)}
+    pods = [pod("a", "older"), successor("a", "RolledBack", update_id="old-0")]
+    for expected in ("old", "new", "new"):
+        result = planned(pods, status=status)
+        assert result.revisions == {"a": expected}
+        status["nodes"] = result.status.nodes
+        pods = pods[:1]
