@@ -6,7 +6,7 @@ The functions in this module do no I/O.
 from collections.abc import Mapping
 
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_BLOCKED, DOWNLOAD_FAILED, ROLLED_BACK
-from edgekube.api.helpers.taints import UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     NodeState,
