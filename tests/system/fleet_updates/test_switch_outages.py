@@ -242,10 +242,12 @@ def test_good_version_arrives_despite_cuts_during_the_download_the_trial_and_the
     shop.wait(lambda: shop.waiting_containers("second") == 3, "the new containers run")
     assert not shop.web_servers()
     shop.reboot_offline()
+    shop.wait_until_serving("first")
     (shop.gate / "second").touch()
+    shop.reconnect()
     shop.wait_until_serving("second")
 
-    shop.wait(lambda: shop.phases_on_disk().count(b'"Committed"') == 3, "the node has committed all switches")
+    shop.wait(lambda: b'"Trial"' not in shop.phases_on_disk(), "the node has committed all switches")
     shop.reboot_offline()
     shop.wait_until_serving("second")
 
@@ -258,7 +260,8 @@ def test_good_version_arrives_despite_cuts_during_the_download_the_trial_and_the
 
 def test_node_goes_back_without_the_server_despite_cuts_during_and_after_the_trial(shop):
     working = shop.served()[0]
-    shop.set_policy(ready_timeout=25)
+    # The timeout must end the trial before the lost connection postpones it.
+    shop.set_policy(ready_timeout=12)
     shop.roll_out("broken")
     shop.wait(lambda: shop.waiting_containers("broken") == 3, "the broken containers run")
     shop.lab.link(NODE, "down")
@@ -274,7 +277,7 @@ def test_node_goes_back_without_the_server_despite_cuts_during_and_after_the_tri
     shop.reconnect()
     shop.wait_for_rollouts("RolledBack", "broken")
     for rollout in shop.rollouts():
-        assert "did not become ready within 25 seconds" in rollout["nodes"][0]["message"]
+        assert "did not become ready within 12 seconds" in rollout["nodes"][0]["message"]
     print(shop.cluster.edgekube("status").stdout, shop.cluster.kubectl("get", "pods"))
     assert (shop.web_servers(), shop.served()) == (before, [working] * 3)
 

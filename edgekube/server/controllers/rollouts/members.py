@@ -34,8 +34,14 @@ from edgekube.server.controllers.rollouts.workload import (
 
 MAX_INTERRUPTIONS = 3
 """The number of restarts or losses of readiness after which an updated pod counts as failed."""
-_NODE_EVENTS = frozenset({"", "Terminated", "NodeShutdown", "Preempting"})
-"""The reasons of terminated pods that do not indicate a fault of their revision."""
+_NODE_EVENTS = frozenset(
+    {"", "Terminated", "NodeShutdown", "Preempting", "NodePorts", "OutOfcpu", "OutOfmemory", "OutOfpods"}
+)
+"""The reasons of terminated pods that do not indicate a fault of their revision.
+
+The scheduler has checked the ports and the resources. A node lacks them only while it still stops a pod that
+the server no longer knows, for example after a restore.
+"""
 
 
 class Obstacle(NamedTuple):

@@ -277,6 +277,11 @@ def test_later_wave_does_not_finish_if_its_only_evidence_is_a_failure():
         "two interruptions": ([pod("a", "new")], {"interruptions": 2}, ""),
         "evicted": ([pod("a", "new", status={"phase": "Failed", "reason": "Evicted"})], {}, "PodFailed"),
         "old pod was evicted": ([pod("a", status={"phase": "Failed", "reason": "Evicted"})], {}, ""),
+        "port is still in use": (
+            [pod("a", "new", status={"phase": "Failed", "reason": "NodePorts"})],
+            {},
+            "",
+        ),
         "node shutdown": ([pod("a", "new", status={"phase": "Failed", "reason": "NodeShutdown"})], {}, ""),
         "stopped for another trial": (
             [pod("a", "new", ready=False), successor("a", update_id="older-0")],
