@@ -47,12 +47,8 @@ def abort_patch(rollout: StagedRollout) -> JsonObject:
 
 
 def promote_patch(rollout: StagedRollout) -> JsonObject:
-    """Return the patch that skips the waves and the maintenance window of the current rollout.
-
-    It names the revision by its number, which changes if the same revision is rolled out again later.
-    """
-    status = rollout.status
-    return {"spec": {"paused": None, "promotedRevision": status.revisions[status.revision]}}
+    """Return the patch that skips the waves and the maintenance window of the current rollout."""
+    return {"spec": {"paused": None, "promotedRevision": rollout.status.revision}}
 
 
 def pin_patch(node: str, revision: str | None) -> JsonObject:

@@ -80,8 +80,8 @@ class StagedRolloutSpec(_Value, frozen=True, kw_only=True):
     """Whether the rollout is paused. A paused rollout updates no further pods, but it can still roll back."""
     aborted_revision: str = ""
     """The rollout is rolled back if this is the revision that it rolls out."""
-    promoted_revision: int = 0
-    """The rollout skips its waves and its maintenance window if this is the number of its revision."""
+    promoted_revision: str = ""
+    """The rollout skips its waves and its maintenance window if this is its revision."""
     attempt: int = 0
     """A counter. Increase it to retry a rollout that was rolled back, or the nodes that have failed."""
     pins: dict[str, str] = msgspec.field(default_factory=dict)
@@ -124,6 +124,10 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """Whether the new revision has stayed ready on this node for the policy's soakSeconds."""
     proven: bool = False
     """Whether it has stayed ready for another hour. The node's outage then no longer delays the rollout."""
+    carried_over: bool = False
+    """Whether the node keeps its result from the previous rollout. It then belongs to no wave."""
+    was_down: bool = False
+    """Whether the node's pod was already failing before its update."""
     fallback_revision: str = ""
     """The last stable revision that worked on this node. The node returns to it after a failure."""
     fallback_failed: bool = False
@@ -199,6 +203,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The number that kubectl rollout history shows for each revision."""
     attempt: int = 0
     """The spec.attempt that this status describes."""
+    repeats: int = 0
+    """How often an earlier revision has been applied again. Each time, its old trials no longer count."""
     images: tuple[str, ...] = ()
     """The container images of the workload's current pod template."""
     image_digests: tuple[ImageDigest, ...] = ()

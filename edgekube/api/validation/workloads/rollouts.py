@@ -37,8 +37,7 @@ def staged_rollout(tree: JsonObject, errors: FieldErrors) -> None:
     """Validate the requests in a StagedRollout."""
     spec = tree.get("spec", {})
     errors.at_least(spec, "attempt", "spec")
-    errors.at_least(spec, "promotedRevision", "spec")
-    errors.well_formed(spec, "spec", abortedRevision=names.subdomain)
+    errors.well_formed(spec, "spec", abortedRevision=names.subdomain, promotedRevision=names.subdomain)
     for node, revision in spec.get("pins", {}).items():
         errors.each("spec.pins", node, names.subdomain(node))
         errors.each(f"spec.pins[{node}]", revision, names.subdomain(revision))

@@ -9,14 +9,22 @@ from collections.abc import Mapping
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
-from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member
+from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member, Obstacle
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.summary import Halt
 
 
+def excused_nodes(members: Mapping[str, Member]) -> set[str]:
+    """Return the failed nodes that did not work before either, unless that is true of all nodes."""
+    testers = {name: member for name, member in members.items() if not (member.pin or member.is_unaffected)}
+    if all(member.was_down for member in testers.values()):
+        return set()
+    return {name for name, member in testers.items() if member.failure and member.was_down}
+
+
 def excess_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> str:
     """Return a sentence about a failed node if more nodes have failed than the policy allows, or else ""."""
-    failed = [(name, member.failure) for name, member in members.items() if member.failure]
+    failed = _failures(members)
     if observed.policy is None or len(failed) <= _allowed(observed, members):
         return ""
     name, failure = failed[0]
@@ -25,10 +33,11 @@ def excess_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> 
 
 def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
     """Return the reason to wait if the budget would be exceeded should all doubtful nodes fail."""
-    doubts = {name: member.doubt for name, member in members.items() if member.doubt}
-    failed = sum(member.failure is not None for member in members.values())
-    if not doubts or failed + len(doubts) <= _allowed(observed, members):
+    if not any(member.is_testing for member in members.values()):
         return None
+    doubts = {name: member.doubt for name, member in members.items() if member.doubt}
+    if not doubts or len(_failures(members)) + len(doubts) <= _allowed(observed, members):
+        return _unfinished_soak(members)
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not is_expected:
@@ -44,6 +53,23 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
 def is_intermittent(node: core_v1.Node) -> bool:
     """Return whether the owner has declared that outages of a node are normal."""
     return node.metadata.annotations.get(CONNECTION_ANNOTATION) == INTERMITTENT
+
+
+def _unfinished_soak(members: Mapping[str, Member]) -> Halt | None:
+    """Wait for the wave that the previous rollout has left, so that an edit cannot cut its soak short."""
+    for name, member in members.items():
+        if member.is_carried_over and not (member.before.soaked or member.failure or member.outage):
+            return Halt("Progressing", "", f"Node {name} must finish its soak first.")
+    return None
+
+
+def _failures(members: Mapping[str, Member]) -> list[tuple[str, Obstacle]]:
+    excused = excused_nodes(members)
+    return [
+        (name, member.failure)
+        for name, member in members.items()
+        if member.failure and not member.is_unaffected and name not in excused
+    ]
 
 
 def _allowed(observed: ObservedRollout, members: Mapping[str, Member]) -> int:

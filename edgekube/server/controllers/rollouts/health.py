@@ -17,6 +17,8 @@ from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active, ready_since
 from edgekube.server.controllers.rollouts.workload import Workload, intended_node, trial_states
 
+NORMAL_UPTIME_SECONDS = 3600.0
+"""A soak continues after a boot only if it has lasted this long. Otherwise, the pod may have caused it."""
 EXCUSE_SECONDS = 120.0
 """The time after a node's boot, or after a canceled trial, in which a pod is expected to restart."""
 
@@ -31,6 +33,10 @@ class PodHealth(NamedTuple):
     restarts: int = 0
     interruptions: int = 0
     """The number of restarts and losses of readiness since the pod last stayed ready for a whole soak."""
+    earlier_ready_seconds: float = 0.0
+    """The time for which the pod had been ready before the last outage of its node."""
+    early_boots: int = 0
+    """The number of boots that have made the soak begin again."""
     boot_id: str = ""
     excused_until: float = 0.0
     trial: str = ""
@@ -102,7 +108,10 @@ def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> P
     """Add what an earlier observation of a pod shows to the current one."""
     now = current.since
     if (before.is_online, before.boot_id) != (current.is_online, current.boot_id):
-        return current
+        return _after_outage(before, current)
+    if not current.is_online:
+        # The restarts during an outage are judged when the node is back.
+        return _after_outage(before, current._replace(restarts=before.restarts))
     has_restarted = current.restarts > before.restarts
     is_interrupted = before.is_ready and (has_restarted or not current.is_ready)
     since = before.since if before.is_ready == current.is_ready and not is_interrupted else now
@@ -120,6 +129,24 @@ def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> P
     return current._replace(
         since=since,
         interruptions=interruptions,
+        earlier_ready_seconds=0.0 if has_worked and is_interrupted else before.earlier_ready_seconds,
+        early_boots=before.early_boots,
         has_lost_readiness=has_worked and not current.is_ready,
         crashed_at=now if is_first_crash else before.crashed_at,
+    )
+
+
+def _after_outage(before: PodHealth, current: PodHealth) -> PodHealth:
+    """Keep the progress of a soak when the pod's node goes offline, returns or boots."""
+    if before.revision != current.revision or before.trial or current.trial:
+        return current
+    seconds = before.earlier_ready_seconds
+    if before.is_online and before.is_ready:
+        seconds += current.since - before.since
+    has_booted = before.boot_id not in {"", current.boot_id}
+    is_early_boot = has_booted and seconds < NORMAL_UPTIME_SECONDS
+    has_crashed = current.restarts > before.restarts and current.since >= current.excused_until
+    return current._replace(
+        earlier_ready_seconds=0.0 if is_early_boot or has_crashed else seconds,
+        early_boots=before.early_boots + is_early_boot,
     )

@@ -19,7 +19,12 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.observed import (
+    MAX_INTERRUPTIONS,
+    ObservedRollout,
+    attempt_id,
+    is_in_progress,
+)
 from edgekube.server.controllers.rollouts.steps import (
     node_message,
 )
@@ -28,12 +33,9 @@ from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Trial,
     Workload,
-    update_id,
     without_successors,
 )
 
-MAX_INTERRUPTIONS = 3
-"""The number of restarts or losses of readiness after which an updated pod counts as failed."""
 _NODE_EVENTS = frozenset(
     {"", "Terminated", "NodeShutdown", "Preempting", "NodePorts", "OutOfcpu", "OutOfmemory", "OutOfpods"}
 )
@@ -70,6 +72,10 @@ class Member:
     """Whether the node has failed, or runs an earlier revision that was withdrawn or has failed on it."""
     is_unaffected: bool
     """Whether the unfinished rollout changes nothing on this node, so that the node cannot test it."""
+    is_carried_over: bool
+    """Whether the node's result from the previous rollout still applies."""
+    was_down: bool
+    """Whether the node's pod was already failing before its update."""
     is_testing: bool
     """Whether the new revision has yet to prove itself on this node, in a wave or while catching up."""
     failure: Obstacle | None
@@ -139,7 +145,7 @@ def _member(
     )
     is_catching_up = status.phase == "Complete" and fallback not in {"", status.revision}
     is_testing = not (pin or is_unaffected) and (is_in_progress(status) or is_catching_up)
-    rollout_id = update_id(status.revision, status.attempt)
+    rollout_id = attempt_id(status, status.revision)
     trials = [each.trial for each in replicas if each.trial and each.trial.id == rollout_id]
     updated = [each.pod for each in replicas if each.revision == status.revision and not each.is_on_trial]
 
@@ -161,6 +167,11 @@ def _member(
     if is_testing and has_switched and failure is None:
         lost = None if before.proven else LOST
         doubt = lost if is_offline else _doubt(observed, updated, trials=trials, before=before)
+    elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_failing, updated)):
+        doubt = Obstacle(UNHEALTHY, "Its pod is failing.")
+    is_kept = bool(replicas) and all(
+        workload.is_same_on(name, each.revision, status.revision) for each in replicas
+    )
     must_go_back = not pin and (
         failure is not None
         or any(
@@ -177,6 +188,12 @@ def _member(
         fallback=fallback,
         must_go_back=must_go_back,
         is_unaffected=is_unaffected,
+        is_carried_over=before.carried_over and is_testing and bool(is_kept or failure or doubt),
+        was_down=(
+            before.was_down
+            if has_switched or failure
+            else any(each.revision == fallback and observed.is_failing(each.pod) for each in replicas)
+        ),
         is_testing=is_testing,
         failure=failure,
         doubt=doubt,
@@ -185,7 +202,7 @@ def _member(
         else _outage(workload, observed.nodes[name], replicas=replicas, may_wait=may_wait),
         has_started=has_switched or failure is not None,
         ready_seconds=(
-            min(map(observed.age, updated), default=None)
+            min(map(observed.soaked_seconds, updated), default=None)
             if works and all(map(observed.is_ready, updated))
             else None
         ),
@@ -221,7 +238,7 @@ def _is_abandoned(observed: ObservedRollout, replica: Replica, *, status: Staged
     is_superseded = replica.revision not in {status.revision, status.stable_revision}
     # The health of a pod is not measured during a trial, so a return that has begun must be finished.
     trial = replica.trial
-    is_returning = trial is not None and trial.id != update_id(status.revision, status.attempt)
+    is_returning = trial is not None and trial.id != attempt_id(status, status.revision)
     return is_superseded and (
         is_returning or observed.is_down(replica.pod) or observed.has_crashed(replica.pod)
     )
@@ -248,6 +265,10 @@ def _doubt(
             return Obstacle(trial.state, node_message(trial.message, trial.id))
     for pod in updated:
         health = observed.health[pod.metadata.uid]
+        if health.early_boots >= MAX_INTERRUPTIONS and observed.soaked_seconds(pod) < observed.soak_seconds:
+            return Obstacle(
+                "Rebooting", f"The node has rebooted {health.early_boots} times since its update."
+            )
         if not health.is_ready and (before.soaked or health.restarts or health.interruptions):
             return Obstacle(UNHEALTHY, f"Pod {pod.metadata.name} is not ready.")
         if health.crashed_at is not None and not before.proven:
@@ -284,7 +305,9 @@ def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodePro
     name = pod.metadata.name
     if observed.has_crashed(pod) and not before.proven:
         return Obstacle("Crashed", f"A container of pod {name} exited after the pod had become ready.")
-    if observed.is_down(pod):
+    if observed.is_overdue(pod) or (
+        observed.is_down(pod) and not (before.proven or observed.shares_outage(pod))
+    ):
         return Obstacle("NotReady", f"Pod {name} was not ready for {observed.age(pod):.0f} seconds.")
     if observed.health[pod.metadata.uid].interruptions >= MAX_INTERRUPTIONS:
         return Obstacle("Unstable", f"Pod {name} restarted or lost its readiness {MAX_INTERRUPTIONS} times.")

@@ -15,8 +15,11 @@ from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.health import PodHealth
 from edgekube.server.controllers.rollouts.workload import (
     Workload,
+    update_id,
 )
 
+MAX_INTERRUPTIONS = 3
+"""The number of restarts or losses of readiness after which an updated pod counts as failed."""
 DOWN_SECONDS = 30.0
 """The time after which a pod that has lost its readiness, or that keeps crashing, counts as down."""
 CRASH_CONFIRMATION_SECONDS = 10.0
@@ -65,8 +68,7 @@ class ObservedRollout:
     @property
     def is_promoted(self) -> bool:
         """Whether the owner has requested that the current revision skip the waves and the window."""
-        number = self.rollout.spec.promoted_revision
-        return bool(number) and number == self.workload.revisions.get(self.workload.revision)
+        return self.rollout.spec.promoted_revision == self.workload.revision
 
     def age(self, pod: core_v1.Pod) -> float:
         """Return the seconds for which a pod has been in its current state of health."""
@@ -91,6 +93,31 @@ class ObservedRollout:
             health.is_online and not health.is_ready and is_broken and self.age(pod) >= DOWN_SECONDS
         )
 
+    def is_failing(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod is down or keeps crashing, even if it is ready at this moment."""
+        health = self.health[pod.metadata.uid]
+        keeps_crashing = health.is_crash_looping or (
+            health.interruptions >= MAX_INTERRUPTIONS and self.age(pod) < self.soak_seconds
+        )
+        return self.is_down(pod) or (health.is_online and keeps_crashing and self.now >= health.excused_until)
+
+    def shares_outage(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod of another revision has lost its readiness at about the same time.
+
+        The cause is then probably something that both depend on, such as a database.
+        """
+        health = self.health[pod.metadata.uid]
+        return not health.is_crash_looping and any(
+            other.has_lost_readiness
+            and other.revision != health.revision
+            and abs(other.since - health.since) < DOWN_SECONDS
+            for other in self.health.values()
+        )
+
+    def soaked_seconds(self, pod: core_v1.Pod) -> float:
+        """Return how long a ready pod has worked, without the outages of its node."""
+        return self.age(pod) + self.health[pod.metadata.uid].earlier_ready_seconds
+
     def has_crashed(self, pod: core_v1.Pod) -> bool:
         """Return whether a container has restarted after its pod was ready, and not because of a boot."""
         crashed_at = self.health[pod.metadata.uid].crashed_at
@@ -102,7 +129,9 @@ class ObservedRollout:
         ages: tuple[float, ...] = (DOWN_SECONDS, self.rules.ready_timeout_seconds)
         if health.is_ready:
             soak = self.soak_seconds
-            ages = (self.min_ready_seconds, min(soak, WITNESS_SECONDS), soak, soak + PROOF_SECONDS)
+            ages = (self.min_ready_seconds, min(soak, WITNESS_SECONDS), soak)
+            remaining = soak - health.earlier_ready_seconds
+            ages += (remaining, remaining + PROOF_SECONDS)
         times = [health.since + age for age in ages]
         if health.is_crash_looping:
             times.append(health.excused_until)
@@ -114,3 +143,8 @@ class ObservedRollout:
 def is_in_progress(status: StagedRolloutStatus) -> bool:
     """Return whether a rollout is neither complete nor rolled back. It may be paused or blocked."""
     return status.phase not in {"Complete", "RolledBack"}
+
+
+def attempt_id(status: StagedRolloutStatus, revision: str) -> str:
+    """Return the ID under which nodes currently download a revision and run it on trial."""
+    return update_id(revision, status.attempt + status.repeats)

@@ -13,7 +13,6 @@ Each call goes through these stages:
 The functions in this module do no I/O.
 """
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -29,9 +28,14 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts import budget, summary
+from edgekube.server.controllers.rollouts import budget, start, summary
 from edgekube.server.controllers.rollouts.members import Member, members_of
-from edgekube.server.controllers.rollouts.observed import WITNESS_SECONDS, ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.observed import (
+    WITNESS_SECONDS,
+    ObservedRollout,
+    attempt_id,
+    is_in_progress,
+)
 from edgekube.server.controllers.rollouts.progress import is_soak_over, node_progress
 from edgekube.server.controllers.rollouts.recreation import data_revision
 from edgekube.server.controllers.rollouts.steps import (
@@ -49,7 +53,6 @@ from edgekube.server.controllers.rollouts.workload import (
     Workload,
     policy_name,
     replicas_of,
-    update_id,
 )
 
 STALL_SECONDS = 120.0
@@ -83,13 +86,13 @@ class Plan:
 def plan(observed: ObservedRollout) -> Plan:
     """Plan the next steps of a staged rollout."""
     replicas = replicas_of(observed.workload)
-    status = _start(observed, replicas)
+    status = start.current_status(observed, replicas)
     owed = _owed_replacements(observed, replicas, status=status)
     members = members_of(observed, replicas, status=status, owed=owed)
-    failure = budget.excess_failure(observed, members)
-    status = _end_early(observed, members, status=status, failure=failure)
     if any(member.fallback == status.stable_revision for member in members.values()):
         status = replace(status, tested_revision=status.stable_revision)
+    failure = budget.excess_failure(observed, members)
+    status = _end_early(observed, members, status=status, failure=failure)
     halt = _halt(observed, catch_up_failure=failure if status.phase == "Complete" else "")
     hold = budget.hold(observed, members)
     waves = _waves(observed, status)
@@ -159,75 +162,6 @@ def active_nodes(nodes: Sequence[NodeProgress]) -> tuple[NodeProgress, ...]:
     return tuple(node for node in nodes if node.state in states and node.reason not in patient)
 
 
-def _start(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
-    """Return the stored status with the workload's current data, or the status of a new rollout."""
-    workload = observed.workload
-    rollout = observed.rollout
-    old = rollout.status
-    stable = old.stable_revision
-    if stable not in workload.revisions:
-        stable = _most_common_revision(observed, replicas)
-    template = workload.template_of(workload.revision).spec
-    status = replace(
-        old,
-        workload_kind=workload.owner.kind,
-        workload_name=workload.owner.metadata.name,
-        workload_generation=workload.generation,
-        observed_generation=rollout.metadata.generation or 0,
-        policy=policy_name(workload.owner),
-        revision=workload.revision,
-        stable_revision=stable,
-        revisions=dict(workload.revisions),
-        attempt=rollout.spec.attempt,
-        images=tuple(dict.fromkeys(each.image for each in (*template.containers, *template.init_containers))),
-    )
-    if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
-        return status
-    if old.revision == workload.revision and old.phase != "RolledBack":
-        retried = (_restarted(node, old) if node.state == "Failed" else node for node in old.nodes)
-        return replace(status, nodes=tuple(retried))
-    # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
-    # earlier revision has worked, the nodes count as catching up, so they can still go back.
-    is_needless = stable == workload.revision or (
-        not (old.replacements or workload.has_excluded_pods)
-        and all(cannot_start(replica.pod) for replica in replicas)
-    )
-    is_undone = stable == workload.revision and old.phase != "Complete"
-    withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
-    known = {*workload.revisions, *(replica.revision for replica in replicas)}
-    return replace(
-        status,
-        phase="Complete" if is_needless else "Progressing",
-        stable_revision=workload.revision if is_needless else stable,
-        previous_revision=stable,
-        withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
-        started_at=observed.timestamp,
-        waves=(),
-        nodes=tuple(_restarted(node, old) for node in old.nodes),
-    )
-
-
-def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
-    """Return the part of a node's progress that outlasts a rollout."""
-    fallback = old.stable_revision if node.soaked and old.phase == "Complete" else node.fallback_revision
-    return NodeProgress(
-        name=node.name, state="Pending", fallback_revision=fallback, fallback_failed=node.fallback_failed
-    )
-
-
-def _most_common_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> str:
-    """Choose the stable revision of a workload that has none, such as one that has just opted in."""
-    workload = observed.workload
-    known = [replica for replica in replicas if replica.revision in workload.revisions]
-    ready = [replica for replica in known if observed.is_ready(replica.pod)]
-    counts = Counter(replica.revision for replica in ready or known)
-    return max(
-        counts,
-        key=lambda revision: (counts[revision], -workload.revisions[revision]),
-        default=workload.revision,
-    )
-
-
 def _owed_replacements(
     observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
 ) -> dict[str, str]:
@@ -275,6 +209,10 @@ def _end_early(
     observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus, failure: str
 ) -> StagedRolloutStatus:
     """Roll back after an abort or too many failures, and complete a rollout that affects no node."""
+    tested = status.tested_revision
+    if failure and status.phase == "Complete" and tested != status.revision and tested in status.revisions:
+        # The revision became stable without waves, because no pod was running. It has never worked.
+        return summary.rolled_back(replace(status, stable_revision=tested), "TooManyFailures", cause=failure)
     if not is_in_progress(status):
         return status
     if observed.rollout.spec.aborted_revision == status.revision:
@@ -341,7 +279,11 @@ def _evidence(
     seconds = min(observed.soak_seconds, WITNESS_SECONDS)
     return summary.Evidence(
         successes=frozenset(
-            node.name for node in nodes if node.soaked and members[node.name].is_ready_for(seconds)
+            node.name
+            for node in nodes
+            if node.soaked
+            and node.name in updated
+            and all(observed.age(each.pod) >= seconds for each in members[node.name].replicas)
         ),
         is_confirmed=updated <= observed.responded,
         intermittent=frozenset(
@@ -361,6 +303,7 @@ def _waves(observed: ObservedRollout, status: StagedRolloutStatus) -> list[Wave]
 
 
 def _candidates(members: Mapping[str, Member]) -> list[Candidate]:
+    excused = budget.excused_nodes(members)
     return [
         Candidate(
             name=name,
@@ -370,7 +313,7 @@ def _candidates(members: Mapping[str, Member]) -> list[Candidate]:
             wave=member.before.wave,
         )
         for name, member in members.items()
-        if not (member.pin or member.is_unaffected)
+        if not (member.pin or member.is_unaffected or member.is_carried_over or name in excused)
     ]
 
 
@@ -399,6 +342,8 @@ def _goal(
         revision = next(known, status.stable_revision)
     elif status.phase == "RolledBack" or member.failure:
         revision = fallback
+    elif member.is_carried_over:
+        revision = status.revision
     else:
         # Going back needs no download, so it ends an outage sooner than going forward does.
         goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
@@ -413,7 +358,7 @@ def _goal(
     is_going_back = is_recovery and revision == fallback
     return Goal(
         revision=revision,
-        id=update_id(revision, status.attempt),
+        id=attempt_id(status, revision),
         window=None if is_recovery or observed.is_promoted else observed.rules.maintenance_window,
         is_recovery=is_recovery,
         is_untested=revision != fallback,
@@ -503,7 +448,7 @@ def _unavailable(
 
 def _unplaced_steps(replicas: Sequence[Replica], status: StagedRolloutStatus) -> list[Step]:
     """Recreate the pods that fit on no node and have neither the stable revision nor that of their data."""
-    goal = Goal(revision=status.stable_revision, id=update_id(status.stable_revision, status.attempt))
+    goal = Goal(revision=status.stable_revision, id=attempt_id(status, status.stable_revision))
     return [
         Step(Action.RECREATE, replica, goal)
         for replica in replicas

@@ -13,7 +13,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutStatus,
 )
 from edgekube.server.controllers.rollouts.members import Member
-from edgekube.server.controllers.rollouts.observed import PROOF_SECONDS, ObservedRollout
+from edgekube.server.controllers.rollouts.observed import PROOF_SECONDS, ObservedRollout, is_in_progress
 from edgekube.server.controllers.rollouts.steps import (
     Decision,
     Goal,
@@ -68,6 +68,8 @@ def node_progress(
         message=decision.message,
         soaked=has_soaked and not member.failure and not member.pin,
         proven=is_proven and not member.failure and not member.pin,
+        carried_over=member.is_carried_over and is_in_progress(status),
+        was_down=member.was_down,
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),
     )

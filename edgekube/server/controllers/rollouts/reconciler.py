@@ -287,7 +287,7 @@ class RolloutReconciler:
         self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
     ) -> Directions:
         owner = workload.owner
-        rollout = await self._rollout_of(owner)
+        rollout = await self._without_old_requests(await self._rollout_of(owner), workload.revision)
         policy = self._policies.get(Key(owner.metadata.namespace, policy_name(owner)))
         now = self._tick()
         if memory.update_id != (current := update_id(workload.revision, rollout.spec.attempt)):
@@ -354,6 +354,16 @@ class RolloutReconciler:
             revisions=planned.revisions,
             requeue_after=_requeue_after(planned.requeue_after, ping_delay, status_delay, retry),
         )
+
+    async def _without_old_requests(self, rollout: StagedRollout, revision: str) -> StagedRollout:
+        """Remove the abort or promotion of another revision, because that one may be applied again later."""
+        spec = rollout.spec
+        current = replace(
+            spec,
+            aborted_revision=revision if spec.aborted_revision == revision else "",
+            promoted_revision=revision if spec.promoted_revision == revision else "",
+        )
+        return rollout if current == spec else await self._writer.update(replace(rollout, spec=current))
 
     async def _rollout_of(self, owner: Owner) -> StagedRollout:
         """Return a workload's StagedRollout, and create or adopt it if necessary."""

@@ -14,9 +14,9 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.daemonset.daemon_pods import pin_to_node
 from edgekube.server.controllers.rollouts.fit import tolerating_closure
-from edgekube.server.controllers.rollouts.observed import is_in_progress
+from edgekube.server.controllers.rollouts.observed import attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step, needs_scheduler
-from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of, update_id
+from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of
 
 
 def with_inheritance(
@@ -43,7 +43,7 @@ def _data_revisions(
     starting = {
         step.replica.pod.metadata.uid: step.goal.revision for step in steps if step.action in REPLACEMENTS
     }
-    rollout_id = update_id(status.revision, status.attempt)
+    rollout_id = attempt_id(status, status.revision)
     users = defaultdict(list)
     for replica in replicas_of(workload):
         trial = replica.trial

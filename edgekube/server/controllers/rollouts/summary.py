@@ -94,7 +94,7 @@ def _advance(
         return replace(
             status, phase="Progressing", reason="", message=f"Wave {wave} is complete."
         ), current + 1
-    in_waves = [node for node in status.nodes if node.wave]
+    in_waves = [node for node in status.nodes if node.wave or node.carried_over]
     members = [node for node in in_waves if node.wave == wave] or in_waves
     if members and all(node.state == "Failed" for node in members):
         cause = f"No node passed wave {wave}. Node {members[0].name} failed: {members[0].message}"
@@ -117,7 +117,7 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
         f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
         "those nodes, or skip the waves with `edgekube rollout promote`."
         if members
-        else "No node can test the new revision. The workload needs a pod on an online node without a pin."
+        else "No node can test the new revision. It must select an online node that has a pod and no pin."
     )
     return Halt("Blocked", "NoUsableNode", message)
 
@@ -127,7 +127,13 @@ def _is_awaited(node: NodeProgress) -> bool:
 
 
 def _completion(status: StagedRolloutStatus, halt: Halt | None) -> str:
-    updated = sum(node.revision == status.revision for node in status.nodes)
+    # The pods that the change has not affected are about to get the label of the revision.
+    updated = sum(
+        node.revision == status.revision
+        or node.reason == "Unchanged"
+        or (node.state, node.wave, node.revision) == ("Pending", "", status.previous_revision)
+        for node in status.nodes
+    )
     message = f"Revision {status.revision} is stable and runs on {updated} of {len(status.nodes)} nodes."
     return f"{message} {halt.message}" if halt else message
 

@@ -57,3 +57,30 @@ def test_surviving_canary_does_not_finish_the_wave_of_a_lost_one():
     pods = [*UPDATED, pod("b", "new")]
     assert plan(observe(pods, age=60)).status.phase == "Complete"
     assert plan(observe(pods, age=60, nodes={"a": OFFLINE})).status.phase == "Blocked"
+
+
+@cases("is_ready, expected", {"works": (True, {"b": "SWITCH"}), "is down": (False, {})})
+def test_node_catches_up_only_while_the_revision_works_on_the_others(is_ready, expected):
+    status = stored("a", "Updated", fallback_revision="new") | {"phase": "Complete", "stable_revision": "new"}
+    assert (
+        actions(plan(observe([pod("a", "new", ready=is_ready), announced("b")], status=status, age=90)))
+        == expected
+    )
+
+
+@cases("was_ready, revision", {"worked": (True, "old"), "was down already": (False, "new")})
+def test_failure_counts_only_if_the_node_worked_before(was_ready, revision):
+    nodes = plan(observe([pod("a", ready=was_ready), pod("b")], age=90)).status.nodes
+    pods = [pod("a"), successor("a", "RolledBack"), pod("b")]
+    assert plan(observe(pods, policy={"waves": CANARY}, status={"nodes": nodes})).revisions["b"] == revision
+
+
+@cases(
+    "old_lost_at, phase",
+    {"at the same time": (5, "Progressing"), "long before": (-60, "RolledBack")},
+)
+def test_outage_that_also_hits_the_stable_revision_only_makes_the_rollout_wait(old_lost_at, phase):
+    observed = observe([pod("a", "new", ready=False), pod("b", ready=False)], age=40)
+    for uid, since in (("a", 0), ("b", old_lost_at)):
+        observed.health[uid] = observed.health[uid]._replace(has_lost_readiness=True, since=since)
+    assert plan(observed).status.phase == phase

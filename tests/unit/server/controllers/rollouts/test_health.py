@@ -66,3 +66,17 @@ def test_restart_is_a_crash_unless_a_boot_explains_it(boot_at, crashed_at):
     restarted = pod("a", restarts=1)
     history = {0: READY, 200: READY, 500: READY, 505: UNREADY, 510: restarted, 515: restarted}
     assert measure(history, boot_at=boot_at).crashed_at == crashed_at
+
+
+@cases(
+    "seconds, afterward, boot_at, kept",
+    {
+        "lost connection": (50, READY, math.inf, 50),
+        "crash during the outage": (50, pod("a", restarts=1), math.inf, 0),
+        "early reboot": (50, READY, 9000, 0),
+        "switched off for the night": (8000, pod("a", restarts=1), 9000, 8000),
+    },
+)
+def test_soak_continues_after_an_outage(seconds, afterward, boot_at, kept):
+    health = measure({0: READY, seconds: READY, 9000: afterward}, offline_at=seconds, boot_at=boot_at)
+    assert health.earlier_ready_seconds == kept

@@ -513,7 +513,11 @@ def test_revision_that_became_stable_without_a_pod_can_still_be_undone():
     status = planned([], status={"revision": "old", "phase": "Complete"}).status
     assert status.phase == "Complete"
     result = planned([pod("a", "new", ready=False)], status=asdict(status), age=90)
-    assert (result.revisions, result.status.reason) == ({"a": "old"}, "TooManyFailures")
+    assert (result.revisions, result.status.phase, result.status.stable_revision) == (
+        {"a": "old"},
+        "RolledBack",
+        "old",
+    )
 
 
 @pytest.mark.parametrize(("age", "window"), [(89, WINDOW), (90, None)])
@@ -522,10 +526,10 @@ def test_pod_that_is_down_needs_no_window(age, window):
     assert step.goal.window == window
 
 
-@pytest.mark.parametrize(("number", "windows"), [(2, [WINDOW]), (3, [None, None])])
-def test_promoted_revision_skips_the_waves_and_the_window(number, windows):
+@pytest.mark.parametrize(("revision", "windows"), [("old", [WINDOW]), ("new", [None, None])])
+def test_promoted_revision_skips_the_waves_and_the_window(revision, windows):
     policy = {"waves": CANARY, "maintenance_window": WINDOW}
-    result = planned([pod("a"), pod("b")], policy=policy, spec={"promoted_revision": number})
+    result = planned([pod("a"), pod("b")], policy=policy, spec={"promoted_revision": revision})
     assert [step.goal.window for step in result.steps] == windows
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.api.edge.staged_rollouts import resume_patch
+from edgekube.api.edge.staged_rollouts import abort_patch, resume_patch
 from tests.support.rollouts import GOOD, OLD, start_fleet, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
@@ -53,3 +53,15 @@ async def test_failure_while_catching_up_is_undone_and_stops_the_other_nodes(clu
     assert fleet.status.reason == "TooManyFailures"
     await fleet.control(resume_patch(fleet.rollout))
     await fleet.settle({GOOD: 3})
+
+
+async def test_aborted_version_can_be_applied_again_and_soaks_despite_an_unreliable_connection(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=1, policy={"soakSeconds": 100})
+    await fleet.update(image=GOOD)
+    await fleet.control(abort_patch(fleet.rollout))
+    await fleet.update(image=OLD)
+    await fleet.update(image=GOOD)
+    await asyncio.sleep(70)
+    await fleet.disconnect(["pi000"])
+    fleet.boards["pi000"].reconnect()
+    await fleet.reach("Complete", 80)

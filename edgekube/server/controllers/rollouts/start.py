@@ -1,0 +1,129 @@
+"""Starts a new rollout when the revision has changed, and decides what it keeps from the previous one.
+
+Any change makes a new revision, even an edit for a single node or a renewed Secret. That must not erase what
+is known about the rest of the revision. The functions in this module do no I/O.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
+from edgekube.server.controllers.rollouts import summary
+from edgekube.server.controllers.rollouts.members import LOST
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
+from edgekube.server.controllers.rollouts.steps import cannot_start
+from edgekube.server.controllers.rollouts.workload import Replica, Workload, policy_name
+
+
+def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
+    """Return the stored status with the workload's current data, or the status of a new rollout."""
+    workload = observed.workload
+    rollout = observed.rollout
+    old = rollout.status
+    stable = old.stable_revision
+    if stable not in workload.revisions:
+        stable = _most_common_revision(observed, replicas)
+    status = replace(
+        old,
+        workload_kind=workload.owner.kind,
+        workload_name=workload.owner.metadata.name,
+        workload_generation=workload.generation,
+        observed_generation=rollout.metadata.generation or 0,
+        policy=policy_name(workload.owner),
+        revision=workload.revision,
+        stable_revision=stable,
+        revisions=dict(workload.revisions),
+        attempt=rollout.spec.attempt,
+        images=_images(workload, workload.revision),
+    )
+    if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
+        return status
+    if old.revision == workload.revision and old.phase != "RolledBack":
+        retried = (_restarted(node, old) if node.state == "Failed" else node for node in old.nodes)
+        return replace(status, nodes=tuple(retried))
+    # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
+    # earlier revision has worked, the nodes count as catching up, so they can still go back.
+    is_needless = stable == workload.revision or (
+        not (old.replacements or workload.has_excluded_pods)
+        and all(cannot_start(replica.pod) for replica in replicas)
+    )
+    is_undone = stable == workload.revision and old.phase != "Complete"
+    withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
+    known = {*workload.revisions, *(replica.revision for replica in replicas)}
+    is_edit = not is_needless and old.attempt == rollout.spec.attempt
+    keeps_images = is_edit and _has_images(workload, old.revision, images=old.images)
+    status = replace(
+        status,
+        repeats=old.repeats + (workload.revision in old.revisions and workload.revision != stable),
+        phase="Complete" if is_needless else "Progressing",
+        stable_revision=workload.revision if is_needless else stable,
+        previous_revision=stable,
+        withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
+        started_at=observed.timestamp,
+        waves=(),
+        nodes=tuple(
+            _after_edit(workload, node, old=old, keeps_images=keeps_images)
+            if is_edit
+            else _restarted(node, old)
+            for node in old.nodes
+        ),
+    )
+    if (
+        keeps_images
+        and old.reason == "Aborted"
+        and not _has_images(workload, stable, images=_images(workload, stable))
+    ):
+        cause = "Its images belong to an aborted rollout. Run `edgekube rollout undo` or `resume`."
+        return summary.rolled_back(status, "Aborted", cause=cause)
+    return status
+
+
+def _images(workload: Workload, revision: str) -> tuple[str, ...]:
+    spec = workload.template_of(revision).spec
+    return tuple(dict.fromkeys(each.image for each in (*spec.containers, *spec.init_containers)))
+
+
+def _has_images(workload: Workload, revision: str, *, images: tuple[str, ...]) -> bool:
+    """Return whether the current revision has the same images as `revision`, which names `images`."""
+    return (
+        revision in workload.revisions
+        and images == _images(workload, workload.revision)
+        and workload.pushes_of(revision) == workload.pushes_of(workload.revision)
+    )
+
+
+def _after_edit(
+    workload: Workload, node: NodeProgress, *, old: StagedRolloutStatus, keeps_images: bool
+) -> NodeProgress:
+    """Return a node's first entry in the rollout of a changed revision."""
+    has_result = node.state == "Failed" or (
+        is_in_progress(old) and (node.revision == old.revision or node.carried_over)
+    )
+    if has_result and workload.is_same_on(node.name, old.revision, workload.revision):
+        return replace(node, wave="", carried_over=True)
+    if keeps_images and node.reason == LOST.reason:
+        return replace(_restarted(node, old), state="Offline", reason=LOST.reason, carried_over=True)
+    return _restarted(node, old)
+
+
+def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
+    """Return the part of a node's progress that outlasts a rollout."""
+    fallback = old.stable_revision if node.soaked and old.phase == "Complete" else node.fallback_revision
+    return NodeProgress(
+        name=node.name, state="Pending", fallback_revision=fallback, fallback_failed=node.fallback_failed
+    )
+
+
+def _most_common_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> str:
+    """Choose the stable revision of a workload that has none, such as one that has just opted in."""
+    workload = observed.workload
+    known = [replica for replica in replicas if replica.revision in workload.revisions]
+    ready = [replica for replica in known if observed.is_ready(replica.pod)]
+    counts = Counter(replica.revision for replica in ready or known)
+    return max(
+        counts,
+        key=lambda revision: (counts[revision], -workload.revisions[revision]),
+        default=workload.revision,
+    )
