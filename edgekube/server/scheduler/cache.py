@@ -46,7 +46,7 @@ class SchedulerCache:
         self.claims: dict[Key, core_v1.PersistentVolumeClaim] = {}
         self.volumes: dict[str, core_v1.PersistentVolume] = {}
         self.classes: dict[str, storage_v1.StorageClass] = {}
-        self._downloads = Downloads()
+        self.downloads = Downloads()
         self.devices = DeviceState()
         self.storage = Storage(self.claims, self.volumes, self.classes)
 
@@ -64,7 +64,7 @@ class SchedulerCache:
             self._images,
             self.devices,
             bool(self._anti_affine),
-            downloads=self._downloads,
+            downloads=self.downloads,
         )
 
     def node(self, name: str) -> NodeInfo | None:
@@ -119,7 +119,7 @@ class SchedulerCache:
             self.remove_pod(uid)
         elif pod.spec.node_name:
             self._assumed.discard(uid)
-            self._downloads.observe(pod)
+            self.downloads.observe(pod, is_new=uid not in self._node_by_pod)
             self._set_bound_pod(pod, pod.spec.node_name)
         elif uid not in self._assumed:
             self.remove_pod(uid)
@@ -143,7 +143,7 @@ class SchedulerCache:
         spec = msgspec.structs.replace(pod.pod.spec, node_name=node)
         placed = msgspec.structs.replace(pod.pod, spec=spec)
         self._assumed.add(pod.uid)
-        self._downloads.use(placed, node)
+        self.downloads.use(placed, node)
         self._put(pod.of(placed), node)
 
     def forget(self, uid: str) -> None:

@@ -28,6 +28,7 @@ from edgekube.server.scheduler.cache import SchedulerCache
 from edgekube.server.scheduler.devices.allocator import AllocationError
 from edgekube.server.scheduler.devices.binder import ClaimBinder
 from edgekube.server.scheduler.devices.selectors import precompile_selectors
+from edgekube.server.scheduler.downloads import DownloadStore
 from edgekube.server.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.server.scheduler.event_handlers import EventHandlers
 from edgekube.server.scheduler.node_info import NodeInfo, PodInfo
@@ -88,7 +89,13 @@ class Scheduler:
     async def run(self) -> None:
         """Schedule pods until the task is canceled."""
         await self._event_handlers.start()
-        await supervise(Component("events", self._sink.run), Component("pods", self._schedule_pods))
+        downloads = DownloadStore(self._client, self.cache.downloads)
+        await downloads.load()
+        await supervise(
+            Component("downloads", downloads.run),
+            Component("events", self._sink.run),
+            Component("pods", self._schedule_pods),
+        )
 
     async def placement(self) -> Placement:
         """Return the current view of the cluster, after the caches have synced."""

@@ -3,11 +3,14 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PODS, SERVICE_ACCOUNTS
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.informer import Informers
 from edgekube.server.scheduler.scheduler import Scheduler
+from tests.support.rollout_states import announced
 from tests.support.tasks import running
 from tests.support.waiting import until
 
@@ -26,3 +29,29 @@ async def test_pod_whose_binding_was_interrupted_is_scheduled_by_the_next_run(ap
                 await until(lambda: scheduler.cache.node("n").pods)
         async with running(scheduler.run()):
             await until(lambda: [pod.spec.node_name for pod in informers.of(PODS)] == ["n"])
+
+
+@pytest.mark.parametrize("node", ["a", "b"])
+async def test_replacement_goes_to_the_node_that_downloaded_before_the_restart(api_client, make, node):
+    account = core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default"))
+    await api_client.create(SERVICE_ACCOUNTS, account)
+    informers = Informers(api_client)
+    stored = informers.of(CONFIG_MAPS)
+    first = Scheduler(api_client, informers)
+    update = encode(PodUpdate(id="new-0", images=("app:new",), keeps_node=True))
+    first.cache.set_pod(
+        announced(node, annotations={UPDATE_ANNOTATION: update}, deletionTimestamp="2026-01-01T00:00:00Z")
+    )
+    second = Scheduler(api_client, informers)
+    for name in "ab":
+        second.cache.set_node(make.node(name))
+    async with running(informers.run()):
+        async with running(first.run()):
+            await until(lambda: len(stored))
+        new = make.pod()
+        await api_client.create(
+            PODS, replace(new, metadata=replace(new.metadata, labels={"pod-template-hash": "new"}))
+        )
+        async with running(second.run()):
+            await until(lambda: [pod.spec.node_name for pod in informers.of(PODS)] == [node])
+            await until(lambda: not len(stored))
