@@ -8,6 +8,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from msgspec import structs
+
+from edgekube.api.helpers.taints import NO_SCHEDULE
 from edgekube.api.types import core_v1
 from edgekube.server.scheduler.node_info import NodeInfo, Snapshot, pod_info
 from edgekube.server.scheduler.plugins import Plugins
@@ -17,6 +20,7 @@ from edgekube.server.scheduler.schedule_pod import Unschedulable, run_filters, r
 
 CLOSING_FILTERS = frozenset({"NodeUnschedulable", "TaintToleration"})
 """The filters with which a cordon or a taint closes a node to new pods."""
+_CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 
 
 class Refusal(NamedTuple):
@@ -36,6 +40,13 @@ class Placement:
     def schedules(self, pod: core_v1.Pod) -> bool:
         """Return whether this scheduler is responsible for a pod. Other pods get the built-in filters."""
         return (pod.spec.scheduler_name or DEFAULT_SCHEDULER) in self.profiles
+
+    def has_scheduler(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod's scheduler is known to exist. The only sign of another one is a bound pod."""
+        bound = (each.pod for node in self.snapshot.nodes for each in node.pods.values())
+        return self.schedules(pod) or any(
+            each.spec.scheduler_name == pod.spec.scheduler_name for each in bound
+        )
 
     def refusal(self, pod: core_v1.Pod, node: str, *, ignoring: Collection[str] = ()) -> Refusal | None:
         """Return why the scheduler would not put a pod on a node, or None if it could.
@@ -88,6 +99,20 @@ class Placement:
 
     def _plugins(self, pod: core_v1.Pod) -> Plugins:
         return self.profiles.get(pod.spec.scheduler_name or DEFAULT_SCHEDULER, Plugins())
+
+
+def tolerating_closure(pod: core_v1.Pod) -> core_v1.Pod:
+    """Return a copy of a pod that tolerates a cordon and every NoSchedule taint."""
+    toleration = core_v1.Toleration(operator="Exists", effect=NO_SCHEDULE)
+    return structs.replace(
+        pod, spec=structs.replace(pod.spec, tolerations=(*pod.spec.tolerations, toleration))
+    )
+
+
+def recovered(node: core_v1.Node) -> core_v1.Node:
+    """Return a node without the taints that reflect its conditions, such as being offline."""
+    taints = tuple(each for each in node.spec.taints if not each.key.startswith(_CONDITION_TAINT_PREFIX))
+    return structs.replace(node, spec=structs.replace(node.spec, taints=taints))
 
 
 async def no_scheduler() -> Placement:

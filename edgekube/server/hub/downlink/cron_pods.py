@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from edgekube.api.edge.cron_pods import SCHEDULE_ANNOTATION, CronSchedule
 from edgekube.api.edge.offline_pods import pinned_node, stops_when_offline
 from edgekube.api.errors import StatusError
-from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.kinds.batch_v1 import CRON_JOBS
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import Key, key_of
@@ -25,6 +24,9 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
+from edgekube.server.scheduler.node_info import Snapshot
+from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement, recovered, tolerating_closure
+from edgekube.server.scheduler.plugins import FILTERS
 
 READMIT_SECONDS = 900.0
 """The time until an admitted pod is submitted to admission again."""
@@ -46,6 +48,8 @@ It is below `MAX_PER_NODE`, so that one namespace cannot use all of them.
 """
 MAX_POD_BYTES = 32 << 10
 """The maximum size of a prepared pod, encoded as JSON."""
+_IGNORED_FILTERS = {each.name for each in FILTERS} - {*CLOSING_FILTERS, "NodeAffinity"}
+"""The filters about resources and volumes, which the node checks when a run starts."""
 
 
 def draft_pod(owner: batch_v1.CronJob) -> core_v1.Pod | None:
@@ -74,6 +78,24 @@ def draft_pod(owner: batch_v1.CronJob) -> core_v1.Pod | None:
         if pod.spec.node_name and is_one_pod and not needs_server and not stops_when_offline(pod)
         else None
     )
+
+
+def may_run(
+    owner: batch_v1.CronJob, pod: core_v1.Pod, *, node: core_v1.Node, sent: core_v1.Pod | None
+) -> bool:
+    """Return whether the scheduler's rules allow a CronJob's pod on a node, even if that node is offline."""
+    if sent is not None and sent.spec == pod.spec:
+        # A cordoned node starts no runs. It keeps the pod that it has, so that a run in progress can finish.
+        node = replace(node, spec=replace(node.spec, unschedulable=False))
+    job = owner.spec.job_template.spec
+    if job is not None and job.template.spec.node_name:
+        # As in Kubernetes, a template that names its node overrides a cordon.
+        pod = tolerating_closure(pod)
+    return Placement(Snapshot(())).lasting_refusal(pod, recovered(node), ignoring=_IGNORED_FILTERS) is None
+
+
+def _placement_inputs(node: core_v1.Node | None) -> object:
+    return node and (node.metadata.labels, recovered(node).spec)
 
 
 def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
@@ -109,6 +131,7 @@ class CronPods:
         self.controller.wait_for(self._nodes)
         self.controller.wait_for(self._cron_jobs)
         self._cron_jobs.subscribe(self._changed)
+        self._nodes.subscribe(self._node_changed)
 
     async def announce_synced(self) -> None:
         """Set `pods.synced` once the pods of existing CronJobs are prepared, or after a timeout.
@@ -129,7 +152,9 @@ class CronPods:
         if owner is None or (desired_pod := draft_pod(owner)) is None:
             self.pods.delete(key)
             return None
-        if (pod := await self._admit(key, desired_pod)) is None:
+        pod = await self._admit(key, desired_pod)
+        node = self._nodes.get(Key("", desired_pod.spec.node_name))
+        if pod is None or node is None or not may_run(owner, pod, node=node, sent=self.pods.get(key)):
             self.pods.delete(key)
             return REJECTED_RETRY_SECONDS
         self._version += 1
@@ -154,10 +179,6 @@ class CronPods:
             The admitted pod, or None if the pod is rejected.
         """
         body = msgspec.json.encode(pod)
-        node = self._nodes.get(Key("", pod.spec.node_name))
-        # A joining node can choose any unused name, so its other labels must match too.
-        if node is None or not matches_node(pod.spec, node.metadata.name, node.metadata.labels):
-            return None
         others = [
             each.metadata.namespace for each in self._on_node.of(pod.spec.node_name) if key_of(each) != key
         ]
@@ -192,3 +213,9 @@ class CronPods:
         )
         if (owner := new or old) and not is_status_only:
             self.controller.queue.add(key_of(owner))
+
+    def _node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        if (node := new or old) and _placement_inputs(old) != _placement_inputs(new):
+            for owner in self._cron_jobs:
+                if (pod := draft_pod(owner)) and pod.spec.node_name == node.metadata.name:
+                    self.controller.queue.add(key_of(owner))

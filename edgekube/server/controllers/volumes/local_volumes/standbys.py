@@ -17,6 +17,7 @@ from edgekube.server.controllers.volumes.local_volumes.state import (
     primary_name,
     standby_names,
 )
+from edgekube.server.scheduler.placement import recovered
 
 REPLACE_OFFLINE_SECONDS = 600.0
 """The time after which an offline standby is replaced. A reboot must not cause a full copy."""
@@ -25,7 +26,6 @@ SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
 MAX_DIRECTORY_LENGTH = 512
 POD_GAP_SECONDS = 60.0
 """How long a volume without pods gets no new standby, because its next pod may exclude some nodes."""
-_CONDITION_TAINT_PREFIX = "node.kubernetes.io/"
 _IGNORED_FILTERS = ("DynamicResources",)
 """A pod's devices are allocated on the primary. Allocatable resources still cover board devices."""
 
@@ -153,9 +153,8 @@ def _can_stay(state: VolumeState, name: str) -> bool:
     if not state.is_online(name) and state.now - state.readiness_changed_at(name) > REPLACE_OFFLINE_SECONDS:
         return False
     node = state.nodes[name]
-    taints = tuple(each for each in node.spec.taints if not each.key.startswith(_CONDITION_TAINT_PREFIX))
-    recovered = replace(node, spec=replace(node.spec, unschedulable=False, taints=taints))
-    return not (_configuration_refusal(state, recovered) or _label_refusal(state, name))
+    opened = replace(node, spec=replace(node.spec, unschedulable=False))
+    return not (_configuration_refusal(state, recovered(opened)) or _label_refusal(state, name))
 
 
 def awaits_pod(state: VolumeState) -> bool:
