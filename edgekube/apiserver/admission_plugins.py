@@ -30,6 +30,7 @@ from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressRegistration,
 )
 from edgekube.apiserver.admission.size_limits import SizeLimits
+from edgekube.apiserver.admission.staged_workloads import StagedWorkloadWarning
 from edgekube.apiserver.admission.storage import (
     ClaimResize,
     DefaultIngressClass,
@@ -99,6 +100,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             IngressHostRanks(storage),
             ClaimResize(storage),
             StrandedVolumesWarning(storage),
+            StagedWorkloadWarning(),
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),
             pod_security,

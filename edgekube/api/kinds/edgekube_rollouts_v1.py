@@ -188,7 +188,7 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     config_obstacle: str = ""
     """The reason why the latest change cannot be rolled out, such as a missing ConfigMap."""
     config_drift: str = ""
-    """A sentence that names a ConfigMap or Secret whose values differ from those of the current revision."""
+    """A sentence that names a ConfigMap, a Secret or a pushed image that differs from what the pods use."""
     revision: str = ""
     """The hash of the workload's current pod template."""
     stable_revision: str = ""

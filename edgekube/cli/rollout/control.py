@@ -9,6 +9,7 @@ from edgekube.api.helpers.rollouts import restart_spec, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
 from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.rollout.revisions import last_working, restored_template
 from edgekube.cli.rollout.workloads import CHANGE_CAUSE, Target, add_workload, find, path_of, revisions_of
 from edgekube.cli.session import Session
 from edgekube.lib.json_types import JsonObject
@@ -34,8 +35,8 @@ def add_undo(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The command restores the previous pod template. If a staged rollout is unfinished or was rolled back,
-        it restores the stable template, even if other versions have failed in between.
+        The command restores the previous pod template. With a policy, it skips the revisions that failed or
+        did not finish. If a staged rollout is unfinished or was rolled back, it restores the stable template.
         """,
         examples="""
         # Undo the last change
@@ -172,24 +173,24 @@ def run_undo(session: Session, options: argparse.Namespace) -> None:
     """Restore an earlier pod template of a workload."""
     target = find(session, options.workload)
     revisions = {each.hash: each for each in revisions_of(session, target)}
+    status = (target.rollout or StagedRollout()).status
     if options.to_revision != "0":
         requested = options.to_revision
-    elif target.rollout and (
-        target.rollout.status.phase != "Complete" or target.rollout.status.config_obstacle
-    ):
-        status = target.rollout.status
+    elif target.rollout and (status.phase != "Complete" or status.config_obstacle):
         requested = str(status.revisions.get(status.stable_revision, status.stable_revision))
     elif getattr(target.workload.spec, "paused", False):
         # A paused Deployment creates no revision for a change, so the previous one would be too old.
         raise UsageError(f"{target.name} is paused. Resume it, or pass --to-revision")
+    elif working := last_working(list(revisions.values())[:-1], status):
+        requested = str(working.number)
     elif len(revisions) > 1:
-        requested = list(revisions)[-2]
+        raise UsageError(f"no earlier revision of {target.name} has worked. To use one, pass --to-revision")
     else:
         raise UsageError(f"{target.name} has no earlier revision")
     chosen = revisions[_select_revision(requested, {key: each.number for key, each in revisions.items()})]
     patch = {
         "metadata": {"annotations": {CHANGE_CAUSE: chosen.cause or None}},
-        "spec": {"template": {**chosen.template, "$patch": "replace"}},
+        "spec": {"template": {**restored_template(chosen, target.rollout), "$patch": "replace"}},
     }
     session.client.send(
         "PATCH", path_of(target.name), patch, content_type="application/strategic-merge-patch+json"

@@ -16,6 +16,7 @@ from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.rollout import workloads
+from edgekube.cli.rollout.revisions import history_rows
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 
@@ -133,16 +134,7 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
 def run_history(session: Session, options: argparse.Namespace) -> None:
     """List the revisions of a workload, and the latest decisions of its rollouts."""
     target = workloads.find(session, options.workload)
-    revisions = workloads.revisions_of(session, target)
-    items = [
-        {
-            "revision": each.number,
-            "hash": each.hash,
-            "images": [container["image"] for container in each.template["spec"]["containers"]],
-            "cause": each.cause,
-        }
-        for each in revisions
-    ]
+    items = history_rows(workloads.revisions_of(session, target), target.rollout)
     decisions = target.rollout.status.history if target.rollout else ()
     if print_data(options, {"items": items, "decisions": list(map(msgspec.to_builtins, decisions))}):
         return

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from edgekube.api.edge.pod_config import ConfigObject
+from edgekube.api.edge.stamp import scope_of, source_of
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.client.control.events import subject_of
 from edgekube.lib.problems import Problem
@@ -13,7 +14,6 @@ from edgekube.server.controllers.rollouts.contents.originals import (
     copied_uses,
     override_entry,
 )
-from edgekube.server.controllers.rollouts.contents.stamp import scope_of, source_of
 from edgekube.server.controllers.rollouts.workload import policy_name
 
 _ANNOTATIONS = frozenset({OVERRIDES_ANNOTATION, *SCOPE_ANNOTATIONS.values()})

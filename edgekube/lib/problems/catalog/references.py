@@ -42,8 +42,9 @@ ENTRIES = {
     ),
     "ConfigDiffers": Entry(
         severity="Warning",
-        summary="runs with other values than its ConfigMap or Secret has",
-        remedy="Restore that object. To roll out its current values instead, run:",
+        summary="runs with another configuration or image than the cluster has",
+        remedy="Restore that object, or push a working image. To roll out the current values of a ConfigMap "
+        "or Secret instead, run:",
         command="edgekube rollout restart {kind}/{name} -n {namespace}",
         docs=_INPUTS,
     ),

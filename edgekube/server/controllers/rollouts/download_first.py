@@ -30,7 +30,7 @@ class Plan(NamedTuple):
     recreations: list[Step]
     """The working pods whose replacements must find their images on the node, wherever that is."""
     obstacles: list[str]
-    """A message for each working pod that is held because its next version fits on no node."""
+    """A message for each working pod that is held because its next version cannot start."""
 
 
 def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
@@ -81,10 +81,14 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
 
 
 def _obstacle(workload: Workload, replica: Replica, *, node: core_v1.Node) -> str:
-    """Return why the next version of a working pod is known to fit nowhere, or "" if it is not."""
+    """Return why the next version of a working pod cannot start, or "" if no reason is known."""
     fit = workload.fit_of(replica, workload.revision)
     is_working = _must_download(workload, replica, node=node) and not _is_down(replica.pod)
-    return fit.message if is_working and fit.is_refused and not fit.node and replica.trial is None else ""
+    if not is_working or replica.trial is not None:
+        return ""
+    if missing := workload.missing_config(workload.revision, replica.node):
+        return f"Pod {replica.pod.metadata.name} is kept. Its next version cannot start: {missing}"
+    return fit.message if fit.is_refused and not fit.node else ""
 
 
 def _is_rolling_deployment(workload: Workload) -> bool:

@@ -8,12 +8,11 @@ import dataclasses
 from msgspec.structs import replace
 
 from edgekube.api.helpers.pod_references import pod_claims
-from edgekube.api.helpers.taints import NO_SCHEDULE
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.steps import can_succeed, node_message
 from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from edgekube.server.scheduler.node_info import Storage, pod_requests
-from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement
+from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement, tolerating_closure
 
 _SPREAD = ("PodTopologySpread",)
 """Exchanging two pods on one node changes no skew, so this filter prevents no overlap or rollback."""
@@ -28,6 +27,12 @@ def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_goi
         placement: The scheduler's view, which includes `old`.
         is_going_back: Whether `new` is the version that the node ran before a bad one.
     """
+    if not (is_going_back or new.spec.node_name or placement.has_scheduler(new)):
+        return nowhere(
+            old,
+            f"names the scheduler {new.spec.scheduler_name}, which has placed no running pod. "
+            "If the name is correct, first start any pod with that scheduler",
+        )
     node = old.spec.node_name
     # Ephemeral volumes are provisioned only after their pod exists.
     probe = replace(
@@ -52,12 +57,9 @@ def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_goi
             may_overlap=placement.refusal(local, node, ignoring=_SPREAD) is None,
             needs_room=any(amount > requests.get(name, 0) for name, amount in pod_requests(new.spec).items()),
         )
-    refused = Fit(
-        destination=Destination.NOWHERE,
+    refused = dataclasses.replace(
+        nowhere(old, f"cannot be scheduled: {refusal.message}"),
         may_download=set(new.spec.image_pull_secrets) <= set(old.spec.image_pull_secrets),
-        message=node_message(
-            f"Pod {old.metadata.name} is kept. Its next version cannot be scheduled: {refusal.message}."
-        ),
     )
     own = vacated.refusal(old, node)
     if is_closed and not is_going_back and own is not None and own.plugin in CLOSING_FILTERS:
@@ -69,10 +71,10 @@ def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_goi
     return refused
 
 
-def tolerating_closure(pod: core_v1.Pod) -> core_v1.Pod:
-    """Return a copy of a pod that tolerates a cordon and every NoSchedule taint."""
-    toleration = core_v1.Toleration(operator="Exists", effect=NO_SCHEDULE)
-    return replace(pod, spec=replace(pod.spec, tolerations=(*pod.spec.tolerations, toleration)))
+def nowhere(old: core_v1.Pod, reason: str) -> Fit:
+    """Return the result that keeps a pod. `reason` continues a sentence about its next version."""
+    message = node_message(f"Pod {old.metadata.name} is kept. Its next version {reason}.")
+    return Fit(destination=Destination.NOWHERE, message=message)
 
 
 def _has_exclusive_mount(pod: core_v1.Pod, storage: Storage) -> bool:

@@ -328,6 +328,12 @@ def _outage(
     if may_wait and is_outdated and has_condition(node.status.conditions, "DiskPressure"):
         # The node rejects even the pods that tolerate its taint, which would count against the revision.
         return Obstacle(UNSCHEDULABLE, "The node's disk is full. It catches up when it has room again.")
+    if (
+        may_wait
+        and is_outdated
+        and (missing := workload.missing_config(workload.revision, node.metadata.name))
+    ):
+        return Obstacle("ConfigMissing", missing)
     for replica in replicas if may_wait else ():
         fit = workload.fit_of(replica, workload.revision)
         if fit.destination is Destination.CLOSED:

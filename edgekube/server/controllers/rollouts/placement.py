@@ -23,7 +23,7 @@ from edgekube.server.controllers.devices.pod_claims import (
     request_mappings,
 )
 from edgekube.server.controllers.pods import is_active
-from edgekube.server.controllers.rollouts.fit import find_fit
+from edgekube.server.controllers.rollouts.fit import find_fit, nowhere
 from edgekube.server.controllers.rollouts.steps import Action, Step, cannot_start
 from edgekube.server.controllers.rollouts.workload import Fit, Workload, policy_name
 from edgekube.server.scheduler.devices.selectors import precompile_selectors
@@ -90,8 +90,10 @@ class PlacementChecks:
             default=None,
         )
 
-    async def check(self, workload: Workload, step: Step, *, admitted: core_v1.Pod, now: float) -> Fit:
-        """Find and remember where the new pod of a step may run."""
+    async def check(
+        self, workload: Workload, step: Step, *, admitted: core_v1.Pod, now: float, rejection: str = ""
+    ) -> Fit:
+        """Find and remember where the new pod of a step may run. `rejection` is an error of admission."""
         old = step.replica.pod
         if not old.spec.node_name:
             return Fit()
@@ -110,7 +112,11 @@ class PlacementChecks:
             # All old pods end before the first new one is created.
             placement = placement.without(workload.pods)
         is_going_back = step.goal.is_recovery and not step.goal.is_untested
-        fit = find_fit(old, new, placement=placement, is_going_back=is_going_back)
+        fit = (
+            nowhere(old, f"is rejected: {rejection}")
+            if rejection
+            else find_fit(old, new, placement=placement, is_going_back=is_going_back)
+        )
         self._checks[old.metadata.uid, step.goal.revision] = _Check(step, fit, now)
         self._must_plan_again |= fit != workload.fit_of(step.replica, step.goal.revision)
         return fit

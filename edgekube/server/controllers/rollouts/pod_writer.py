@@ -1,5 +1,7 @@
 """Carries out the steps of a rollout by patching, creating and deleting pods."""
 
+import dataclasses
+import re
 from collections.abc import Iterator, Mapping
 
 from msgspec import to_builtins
@@ -45,6 +47,7 @@ class StepWriter:
         self._ready_timeout_seconds = ready_timeout_seconds
         self._min_ready_seconds = min_ready_seconds
         self._previews: dict[tuple[str, str], core_v1.Pod] = {}
+        self._rejections: dict[tuple[str, str], StatusError] = {}
 
     async def apply(self, step: Step, *, may_overlap: bool = False) -> None:
         """Carry out a step. `may_overlap` is whether a successor fits beside its predecessor.
@@ -88,17 +91,30 @@ class StepWriter:
             try:
                 pod = await self._client.create(core.PODS, replace(pod, metadata=meta), dry_run=True)
             except StatusError as error:
-                # Without a policy, the workload's controller reports a rejection when it creates the pod. A
-                # quota may have room once the old pod is gone.
+                # Without a policy, `rejection` decides. A quota may have room once the old pod is gone.
                 is_tolerated = (
                     not policy_name(self._workload.owner) or error.problem_reason == "QuotaExceeded"
                 )
                 if not (is_rejection(error) and is_tolerated):
                     raise
+                self._rejections[key] = error
                 secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets
                 pod = replace(pod, spec=replace(pod.spec, image_pull_secrets=secrets))
             self._previews[key] = pod
         return self._previews[key]
+
+    async def rejection(self, replica: Replica, goal: Goal) -> str:
+        """Return why admission will refuse a previewed pod even after the old one has ended, or ""."""
+        error = self._rejections.get((goal.revision, replica.node))
+        if error is None or error.problem_reason == "QuotaExceeded":
+            return ""
+        if error.problem_reason == "PolicyDenied" and replica.revision in self._workload.revisions:
+            # A webhook or a policy may refuse every preview, because of its name or because it has no owner.
+            await self.preview(replica, dataclasses.replace(goal, revision=replica.revision))
+            if (replica.revision, replica.node) in self._rejections:
+                return ""
+        # The random name would change the message at each check.
+        return re.sub(r'"preview-\w+"', '"preview"', str(error))
 
     def _successor(self, replica: Replica, goal: Goal, *, may_overlap: bool) -> core_v1.Pod:
         pod = self._workload.new_pod(goal.revision, replica.node)

@@ -253,6 +253,8 @@ class RolloutReconciler:
         self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
     ) -> Directions:
         owner = workload.owner
+        missing = self._contents.missing_original(owner)
+        workload = dataclasses.replace(workload, missing_config=lambda _revision, _node: missing)
         planned = download_first.plan(workload, nodes)
         self._report(key_of(owner), planned.obstacles)
         writer = StepWriter(
@@ -479,7 +481,10 @@ class RolloutReconciler:
         self, workload: Workload, step: Step, *, writer: StepWriter, placements: PlacementChecks
     ) -> Fit:
         admitted = await writer.preview(step.replica, step.goal)
-        return await placements.check(workload, step, admitted=admitted, now=self._tick())
+        rejection = await writer.rejection(step.replica, step.goal)
+        return await placements.check(
+            workload, step, admitted=admitted, rejection=rejection, now=self._tick()
+        )
 
 
 def earliest(*delays: float | None) -> float | None:

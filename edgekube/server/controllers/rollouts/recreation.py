@@ -13,10 +13,10 @@ from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.daemonset.daemon_pods import pin_to_node
-from edgekube.server.controllers.rollouts.fit import tolerating_closure
 from edgekube.server.controllers.rollouts.observed import attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step, needs_scheduler
 from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of
+from edgekube.server.scheduler.placement import tolerating_closure
 
 
 def with_inheritance(

@@ -1,14 +1,17 @@
 """Creates, repairs, rotates and deletes the copies of one workload's ConfigMaps and Secrets."""
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from itertools import count
 from typing import Any, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.pod_config import ConfigObject, copy_name
+from edgekube.api.edge.stamp import source_of
+from edgekube.api.helpers.pod_references import config_uses
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.writer import ObjectWriter
@@ -25,13 +28,12 @@ from edgekube.server.controllers.rollouts.contents.originals import (
     rotates_at_once,
     values_of,
 )
-from edgekube.server.controllers.rollouts.contents.stamp import source_of
 from edgekube.server.controllers.rollouts.workload import Owner
 
 COPY_ANNOTATION = "edgekube.io/copy-of"
 """The annotation of a copy that holds its entry."""
-ROTATED_ANNOTATION = "edgekube.io/source-version"
-"""The annotation of a rotated copy that holds the resourceVersion of the original."""
+ROTATED_ANNOTATION = "edgekube.io/source-versions"
+"""The annotation of a rotated copy that holds the original's resourceVersion for each rotated key."""
 ID_LENGTH = 10
 
 
@@ -90,17 +92,33 @@ class Copies:
                 patch = adoption_patch(copy, self.owner)
                 self._remember(await self._store.writers[copy.kind].patch(key_of(copy), patch))
 
-    async def rotate(self, originals: Originals) -> None:
-        """Overwrite the copies of the Secrets that must change at once."""
-        for copy in [each for each in self.known.values() if isinstance(each, core_v1.Secret)]:
-            original = originals.find(copy.metadata.namespace, _entry_of(copy))
-            if original is not None and rotates_at_once(original) and original.data != copy.data:
-                annotations = {
-                    **copy.metadata.annotations,
-                    ROTATED_ANNOTATION: original.metadata.resource_version,
-                }
-                meta = replace(copy.metadata, annotations=annotations)
-                await self._write(replace(copy, metadata=meta, data=original.data))
+    async def rotate(
+        self, originals: Originals, *, current: core_v1.PodSpec, in_use: Sequence[core_v1.PodSpec]
+    ) -> None:
+        """Overwrite the copies of the Secrets that must change at once.
+
+        Args:
+            current: The workload's template. A Secret that loses a key which it requires is not rotated.
+            in_use: The specs that may still run. A removed key that one of them requires keeps its value.
+        """
+        for ref, copy in tuple(self.known.items()):
+            original = (
+                originals.find(copy.metadata.namespace, _entry_of(copy)) if copy.kind == "Secret" else None
+            )
+            if original is None or not rotates_at_once(original) or original.data == copy.data:
+                continue
+            removed = copy.data.keys() - original.data.keys()
+            if removed & _required_keys(ref.source, [current]):
+                continue
+            kept = {key: copy.data[key] for key in removed & _required_keys(ref.source, in_use)}
+            data = {**original.data, **kept}
+            if changed := {key for key, _ in data.items() ^ copy.data.items()}:
+                versions = _rotations(copy) | dict.fromkeys(changed, int(original.metadata.resource_version))
+                text = msgspec.json.encode(versions, order="deterministic").decode()
+                meta = replace(
+                    copy.metadata, annotations={**copy.metadata.annotations, ROTATED_ANNOTATION: text}
+                )
+                await self._write(replace(copy, metadata=meta, data=data))
 
     async def repair(self) -> None:
         """Restore the copies that a user has deleted or changed."""
@@ -156,10 +174,32 @@ class Copies:
         return ref
 
 
-def rotation_of(copy: ConfigObject) -> int:
-    """Return a number that increases with each rotation of a copy, or 0 if it has never been rotated."""
-    text = copy.metadata.annotations.get(ROTATED_ANNOTATION, "")
-    return int(text) if text.isdecimal() else 0
+def rotation_of(layers: Sequence[ConfigObject], keys: Sequence[str]) -> int:
+    """Return a number that increases with each rotation of a value that a pod reads, or 0 if there was none.
+
+    Args:
+        layers: The pod's copies of one source. Later ones override earlier ones.
+        keys: The keys that the pod uses, or none if it uses all.
+    """
+    versions: dict[str, int] = {}
+    for layer in layers:
+        versions = {key: version for key, version in versions.items() if key not in layer.data}
+        versions |= {key: max(version, versions.get(key, 0)) for key, version in _rotations(layer).items()}
+    return max((versions.get(key, 0) for key in keys or versions), default=0)
+
+
+def _rotations(copy: ConfigObject) -> dict[str, int]:
+    try:
+        return msgspec.json.decode(
+            copy.metadata.annotations.get(ROTATED_ANNOTATION, "{}"), type=dict[str, int]
+        )
+    except msgspec.DecodeError:
+        return {}
+
+
+def _required_keys(source: str, specs: Iterable[core_v1.PodSpec]) -> set[str]:
+    uses = (use for spec in specs for use in config_uses(spec))
+    return {key for use in uses if use.source == source and not use.is_optional for key in use.keys}
 
 
 def _entry_of(copy: ConfigObject) -> str:

@@ -7,9 +7,17 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from edgekube.api.edge import stamp
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, ConfigObject, PodConfig, config_of
 from edgekube.api.edge.pod_rollouts import IN_PLACE_ANNOTATION
 from edgekube.api.edge.pushed_images import PushedImage, pod_spec_images
+from edgekube.api.edge.stamp import (
+    Contents,
+    Record,
+    contents_of,
+    record_of,
+    source_of,
+)
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating
 from edgekube.api.helpers.pod_references import config_uses, pod_configs
 from edgekube.api.kinds import apps_v1 as apps
@@ -23,7 +31,6 @@ from edgekube.client.control.writer import ObjectWriter, guarded_patch, metadata
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import owner_keys
 from edgekube.server.controllers.pods import is_active
-from edgekube.server.controllers.rollouts.contents import stamp
 from edgekube.server.controllers.rollouts.contents.copies import Copies, CopyRef, CopyStore
 from edgekube.server.controllers.rollouts.contents.originals import (
     Originals,
@@ -35,13 +42,6 @@ from edgekube.server.controllers.rollouts.contents.originals import (
 from edgekube.server.controllers.rollouts.contents.plan import ObservedContents, Plan, plan
 from edgekube.server.controllers.rollouts.contents.pushes import newest_pushes, push_entry
 from edgekube.server.controllers.rollouts.contents.revisions import NEXT, History, RevisionContents
-from edgekube.server.controllers.rollouts.contents.stamp import (
-    Contents,
-    Record,
-    contents_of,
-    record_of,
-    source_of,
-)
 from edgekube.server.controllers.rollouts.workload import Owner, Workload, policy_name
 from edgekube.server.controllers.template_hash import is_same_template
 
@@ -140,6 +140,10 @@ class ContentKeeper:
             policy_name(owner) or contents_of(owner.spec.template) or self._store.held_by(owner.metadata.uid)
         )
 
+    def missing_original(self, owner: Owner) -> str:
+        """Name an object or a key that the new pods of a workload without a policy lack, or return ""."""
+        return self._originals.missing(owner.metadata.namespace, owner.spec.template.spec)
+
     def forget(self, key: Key) -> None:
         """Free the memory of a workload that no longer exists."""
         self._memories.pop(key, None)
@@ -154,7 +158,8 @@ class ContentKeeper:
         in_use = revisions & history.templates.keys()
         try:
             await copies.adopt(_needed(history, record))
-            await copies.rotate(self._originals)
+            specs = [history.templates[each].spec for each in in_use]
+            await copies.rotate(self._originals, current=owner.spec.template.spec, in_use=specs)
             await copies.repair()
             record = await self._supplemented(owner, history, record=record, in_use=in_use)
             planned = await self._plan(
@@ -198,7 +203,9 @@ class ContentKeeper:
         self.forget(key_of(owner))
         copies = Copies(self._store, owner)
         await copies.keep_only(_used_by(filter(is_active, history.pods)))
-        await copies.rotate(self._originals)
+        await copies.rotate(
+            self._originals, current=owner.spec.template.spec, in_use=[pod.spec for pod in history.pods]
+        )
         return Prepared(owner=owner, requeue_after=RETRY_SECONDS if copies.known else None)
 
     def _has_overrides(self, pod: core_v1.Pod) -> bool:
@@ -218,7 +225,7 @@ class ContentKeeper:
         source = Key(obj.metadata.namespace, f"{obj.kind}/{obj.metadata.name}")
         sources = {source, *overridden(obj)}
         yield from owner_keys(obj, self._kind)
-        yield from (key_of(owner) for each in sources for owner in self._users.of(each) if policy_name(owner))
+        yield from (key_of(owner) for each in sources for owner in self._users.of(each))
         if rotates_at_once(obj):
             # Only an older revision may still use the Secret.
             yield from (key for key in self._memories if key.namespace == source.namespace)
@@ -305,10 +312,17 @@ class ContentKeeper:
         for use in copied_uses(owner.metadata.namespace, template.spec):
             if (use.source, last.get(use.source)) in copies:
                 live.setdefault(use.source, last[use.source])
+        # So does a push, because a registry may have an unrelated image with the same name.
+        live |= {
+            entry: last.get(entry, "")
+            for entry, value in live.items()
+            if not (value or stamp.is_config(entry))
+        }
         nodes = (self._nodes.get(Key("", name)) for name in _started_nodes(history))
         observed = ObservedContents(
             stamp=contents_of(template),
             revision=revision,
+            unstamped_revision=history.find(stamp.stamped(template, {})),
             stable_revision=stable,
             revisions_in_use=in_use,
             live=live,
@@ -331,21 +345,35 @@ class ContentKeeper:
         elif uses and (seconds := self._seconds_until_quiet(memory, template)) > 0:
             return _Outcome(seconds)
         contents = self._contents(_with_template(owner, template), history, record=planned.record)
-        missing = (contents.missing(revision, node) for node in _started_nodes(history))
-        if obstacle := next(filter(None, missing), ""):
-            return _Outcome(RETRY_SECONDS if is_change else None, obstacle)
-        if stamp.is_config(planned.undone):
-            original = self._originals.find(namespace, planned.undone)
-            name = f"{original.kind} {original.metadata.name}" if original else planned.undone
-            return _Outcome(
-                drift=f"A change of {name} was undone only in the pods. The next update repeats it."
-            )
-        for use in uses:
-            if contents.of(revision).get(use.source) and not self._originals.find(namespace, use.source):
-                return _Outcome(
-                    drift=f"{use.source.replace('/', ' ')} is deleted. The pods use its last values."
-                )
-        return _Outcome()
+        started = _started_nodes(history)
+        missing = {node: text for node in started if (text := contents.missing(revision, node))}
+        for node, text in missing.items():
+            # A node that already lacks its values must not delay the updates of the others.
+            if len(missing) == len(started) or not contents.missing(started[node], node):
+                return _Outcome(RETRY_SECONDS if is_change else None, text)
+        if missing:
+            return _Outcome(drift=f"{min(missing.values())} Its pod cannot be restarted or updated.")
+        return _Outcome(drift=self._drift(owner, contents.of(revision), undone=planned.undone))
+
+    def _drift(self, owner: Owner, contents: Contents, *, undone: str) -> str:
+        """Describe how the contents of the current revision differ from the originals, or return ""."""
+        namespace = owner.metadata.namespace
+        spec = owner.spec.template.spec
+        if stamp.is_config(undone):
+            original = self._originals.find(namespace, undone)
+            name = f"{original.kind} {original.metadata.name}" if original else undone
+            return f"A change of {name} was undone only in the pods. The next update repeats it."
+        for use in copied_uses(namespace, spec):
+            if contents.get(use.source) and not self._originals.find(namespace, use.source):
+                return f"{use.source.replace('/', ' ')} is deleted. The pods use its last values."
+        pushes = newest_pushes(namespace, spec, pushed=self._pushed)
+        for image in sorted(pod_spec_images(spec)):
+            entry = push_entry(image)
+            if contents.get(entry) and not pushes.get(entry):
+                return f"The pushed image {image} is deleted. Only the nodes that have it can start a pod."
+            if entry == undone:
+                return f"The newest push of {image} was undone. The pods keep the earlier image."
+        return ""
 
     def _seconds_until_quiet(self, memory: _Memory, change: object) -> float:
         now = self._tick()
@@ -421,14 +449,14 @@ def used_sources(owner: Owner) -> Iterable[Key]:
     return {Key(owner.metadata.namespace, source) for source in sources}
 
 
-def _started_nodes(history: History) -> list[str]:
-    """Return the nodes on which a pod has started. The pod's phase can be Pending again after a reboot."""
+def _started_nodes(history: History) -> dict[str, str]:
+    """Return the revision of each node on which a pod has started. It can be Pending again after a reboot."""
     started = (
         pod
         for pod in filter(is_active, history.pods)
         if pod.status.phase == "Running" or any(each.container_id for each in pod.status.container_statuses)
     )
-    return sorted({pod.spec.node_name for pod in started})
+    return dict(sorted((pod.spec.node_name, history.revision_of(pod)) for pod in started))
 
 
 def _with_template(owner: W, template: core_v1.PodTemplateSpec) -> W:

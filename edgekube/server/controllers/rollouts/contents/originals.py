@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from edgekube.api.edge.pod_config import ConfigObject
+from edgekube.api.edge.stamp import scope_of, source_of
 from edgekube.api.helpers.node_labels import ZONE
 from edgekube.api.helpers.pod_references import BACKUP_SECRET, ConfigUse, config_uses
 from edgekube.api.kinds import core_v1 as core
@@ -11,7 +12,6 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.informer import Informers
 from edgekube.server.controllers import service_account_tokens
 from edgekube.server.controllers.namespace_defaults import ROOT_CA
-from edgekube.server.controllers.rollouts.contents.stamp import scope_of, source_of
 
 OVERRIDES_ANNOTATION = "edgekube.io/overrides"
 SCOPE_ANNOTATIONS = {"site": "edgekube.io/for-site", "node": "edgekube.io/for-node"}
@@ -33,6 +33,14 @@ class Originals:
             return self._caches[kind].get(Key(namespace, name))
         found: Iterable[ConfigObject] = self._overrides[kind].of(Key(namespace, entry))
         return min(found, key=lambda obj: (obj.metadata.creation_timestamp, obj.metadata.name), default=None)
+
+    def missing(self, namespace: str, spec: core_v1.PodSpec) -> str:
+        """Name an object or a key without which a pod that reads the originals cannot start, or return ""."""
+        for use in copied_uses(namespace, spec):
+            found = self.find(namespace, use.source)
+            if lack := unmet(use, values_of(found) if found else None):
+                return f"{lack}."
+        return ""
 
     def used_by(
         self, namespace: str, spec: core_v1.PodSpec, *, with_overrides: bool
@@ -60,6 +68,17 @@ def copied_uses(namespace: str, spec: core_v1.PodSpec) -> list[ConfigUse]:
     if namespace == BACKUP_SECRET.namespace:
         excluded.add(f"Secret/{BACKUP_SECRET.name}")
     return [use for use in config_uses(spec) if use.source not in excluded and not scope_of(use.source)]
+
+
+def unmet(use: ConfigUse, keys: Iterable[str] | None) -> str:
+    """Return why an object with these keys does not satisfy a reference, or "". None means no object."""
+    if use.is_optional:
+        return ""
+    name = use.source.replace("/", " ")
+    if keys is None:
+        return f"{name} does not exist"
+    absent = set(use.keys).difference(keys)
+    return f"{name} has no key {min(absent)}" if absent else ""
 
 
 def override_entry(obj: ConfigObject) -> str:

@@ -4,10 +4,10 @@ An entry maps `Image/NAME` to the digest of the push, or to "" if the image was 
 """
 
 from edgekube.api.edge.pushed_images import PushedImage, pod_spec_images, pushed_image_name, short_image_name
+from edgekube.api.edge.stamp import Contents
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import Lister
-from edgekube.server.controllers.rollouts.contents.stamp import Contents
 
 PREFIX = "Image/"
 

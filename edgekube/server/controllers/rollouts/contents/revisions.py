@@ -8,21 +8,21 @@ from functools import cache
 from msgspec.structs import replace
 
 from edgekube.api.edge.pod_config import ConfigObject, PodConfig, config_of, merged, with_config
-from edgekube.api.helpers.pod_references import ConfigUse
-from edgekube.api.resource import Key
-from edgekube.api.types import apps_v1, core_v1
-from edgekube.server.controllers.controller_revisions import REVISION_LABEL, revision_template
-from edgekube.server.controllers.daemonset.daemon_pods import target_node
-from edgekube.server.controllers.rollouts.contents.copies import CopyRef, rotation_of
-from edgekube.server.controllers.rollouts.contents.originals import copied_uses, scopes_of, values_of
-from edgekube.server.controllers.rollouts.contents.pushes import pushes_in
-from edgekube.server.controllers.rollouts.contents.stamp import (
+from edgekube.api.edge.stamp import (
     STAMP_ANNOTATION,
     Contents,
     contents_of,
     is_config,
     stamped,
 )
+from edgekube.api.helpers.pod_references import ConfigUse
+from edgekube.api.resource import Key
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.server.controllers.controller_revisions import REVISION_LABEL, revision_template
+from edgekube.server.controllers.daemonset.daemon_pods import target_node
+from edgekube.server.controllers.rollouts.contents.copies import CopyRef, rotation_of
+from edgekube.server.controllers.rollouts.contents.originals import copied_uses, scopes_of, unmet, values_of
+from edgekube.server.controllers.rollouts.contents.pushes import pushes_in
 from edgekube.server.controllers.rollouts.workload import Owner, Workload
 from edgekube.server.controllers.template_hash import is_same_template
 
@@ -126,11 +126,10 @@ class RevisionContents:
         config = self._config(revision, node)
         for use in self._uses_of(revision):
             values = self._read(use.source, config)
-            name = use.source.replace("/", " ")
-            if values is None and (not use.is_optional or config.copies.get(use.source)):
-                return f"{name} does not exist."
-            if not use.is_optional and (keys := set(use.keys).difference(values or ())):
-                return f"{name} has no key {min(keys)} for node {node}."
+            is_lost = values is None and config.copies.get(use.source)
+            if lack := unmet(use._replace(is_optional=False) if is_lost else use, values):
+                has_overrides = any(entry.startswith(f"{use.source}/") for entry in self.of(revision))
+                return f"{lack} for node {node} or its site." if has_overrides else f"{lack}."
         return ""
 
     def config_for(self, pod: core_v1.Pod) -> PodConfig:
@@ -146,8 +145,14 @@ class RevisionContents:
             old.copies.get(source) == () or self._read(source, old) is not None
             for source in self._changed(revision, old, new=new)
         )
-        if must_restart and self.missing(revision, target_node(pod)):
-            return old
+        if (must_restart or () in old.copies.values()) and self.missing(revision, target_node(pod)):
+            # The containers keep running, but the node loses the Secrets of a site that it has left.
+            secrets = {
+                source: tuple(each for each in ids if each in new.copies.get(source, ()))
+                for source, ids in old.copies.items()
+                if source.startswith("Secret/")
+            }
+            return replace(old, copies=old.copies | secrets)
         config_id = pod.metadata.resource_version if must_restart else old.id
         return replace(new, id=config_id, rotation=max(old.rotation, new.rotation))
 
@@ -171,7 +176,7 @@ class RevisionContents:
             if ids or use.source in contents:
                 copies[use.source] = ids
             if use.is_read_once:
-                rotations += map(rotation_of, self._layers(use.source, ids))
+                rotations.append(rotation_of(self._layers(use.source, ids), use.keys))
         config = self._configs[revision, node] = PodConfig(copies=copies, rotation=max(rotations))
         return config
 

@@ -76,13 +76,19 @@ def test_next_version_obeys_every_filter(spec, state, expected):
     ("permission", "spec"),
     [
         ("may_overlap", {"affinity": {"podAntiAffinity": REQUIRED}}),
-        ("allows_successor", {"schedulerName": "other"}),
         ("may_download", ON_B | {"imagePullSecrets": [{"name": "login"}]}),
     ],
 )
 def test_rules_limit_how_a_pod_is_replaced(permission, spec):
     assert getattr(fit({}), permission)
     assert not getattr(fit(spec), permission)
+
+
+def test_another_scheduler_must_have_placed_a_pod_and_gets_no_successor():
+    other = {"schedulerName": "other"}
+    assert fit(other).is_refused
+    known = fit(other, neighbors=[pod("b2", spec=other)])
+    assert not known.is_refused and not known.allows_successor
 
 
 async def test_two_pods_are_not_deleted_for_the_same_room():

@@ -2,16 +2,22 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from edgekube.api.edge.budgets import METERED_HOURS
+from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.edge.pushed_images import pushed_image_name
-from edgekube.api.edge.staged_rollouts import abort_patch
-from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, abort_patch
+from edgekube.api.kinds.core_v1 import PODS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key, key_of
+from edgekube.cli.rollout.revisions import restored_template
+from edgekube.cli.rollout.workloads import Revision
+from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.server.images.service import needed_digests
-from tests.support.rollouts import GOOD, KINDS, MISTYPED, OLD, Fleet, start_fleet, until
+from tests.support.rollouts import APP, GOOD, KINDS, MISTYPED, OLD, Fleet, start_fleet, until
+from tests.support.simulated_cluster import template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -145,3 +151,119 @@ async def test_rollback_needs_no_registry_after_the_disk_was_full(cluster):
     cut_internet(board)
     await fleet.control(abort_patch(fleet.rollout))
     await fleet.settle({OLD: 1}, 60)
+
+
+async def start_pushed(cluster, kind, *, image, soak=60, **options):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(1)
+    await push(cluster, image, 1)
+    await fleet.create_policy(soakSeconds=soak)
+    await fleet.deploy(**options)
+    return fleet
+
+
+async def restore(fleet, pod_template):
+    patch = {"spec": {"template": {**msgspec.to_builtins(pod_template), "$patch": "replace"}}}
+    await fleet.cluster.client.patch(fleet.resource, APP, patch, kind=STRATEGIC_MERGE_PATCH)
+    await asyncio.sleep(5)
+
+
+async def test_undone_push_stays_out_of_later_revisions_until_the_next_push(cluster):
+    fleet = await start_pushed(cluster, "DaemonSet", image=OLD, soak=0)
+    first = fleet.workload.spec.template
+    await push(cluster, OLD, 2)
+    await restore(fleet, first)
+    await fleet.update(env=[{"name": "COLOR", "value": "blue"}])
+    await fleet.reach("Complete")
+    assert running_pushes(fleet) == [1]
+    assert OLD in fleet.status.config_drift
+    await push(cluster, OLD, 3)
+    await until(lambda: running_pushes(fleet) == [3] and not fleet.status.config_drift, 60)
+
+
+async def test_undo_to_a_revision_from_before_the_policy_restores_its_push(cluster):
+    fleet = await start_pushed(cluster, "DaemonSet", image=OLD, soak=0, policy="")
+    first = Revision(
+        1, labeled_revision(cluster.pods("app")[0]), msgspec.to_builtins(fleet.workload.spec.template), ""
+    )
+    release = {
+        "metadata": {"annotations": {POLICY_ANNOTATION: "careful"}},
+        "spec": {"template": {"metadata": {"labels": {"version": "2"}}}},
+    }
+    await cluster.client.patch(fleet.resource, APP, release)
+    await asyncio.sleep(5)
+    await push(cluster, OLD, 2)
+    await fleet.reach("Complete")
+    assert running_pushes(fleet) == [2]
+    await restore(fleet, restored_template(first, fleet.rollout))
+    await fleet.reach("Complete")
+    assert running_pushes(fleet) == [1]
+
+
+@pytest.mark.parametrize("use", ["init container", "volume"])
+async def test_push_of_an_init_container_or_a_volume_is_rolled_out_and_back(cluster, use):
+    pod = template("app", image=OLD)
+    if use == "volume":
+        pod["spec"]["volumes"] = [{"name": "data", "image": {"reference": GOOD}}]
+        pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
+    else:
+        pod["spec"]["initContainers"] = [{"name": "init", "image": GOOD, "command": ["true"]}]
+    fleet = await start_pushed(cluster, "StatefulSet", image=GOOD, template=pod)
+    machine = fleet.boards["pi000"].machine
+
+    def used_push():
+        specs = [each.spec for each in machine.containers.values()]
+        if use == "volume":
+            image = next(str(each.source) for each in specs[-1].mounts if str(each.target) == "/data")
+        else:
+            image = [each.image_id for each in specs if "_init_" in each.name][-1]
+        return int(machine.image(image).info.names[0].rpartition("-")[2])
+
+    await push(cluster, GOOD, 2)
+    await until(lambda: fleet.node("pi000").reason == "Soaking", 40)
+    assert used_push() == 2
+    await fleet.control(abort_patch(fleet.rollout))
+    await asyncio.sleep(20)
+    assert used_push() == 1
+    await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(10)
+    assert used_push() == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec"),
+    [
+        ("Deployment", RECREATE),
+        *(pytest.param(kind, {}, marks=pytest.mark.extended) for kind in ("DaemonSet", "StatefulSet")),
+    ],
+)
+async def test_pod_without_a_policy_runs_until_its_replacement_can_start(cluster, kind, spec):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="", **spec)
+    before = fleet.containers()
+    variable = {"name": "PASSWORD", "valueFrom": {"secretKeyRef": {"name": "login", "key": "password"}}}
+    for mistake in (
+        lambda: fleet.change({"schedulerName": "typo"}),
+        lambda: fleet.change({"schedulerName": None, "priorityClassName": "typo"}),
+        lambda: fleet.change(
+            {"priorityClassName": None, "containers": [{"name": "main", "image": GOOD, "env": [variable]}]}
+        ),
+        lambda: cluster.create(SECRETS, "login", stringData={"typo": "secret"}),
+    ):
+        await mistake()
+        await asyncio.sleep(8)
+        assert fleet.containers() == before
+    await cluster.client.patch(SECRETS, Key("default", "login"), {"stringData": {"password": "secret"}})
+    await fleet.settle({GOOD: 1}, 20)
+
+
+async def test_deleted_push_is_not_replaced_by_an_image_from_a_registry(cluster):
+    fleet = await start_pushed(cluster, "StatefulSet", image=OLD)
+    await cluster.client.delete(PUSHED_IMAGES, Key("default", pushed_image_name(OLD)))
+    await asyncio.sleep(10)
+    assert len(fleet.status.revisions) == 1
+    assert "is deleted" in fleet.status.config_drift
+    await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(10)
+    assert running_pushes(fleet) == [1]

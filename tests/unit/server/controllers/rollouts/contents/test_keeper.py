@@ -341,3 +341,47 @@ async def test_pod_that_is_excluded_from_updates_is_replaced_with_its_old_values
     assert shops.values() == ["red"]
     await shops.patch(spec=release)
     await shops.run("blue")
+
+
+async def test_rotation_stops_no_pod_for_an_unused_a_mistyped_or_a_renamed_key(cluster):
+    def password(key):
+        return [{"name": "PASSWORD", "valueFrom": {"secretKeyRef": {"name": "login", "key": key}}}]
+
+    shops = Shops(cluster, "DaemonSet")
+    await shops.add_boards(2)
+    await shops.create_policy(soakSeconds=600)
+    rotation = {"annotations": {"edgekube.io/rotation": "immediate"}}
+    await cluster.create(SECRETS, "login", metadata=rotation, stringData={"old": "first"})
+    pod = template("app", image=OLD)
+    pod["spec"]["containers"][0]["env"] = password("old")
+    await shops.deploy(template=pod)
+    before = shops.containers()
+    for patch in ({"stringData": {"new": "second"}}, {"data": {"old": None}}):
+        await cluster.client.patch(SECRETS, LOGIN, patch)
+        await asyncio.sleep(10)
+        assert shops.containers() == before
+    assert "has no key old" in shops.status.config_obstacle
+    await shops.update(env=password("new"))
+    await shops.run("second", "first", name="PASSWORD")
+    await shops.boards["pi001"].reboot()
+    await asyncio.sleep(20)
+    await cluster.client.patch(SECRETS, LOGIN, {"stringData": {"new": "third"}})
+    await shops.run("third", "first", name="PASSWORD")
+
+
+async def test_node_without_an_override_loses_its_old_secret_and_delays_no_other_node(cluster):
+    shops = Shops(cluster, "DaemonSet")
+    await shops.add_boards(2)
+    await shops.create_policy(soakSeconds=0, waves=[])
+    await cluster.create(CONFIG_MAPS, "settings", data={"RUN": "true", "COLOR": "red"})
+    await shops.override("login", "site", "north", PASSWORD="north")
+    for node in shops.boards:
+        await shops.move(node, "north")
+    await shops.deploy(template=pod_template())
+    await shops.move("pi000", "spare")
+    await shops.edit(COLOR="blue")
+    await shops.run("red", "blue")
+    assert "for node pi000" in (await shops.reach("Complete", 60)).config_drift
+    assert [len(board.link.cache.secrets) for board in shops.boards.values()] == [0, 1]
+    await shops.override("login", "site", "spare", PASSWORD="spare")
+    await shops.run("spare", "north", name="PASSWORD")

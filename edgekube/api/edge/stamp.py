@@ -28,6 +28,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The contents of the originals when they were last acted on, or None before the first stamp."""
     supplements: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
     """The entries that were added to each revision later, for example because it predates the policy."""
+    restored_pushes: dict[str, str] = msgspec.field(default_factory=dict)
+    """The earlier digests that an undo has restored. New revisions keep each one until the next push."""
 
 
 def is_config(entry: str) -> bool:
