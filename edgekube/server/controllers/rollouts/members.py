@@ -88,6 +88,11 @@ class Member:
     ready_seconds: float | None
     """How long all pods of the node have been ready with the new revision, or None if they are not."""
 
+    @property
+    def has_lost_old_pod(self) -> bool:
+        """Whether the pod was deleted or evicted before its switch, so the node may lack the new images."""
+        return not self.replicas and self.before.state in {"Downloading", "Waiting"}
+
     def is_ready_for(self, seconds: float) -> bool:
         """Return whether the new revision works on the node, and has done so for at least `seconds`."""
         return self.ready_seconds is not None and self.ready_seconds >= seconds

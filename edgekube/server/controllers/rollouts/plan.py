@@ -340,7 +340,7 @@ def _goal(
     elif member.pin:
         known = (replica.revision for replica in member.replicas if replica.revision in revisions)
         revision = next(known, status.stable_revision)
-    elif status.phase == "RolledBack" or member.failure:
+    elif status.phase == "RolledBack" or member.failure or member.has_lost_old_pod:
         revision = fallback
     elif member.is_carried_over:
         revision = status.revision

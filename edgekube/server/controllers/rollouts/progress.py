@@ -53,6 +53,8 @@ def node_progress(
         decision = _pinned(member, decision, is_known=member.pin in status.revisions)
     elif member.outage:
         decision = Decision("Offline", *member.outage)
+    elif member.has_lost_old_pod:
+        decision = Decision("Waiting", "PodNotRunning", "The pod is created again with its previous version.")
     elif decision and (goal.revision != status.revision or decision.state == "Failed"):
         decision = decision._replace(state="Reverting")
     elif decision is None:

@@ -512,4 +512,8 @@ def _failed_nodes(status: StagedRolloutStatus) -> set[str]:
 def _decisions(status: StagedRolloutStatus) -> object:
     """Return the parts of a status that must be stored before any pod is changed."""
     finished = [wave.name for wave in status.waves if wave.phase == "Complete"]
-    return replace(status, message="", waves=(), nodes=()), finished, _failed_nodes(status)
+    # This state distinguishes a pod that the rollout has deleted from one that was lost before its switch.
+    recreating = {node.name for node in status.nodes if node.state == "Switching"} & set(
+        status.replacements.values()
+    )
+    return replace(status, message="", waves=(), nodes=()), finished, recreating, _failed_nodes(status)

@@ -267,3 +267,16 @@ async def test_deleted_push_is_not_replaced_by_an_image_from_a_registry(cluster)
     await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
     await asyncio.sleep(10)
     assert running_pushes(fleet) == [1]
+
+
+@pytest.mark.parametrize("kind", ["DaemonSet", "StatefulSet"])
+async def test_pod_that_is_deleted_before_its_download_ends_keeps_its_version(cluster, kind):
+    fleet = await start_fleet(cluster, kind, boards=1, policy={"soakSeconds": 0})
+    cut_internet(fleet.boards["pi000"])
+    await fleet.update(image=GOOD)
+    await fleet.reach("Blocked", 60)
+    await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(10)
+    assert fleet.images() == {"pi000": OLD}
+    await push(cluster, GOOD, 1)
+    await fleet.reach("Complete", 60)
