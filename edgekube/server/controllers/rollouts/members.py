@@ -125,7 +125,9 @@ def members_of(
             status=status,
             before=before.get(name) or NodeProgress(name=name, state="Pending"),
             termination=terminated.get(name),
-            is_recreating=name in owed_nodes and name in before and before[name].state != "Reverting",
+            is_recreating=name in owed_nodes
+            and name in before
+            and before[name].state not in {"Pending", "Reverting"},
         )
         if name in hosts or member.failure or member.doubt:
             members[name] = member

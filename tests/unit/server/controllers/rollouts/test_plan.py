@@ -427,6 +427,13 @@ def test_rollout_is_planned_again_at_the_next_deadline(ready, age, delay):
     assert planned([pod("a", "new", ready=ready)], age=age).requeue_after == delay
 
 
+@pytest.mark.parametrize(("recreated_for", "revision"), [("new", "new"), ("superseded", "old")])
+def test_pod_that_was_deleted_for_a_superseded_revision_waits_for_its_wave(recreated_for, revision):
+    status = stored("b", "Switching") | {"replacements": {"b": "b"}, "revision": recreated_for}
+    result = planned([pod("a")], nodes={"b": {}}, policy={"waves": CANARY}, status=status, missing=1)
+    assert result.revisions["b"] == revision
+
+
 def test_lost_canary_keeps_its_place_in_later_plans():
     status = stored("a", "Switching")
     for _ in range(3):
