@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
-from edgekube.api.edge.staged_rollouts import abort_patch, pause_patch, resume_patch
+from edgekube.api.edge.staged_rollouts import abort_patch, pause_patch, pin_patch, promote_patch, resume_patch
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
@@ -16,10 +16,15 @@ from edgekube.api.resource import key_of
 from edgekube.apiserver.store.memory import MemoryStore
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import on_nodes, time_of_day
+from tests.support.simulation.manifests import site_of
 from tests.support.simulation.scenario import StepKinds, require
-from tests.support.simulation.versions import Effect
+from tests.support.simulation.versions import Behavior, Effect
 
 ACTIONS = StepKinds()
+
+
+def _has_policy(spec):
+    return spec.policy is not None
 
 
 @ACTIONS.add(weight=8, is_release=True)
@@ -57,6 +62,17 @@ async def rename_secret(world, step):
     await _release(world, step, "secret", secret_name=f"{step.app}-{step.index + 1}")
 
 
+@ACTIONS.add(weight=8, applies_to=lambda app: app.kind == "DaemonSet" and app.policy)
+async def edit_override(world, step):
+    """Set a value for one node, or for its site."""
+    app = world.apps[step.app]
+    scope = step.node if len(step.nodes) % 2 else site_of(step.node)
+    is_good = step.behavior.effect is Effect.MISSING or step.index % 2
+    part = app.new_part("local", step.index + 1, Behavior() if is_good else step.behavior)
+    async with world.owner(f"gives {scope} the override {part} ({part.behavior})"):
+        await app.upgrade(replace(app.release, overrides=app.release.overrides | {scope: part}))
+
+
 async def _release(world, step, field, **names):
     app = world.apps[step.app]
     if step.behavior.effect is Effect.MISSING:
@@ -70,8 +86,8 @@ async def _release(world, step, field, **names):
     world.counts["version", part.behavior.category] += 1
 
 
-@ACTIONS.add(weight=4)
-async def undo(world, step):
+@ACTIONS.add(weight=3)
+async def helm_rollback(world, step):
     """Apply the previous release again, as `helm rollback` does."""
     app = world.apps[step.app]
     async with world.owner(f"returns to the previous release of {app.name}"):
@@ -79,6 +95,30 @@ async def undo(world, step):
         previous = app.releases[-2]
         require(previous.version.image.behavior.effect is not Effect.MISSING)
         await app.upgrade(previous)
+
+
+@ACTIONS.add(weight=3, applies_to=_has_policy)
+async def undo(world, step):
+    """Restore the template of the last other stable revision, and correct the other objects later."""
+    app = world.apps[step.app]
+    async with world.owner(f"restores the previous pod template of {app.name}"):
+        earlier = [each for each in app.completed.values() if each[1] != app.workload.spec.template]
+        require(earlier)
+        await app.restore_template(*earlier[-1])
+    await asyncio.sleep(step.seconds)
+    async with world.owner(f"corrects the tag and the settings of {app.name}"):
+        await app.publish()
+
+
+@ACTIONS.add(weight=3)
+async def release_again(world, step):
+    """Take a release back, and apply it again later, as a second `helm upgrade --atomic` does."""
+    app = world.apps[step.app]
+    release = app.release
+    await helm_rollback(world, step)
+    await asyncio.sleep(step.seconds)
+    async with world.owner(f"releases {release.version} again"):
+        await app.upgrade(release)
 
 
 @ACTIONS.add(weight=2)
@@ -89,14 +129,22 @@ async def restart(world, step):
     async with world.owner(f"restarts {app.name}") as client:
         app.attempt_at = now()
         app.revised_at = now()
+        await app.publish()
         await client.patch(app.resource, app.key, {"spec": {"template": {"metadata": metadata}}})
 
 
-@ACTIONS.add(weight=3)
+@ACTIONS.add(weight=3, applies_to=lambda app: app.kind != "DaemonSet" and "volume" not in app.traits)
 async def scale(world, step):
     app = world.apps[step.app]
-    require(app.spec.kind != "DaemonSet" and not app.has("volume"))
     await set_replicas(world, app, min(len(step.nodes), len(world.hosts(app))))
+
+
+@ACTIONS.add(weight=3, applies_to=lambda app: app.kind != "DaemonSet")
+async def scale_to_zero(world, step):
+    app = world.apps[step.app]
+    await set_replicas(world, app, 0)
+    await asyncio.sleep(30 + step.seconds)
+    await set_replicas(world, app, min(app.spec.replicas, len(world.hosts(app))))
 
 
 async def set_replicas(world, app, replicas):
@@ -164,7 +212,7 @@ async def remove_node(world, step):
         await world.configure_node(node)
 
 
-@ACTIONS.add(weight=2)
+@ACTIONS.add(weight=2, applies_to=_has_policy)
 async def pause(world, step):
     app = world.apps[step.app]
     async with world.owner(f"pauses {app.name}") as client:
@@ -176,7 +224,7 @@ async def pause(world, step):
     await resume(world, step)
 
 
-@ACTIONS.add(weight=1)
+@ACTIONS.add(weight=1, applies_to=_has_policy)
 async def resume(world, step):
     app = world.apps[step.app]
     async with world.owner(f"resumes {app.name}") as client:
@@ -188,21 +236,50 @@ async def resume(world, step):
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, resume_patch(app.rollout))
 
 
-@ACTIONS.add(weight=2)
+@ACTIONS.add(weight=2, applies_to=_has_policy)
 async def abort(world, step):
     app = world.apps[step.app]
     async with world.owner(f"aborts the rollout of {app.name}") as client:
         require(app.rollout and app.rollout.status.phase not in {"Complete", "RolledBack"})
         app.paused_at = math.inf
         app.is_aborted = True
+        app.aborted_at = now()
         app.was_held = True
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, abort_patch(app.rollout))
 
 
-@ACTIONS.add(weight=4)
+@ACTIONS.add(weight=2, applies_to=_has_policy)
+async def promote(world, step):
+    app = world.apps[step.app]
+    async with world.owner(f"promotes the rollout of {app.name}") as client:
+        require(app.rollout and app.rollout.status.phase not in {"Complete", "RolledBack"})
+        app.paused_at = math.inf
+        # The rollout may still be that of the previous release.
+        app.promoted.update(*app.desired_versions(), *(each.parts for each in app.releases[-2:]))
+        await client.patch(STAGED_ROLLOUTS, app.rollout_key, promote_patch(app.rollout))
+
+
+@ACTIONS.add(weight=2, applies_to=_has_policy)
+async def pin(world, step):
+    """Pin a node to the stable revision."""
+    app = world.apps[step.app]
+    async with world.owner(f"pins {app.name} on {step.node}") as client:
+        require(app.rollout and app.rollout.status.stable_revision == app.completed_revision)
+        require(app.stable.is_good and app.bound_pods(step.node) and step.node not in app.pins)
+        app.pins[step.node] = (now(), app.stable)
+        app.attempt_at = now()
+        await client.patch(STAGED_ROLLOUTS, app.rollout_key, pin_patch(step.node, app.completed_revision))
+    with world.nodes[step.node].fault("restricted"):
+        await asyncio.sleep(60 + step.seconds)
+        async with world.owner(f"unpins {app.name} on {step.node}") as client:
+            app.pins.pop(step.node, None)
+            app.attempt_at = now()
+            await client.patch(STAGED_ROLLOUTS, app.rollout_key, pin_patch(step.node, None))
+
+
+@ACTIONS.add(weight=4, applies_to=_has_policy)
 async def close_window(world, step):
     app = world.apps[step.app]
-    require(app.policy)
     await set_window(world, app, minutes=2 + step.seconds // 60)
     await asyncio.sleep(app.window_closed[1] - now())
 
@@ -234,6 +311,8 @@ async def restore_server(world, step):
                 app.revised_at = now()
                 app.replicas = replicas
                 app.stable = stable
+                app.completed.clear()
+                app.pins.clear()
                 app.is_aborted = is_aborted
                 app.paused_at = math.inf
                 app.window_closed = (math.inf, app.window_closed[1])
@@ -246,4 +325,6 @@ async def restore_server(world, step):
                 await world.configure_node(node)
             for app in world.apps.values():
                 if app.rollout:
-                    await server.client.patch(STAGED_ROLLOUTS, app.rollout_key, {"spec": {"paused": None}})
+                    await server.client.patch(
+                        STAGED_ROLLOUTS, app.rollout_key, {"spec": {"paused": None, "pins": None}}
+                    )

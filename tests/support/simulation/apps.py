@@ -2,10 +2,14 @@
 
 import base64
 import math
+from contextlib import suppress
 from dataclasses import replace
+
+import msgspec
 
 from edgekube.api.edge.pushed_images import pushed_image_name
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
@@ -16,14 +20,22 @@ from tests.support.simulation.determinism import now
 from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Version
 
 
+def _encoded(part):
+    return base64.b64encode(part.content.encode()).decode()
+
+
 class App:
     """One workload.
 
     Attributes:
         releases: What the owner has applied, oldest first.
         runs: The app's containers on all nodes, in the order in which they started.
-        stable: The version of the last rollout that the server has reported as complete.
-        accepted: The parts of all such versions. Their failures only need to be reported.
+        stable: The release of the last rollout that the server has reported as complete.
+        completed: The release and the stored pod template of each such revision, oldest first.
+        accepted: The parts of those releases. Their failures only need to be reported.
+        promoted: The parts for which the owner has skipped the waves.
+        pins: The time of each node's pin, and the release that it names.
+        complete_at: The last time at which the rollout was in the phase Complete.
         attempt_at: When the owner last did something that justifies a new first wave.
         released_at: When the owner first applied each part.
         revised_at: When the owner last changed something other than the build of a tag.
@@ -43,9 +55,19 @@ class App:
         self.parts = {}
         self.releases = []
         self.runs = []
-        self.stable = self.good_version("0")
-        self.released_at = dict.fromkeys(self.stable, 0.0)
-        self.accepted = set(self.stable)
+        self.stable = manifests.Release(
+            version=self.good_version("0"),
+            image_name=self.image_name("latest"),
+            config_name=self.name,
+            secret_name=self.name,
+        )
+        self.released_at = dict.fromkeys(self.stable.parts, 0.0)
+        self.completed = {}
+        self.accepted = self.stable.parts
+        self.promoted = set()
+        self.pins = {}
+        self.complete_at = 0.0
+        self.aborted_at = -math.inf
         self.completed_revision = None
         self.attempt_at = 0.0
         self.upgraded_at = 0.0
@@ -66,6 +88,10 @@ class App:
     def rollout(self):
         return self._server.informers.of(STAGED_ROLLOUTS).get(self.rollout_key)
 
+    @property
+    def workload(self):
+        return self._server.informers.of(self.resource).get(self.key)
+
     def has(self, trait):
         return trait in self.spec.traits
 
@@ -85,8 +111,8 @@ class App:
             and pod.status.phase not in {"Failed", "Succeeded"}
         }
 
-    def desired_versions(self):
-        """Return the versions that satisfy the owner's last release.
+    def desired_versions(self, node=None):
+        """Return the versions that satisfy the owner's last release, with the overrides of `node`.
 
         A cluster cannot notice a push to a registry, so any build of the tag counts. Without a policy,
         the same applies to pushed images, ConfigMaps and Secrets, because their changes restart no pod.
@@ -96,9 +122,10 @@ class App:
         if self.policy is None:
             ran = (run.version for run in self.runs)
             return {each for each in ran if each.image in images and each.env == latest.version.env}
+        version = latest.version_on(node) if node else latest.version
         if self.has("pushed"):
-            return {latest.version}
-        return {latest.version._replace(image=each) for each in self._registry.builds_of(latest.image_name)}
+            return {version}
+        return {version._replace(image=each) for each in self._registry.builds_of(latest.image_name)}
 
     def new_part(self, field, label, behavior):
         """Return a new part. It crashes if the cluster would have no means to handle its behavior."""
@@ -118,14 +145,9 @@ class App:
         return f"{self.name}:{tag}" if self.has("pushed") else f"registry.example/{self.name}:{tag}"
 
     async def install(self):
-        release = manifests.Release(
-            version=self.stable,
-            image_name=self.image_name("latest"),
-            config_name=self.name,
-            secret_name=self.name,
-        )
+        release = self.stable
         self.releases.append(release)
-        await self._publish(release)
+        await self.publish()
         if self.has("volume"):
             await self._create_volume()
         if self.policy:
@@ -140,29 +162,57 @@ class App:
     async def upgrade(self, release):
         """Apply a release in Helm's order: the settings, the workload, and then the deletions."""
         old = self.release
-        self.releases.append(release)
-        self.attempt_at = now()
-        self.upgraded_at = now()
-        if release != replace(old, version=old.version._replace(image=release.version.image)):
-            self.revised_at = now()
-        self.released_at = dict.fromkeys(release.version, now()) | self.released_at
-        await self._publish(release)
+        self._record(release)
+        await self.publish()
         template = {"spec": manifests.pod_spec(self.spec, release)}
         await self._server.apply(self.resource, self.key, spec={"template": template})
         if old.config_name != release.config_name:
-            await self._server.client.delete(core.CONFIG_MAPS, Key("default", old.config_name))
+            await self._delete(core.CONFIG_MAPS, old.config_name)
         if old.secret_name != release.secret_name:
-            await self._server.client.delete(core.SECRETS, Key("default", old.secret_name))
+            await self._delete(core.SECRETS, old.secret_name)
 
-    async def _publish(self, release):
+    async def restore_template(self, release, template):
+        """Return to a release by changing nothing but the pod template."""
+        self._record(release)
+        self.revised_at = now()
+        patch = [{"op": "replace", "path": "/spec/template", "value": msgspec.to_builtins(template)}]
+        await self._server.client.patch(self.resource, self.key, patch, kind="application/json-patch+json")
+
+    def _record(self, release):
+        old = self.release
+        self.releases.append(release)
+        self.upgraded_at = now()
+        # A new override is no reason to try the other parts again.
+        if release != replace(old, overrides=release.overrides) or release.parts <= self.released_at.keys():
+            self.attempt_at = now()
+        if release != replace(old, version=old.version._replace(image=release.version.image)):
+            self.revised_at = now()
+        self.released_at = dict.fromkeys(release.parts, now()) | self.released_at
+
+    async def publish(self):
+        """Make the tag, the ConfigMap and the Secrets match the last release."""
+        release = self.release
         version = release.version
         apply = self._server.apply
         if version.image.behavior.effect is not Effect.MISSING:
             await self._push(release.image_name, version.image)
         config = {"config": version.config.content}
         await apply(core.CONFIG_MAPS, Key("default", release.config_name), data=config)
-        secret = {"secret": base64.b64encode(version.secret.content.encode()).decode()}
+        secret = {"secret": _encoded(version.secret), "local": _encoded(version.local)}
         await apply(core.SECRETS, Key("default", release.secret_name), data=secret)
+        for scope, part in release.overrides.items():
+            kind = "site" if scope.startswith("site") else "node"
+            annotations = {"edgekube.io/overrides": release.secret_name, f"edgekube.io/for-{kind}": scope}
+            key = Key("default", f"{self.name}-{scope}")
+            await apply(
+                core.SECRETS, key, metadata={"annotations": annotations}, data={"local": _encoded(part)}
+            )
+        for scope in {scope for each in self.releases for scope in each.overrides} - release.overrides.keys():
+            await self._delete(core.SECRETS, f"{self.name}-{scope}")
+
+    async def _delete(self, resource, name):
+        with suppress(NotFound):
+            await self._server.client.delete(resource, Key("default", name))
 
     async def _push(self, name, image):
         if self.has("pushed"):

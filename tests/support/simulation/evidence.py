@@ -1,8 +1,10 @@
 """Derives the facts that several invariants need from the records of the fake machines."""
 
 from tests.support.simulation.determinism import now
+from tests.support.simulation.versions import Effect
 
-OUTAGES = ("power", "link", "server-link", "server", "agent")
+LASTING_OUTAGES = ("power", "link", "server-link", "server", "agent")
+OUTAGES = (*LASTING_OUTAGES, "flap")
 """The injected faults that separate a node from the server."""
 RECONNECT_SECONDS = 70
 """The time that a node gets to be in sync again. The hub holds back a node that reconnects often."""
@@ -37,7 +39,7 @@ def switches(world, app, part):
     """Return the runs with which the current attempt has brought a part to further nodes.
 
     A node does not count if its app was down anyway, if the server may have released it in an earlier
-    attempt, or if an injected outage may have moved its pod to another node.
+    attempt, if an injected outage may have moved its pod to another node, or if it tests a later override.
     """
     found = []
     for run in first_runs(app, part):
@@ -45,13 +47,16 @@ def switches(world, app, part):
         was_down = run.previous is not None and run.previous.culprit is not None
         is_leftover = run.started_at < app.attempt_at or _may_be_leftover(world, app, run, part)
         has_moved = app.has("evictable") and node.last_fault(*OUTAGES) > run.started_at
-        if not (was_down or is_leftover or has_moved):
+        tests_override = app.released_at.get(run.version.local, 0) > max(
+            app.attempt_at, app.released_at.get(part, 0)
+        )
+        if not (was_down or is_leftover or has_moved or tests_override):
             found.append(run)
     return found
 
 
 def _may_be_leftover(world, app, run, part):
-    if app.released_at.get(part) == app.attempt_at:
+    if app.released_at.get(part, 0) >= app.attempt_at:
         return False
     was_delayed = world.nodes[run.node].last_fault(*OUTAGES) > app.attempt_at
     return was_delayed or run.started_at < app.attempt_at + REACTION_SECONDS
@@ -68,12 +73,32 @@ def harmed_nodes(app, part):
 
 
 def has_bad_release(world):
-    return any(not each.version.is_good for app in world.apps.values() for each in app.releases)
+    return any(not each.is_good for app in world.apps.values() for each in app.releases)
+
+
+def is_release_good(app):
+    return app.release.is_good and all(version.is_good for version in app.desired_versions())
 
 
 def has_evicted(world):
     """Return whether a disk was full. As in Kubernetes, evicted pods may return only after 15 minutes."""
     return any(node.last_fault("full-disk") > 0 for node in world.nodes.values())
+
+
+def has_failed_since(world, app, since):
+    """Return whether anything may have happened to an app's pods that justifies a rollback."""
+    if any(each.version.image.behavior.effect is Effect.MISSING for each in app.releases):
+        return True
+    for run in app.runs:
+        node = world.nodes[run.node]
+        is_evicted = (
+            run.was_stopped and since < run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
+        )
+        # A crashed container remains a failure until the next one starts, and an outage delays its report.
+        replaced_at = next((each.started_at for each in app.runs if each.previous is run), now())
+        if is_evicted or (run.culprit and max(run.ended_at, replaced_at, calm_since(node)) > since):
+            return True
+    return False
 
 
 def ongoing_failure(app, node):
@@ -103,7 +128,7 @@ def is_up_to_date(world, app):
         return False
     if app.spec.kind == "DaemonSet" and len({run.node for run in running}) < len(running):
         return False
-    return {run.version for run in running} <= app.desired_versions()
+    return all(run.version in app.desired_versions(run.node) for run in running)
 
 
 def is_reported(world, app):

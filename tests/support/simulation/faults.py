@@ -11,6 +11,7 @@ from tests.support.simulation.scenario import StepKinds, require
 FAULTS = StepKinds()
 WRITE_BACK_SECONDS = 10
 """A power cut loses the unsynced writes of this period."""
+LONG_SECONDS = 420
 CLOCK_OFFSETS = (-3 * 365 * 86400, -3600, -90, 90, 3600, 30 * 86400)
 
 
@@ -78,6 +79,23 @@ async def agent_restart(world, step):
 async def node_link(world, step):
     with on_nodes(world, [step.node], "link"):
         await asyncio.sleep(step.seconds)
+
+
+@FAULTS.add(weight=2)
+async def long_absence(world, step):
+    """Switch a node off for longer than a whole rollout takes."""
+    await _cut_power(world, step.node, LONG_SECONDS + step.seconds)
+
+
+@FAULTS.add(weight=2)
+async def flapping_link(world, step):
+    """Interrupt a connection briefly and regularly, as a mobile network or a NAT router can."""
+    # The hub treats the node as offline with the short period, but not with the long one.
+    period = 25 if step.seconds < 60 else 110
+    for _ in range(7):
+        with on_nodes(world, [step.node], "flap"):
+            await asyncio.sleep(3)
+        await asyncio.sleep(period - 3)
 
 
 @FAULTS.add(weight=4)

@@ -31,7 +31,8 @@ EFFECTS = (
     # The weight, the effect, and the possible delays as multiples of the soak.
     (7, Effect.GOOD, (0,)),
     (3, Effect.CRASH, (0,)),
-    (5, Effect.CRASH, (0.5, 0.8, 1.2, 1.4, 1.6, 2.5, 5)),
+    (5, Effect.CRASH, (0.5, 0.8, 1.2, 1.4, 1.6, 2.5)),
+    (2, Effect.CRASH, (3.5, 5)),  # The rollout is usually complete by then.
     (1, Effect.CRASH_REPEATEDLY, (0.5,)),
     (2, Effect.UNREADY, (0, 0, 0.6, 1.3)),
     (2, Effect.DISCONNECT, (0, 0, 0, 0.8)),
@@ -83,7 +84,7 @@ def _policy(random, nodes):
     return Policy(
         waves=waves,
         canary=random.choice(nodes) if waves[0] == 1 and random.random() < 0.2 else "",
-        soak=random.choice((30, 30, 30, 50, 50, 50, 120)),
+        soak=random.choice((30, 30, 30, 50, 50, 50, 120, 120)),
         max_failures=random.choice((0, 0, 0, 1)),
         ready_timeout=random.choice((40, 90, 300)),
         min_ready=random.choice((5, 10)),
@@ -92,7 +93,8 @@ def _policy(random, nodes):
 
 def _steps(random, apps, nodes):
     releases = _choose(random, {name: kind for name, kind in ACTIONS.items() if kind.is_release}, 2)
-    others = _choose(random, {name: kind for name, kind in ACTIONS.items() if not kind.is_release}, 2)
+    possible = {name: kind for name, kind in ACTIONS.items() if all(map(kind.applies_to, apps))}
+    others = _choose(random, {name: kind for name, kind in possible.items() if not kind.is_release}, 2)
     others += _choose(random, FAULTS, 3)
     first_release = random.choice((0, 0, 1, 2))
     at = 0

@@ -15,6 +15,7 @@ from edgekube.lib.clock import parse_time
 from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
 from tests.support.simulation.evidence import OUTAGES, REACTION_SECONDS, calm_since
+from tests.support.simulation.manifests import site_of
 from tests.support.simulation.nodes import DAMAGED, received_version
 from tests.support.simulation.versions import DISCONNECTING, Effect
 
@@ -57,11 +58,23 @@ def secret_reaches_only_allowed_nodes(world, app):
         since = _forbidden_since(app, node)
         for secret in node.link.cache.secrets if since < now() else ():
             part = app.parts.get(base64.b64decode(secret.data.get("secret", "")).decode())
-            # The pods that are already on the node may receive new contents of their own Secret.
+            # Without a policy, the pods that are already on the node receive new contents of their Secret.
             names = {each.secret_name for each in app.releases if each.version.secret == part}
             first = next((each.version.secret for each in app.releases if each.secret_name in names), None)
+            if app.policy and part:
+                first = part
             if first and app.released_at[first] > since:
                 yield f"{node.name} has received {part}, although it may not get new pods."
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def override_reaches_only_its_nodes(world, app):
+    scopes = {part: scope for each in app.releases for scope, part in each.overrides.items()}
+    for node in world.nodes.values() if scopes else ():
+        for secret in node.link.cache.secrets:
+            part = app.parts.get(base64.b64decode(secret.data.get("local", "")).decode())
+            if part in scopes and scopes[part] not in {node.name, site_of(node.name)}:
+                yield f"{node.name} has received {part}, which is meant for {scopes[part]}."
 
 
 @invariant(When.CONTAINER_STARTED)
@@ -121,14 +134,14 @@ def good_update_raises_no_problem(world, app):
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
-def kubectl_reports_success_after_the_soak(world, app):
-    workload = world.server.informers.of(app.resource).get(app.key)
+def kubectl_reports_success_after_the_soak(_world, app):
+    workload = app.workload
     if app.spec.kind != "Deployment" or workload is None or not app.stable.is_good:
         return
     status = workload.status
     counts = {app.replicas, status.replicas, status.updated_replicas, status.available_replicas}
     if status.observed_generation == workload.metadata.generation and len(counts) == 1:
-        for part in set(app.release.version) - app.accepted:
+        for part in app.release.parts - app.accepted - app.promoted:
             is_tested = evidence.soaked_nodes(app, part) or evidence.harmed_nodes(app, part)
             if not is_tested and any(part in run.version for run in app.working()):
                 yield f"`kubectl rollout status` would report success, but no node has soaked {part}."
@@ -141,13 +154,17 @@ def complete_needs_a_success_in_each_wave(world, app, part):
         node
         for node in world.hosts(app)
         if app.bound_pods(node.name)
+        and (part not in app.release.overrides.values() or part in app.release.version_on(node.name))
         and node.last_fault("restricted", "full-disk") < 0
         and any(run.node == node.name and run.started_at < app.released_at[part] for run in app.runs)
     ]
     sizes = app.policy.wave_sizes(len(world.nodes))
     waves = sum(sum(sizes[:index]) < len(members) for index in range(len(sizes)))
+    if part in app.release.overrides.values():
+        # The rollout may affect further nodes, which then fill the waves.
+        waves = min(waves, 1) if app.release.parts - app.stable.parts == {part} else 0
     tested = evidence.soaked_nodes(app, part) | evidence.harmed_nodes(app, part)
-    if app.stable.is_good and len(tested) < waves:
+    if app.stable.is_good and part not in app.promoted and len(tested) < waves:
         yield f"The rollout is Complete, but only {sorted(tested)} tested {part} for its {waves} waves."
 
 
@@ -172,7 +189,7 @@ def complete_respects_the_failure_budget(world, app, part):
 def harm_stays_within_the_budget(world, app):
     at_once = app.spec.at_once
     if app.spec.strategy == "recreate":
-        at_once = max(app.policy.wave_sizes(len(world.nodes)))
+        at_once = len(world.nodes) if app.promoted else max(app.policy.wave_sizes(len(world.nodes)))
     limit = app.policy.max_failures + at_once
     for part in dict.fromkeys(run.culprit for run in app.runs if run.culprit):
         # A version that fails after its trial can reach its whole wave.
@@ -189,7 +206,10 @@ def harm_stays_within_the_budget(world, app):
 @invariant(When.CONTAINER_STARTED, needs_policy=True)
 def wave_waits_for_the_soak(world, app, run):
     sizes = app.policy.wave_sizes(len(world.nodes))
-    for part in set(run.version) - app.accepted if app.stable.is_good else ():
+    for part in set(run.version) - app.accepted - app.promoted if app.stable.is_good else ():
+        if part == run.version.local and part != app.release.version.local:
+            # An override does not concern the nodes of the earlier waves.
+            continue
         reached = [each.node for each in evidence.switches(world, app, part)]
         soaked = evidence.soaked_nodes(app, part)
         # Another node may take the place of a failure that the policy tolerates.
@@ -220,6 +240,55 @@ def late_failure_stops_further_waves(world, app, run):
             yield f"{run.node} has switched to {part}, which had already died on {dead}."
 
 
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def failing_version_is_not_caught_up_with(world, app, run):
+    if (
+        run.previous is None
+        or run.previous.culprit
+        or app.moved_at > run.previous.started_at
+        or app.has("evictable")
+    ):
+        return
+    for part in set(run.version) & app.accepted if run.version == app.stable.version_on(run.node) else ():
+        if run not in evidence.first_runs(app, part):
+            continue
+        dead = [
+            node.name
+            for node in world.hosts(app)
+            if (failure := evidence.ongoing_failure(app, node.name))
+            and failure.culprit == part
+            and app.bound_pods(node.name)
+            and max(failure.failed_at, calm_since(node), app.attempt_at) < run.started_at - UNDO_SECONDS
+        ]
+        if len(dead) > app.policy.max_failures:
+            yield f"{run.node} has left a working version for {part}, which is failing on {dead}."
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def untested_version_does_not_stay_stable(world, app):
+    """A release for an app without pods has no waves, but it must still be rolled back if it fails."""
+    for part in app.stable.parts & app.release.parts:
+        is_refuted = (
+            len(evidence.harmed_nodes(app, part)) > app.policy.max_failures
+            and not (part.behavior.nodes or part.behavior.after)
+            and app.replicas
+            and app.rollout.status.phase == "Complete"
+            and evidence.is_fleet_calm(world, app)
+        )
+        limit = UNDO_SECONDS + (0 if part.behavior.effect is Effect.CRASH else app.policy.ready_timeout)
+        if world.duration(("untested", part, app.attempt_at), is_refuted) > limit:
+            yield f"{part} ({part.behavior}) has never worked, but its rollout is still Complete."
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def pinned_node_keeps_its_revision(world, app, run):
+    if run.node in app.pins and evidence.replaced_working_pod(run):
+        pinned_at, release = app.pins[run.node]
+        known_at = max(pinned_at, calm_since(world.nodes[run.node]), app.moved_at) + REACTION_SECONDS
+        if known_at < run.started_at and run.version != release.version_on(run.node):
+            yield f"{run.node} is pinned to {release.version}, but has switched to {run.version}."
+
+
 @invariant(When.PERIODICALLY, needs_policy=True)
 def failure_is_undone(world, app):
     for node in world.hosts(app) if app.stable.is_good else ():
@@ -230,10 +299,7 @@ def failure_is_undone(world, app):
         limit = UNDO_SECONDS
         if behavior.effect is not Effect.CRASH:
             limit += max(app.policy.ready_timeout, 4 * behavior.after)
-        elif run.seconds_worked(now()) < app.policy.min_ready:
-            # A trial allows three restarts, whose delays add up to 70 seconds.
-            limit += 2 * REACTION_SECONDS
-        if now() - max(run.failed_at, calm_since(node), app.attempt_at) > limit:
+        if now() - max(run.failed_at, calm_since(node), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 
@@ -267,10 +333,13 @@ def rollback_needs_no_download(world, app):
         runs = [run for run in app.runs if run.node == node.name]
         if not runs or not runs[-1].is_running or runs[-1].version.image in app.accepted:
             continue
-        has_stayed = any(run.version == app.stable and run.ended_at > app.moved_at + 5 for run in runs)
-        is_missing = has_stayed and app.stable.image.image_id not in node.machine.images
+        has_stayed = any(
+            run.version == app.stable.version_on(node.name) and run.ended_at > app.moved_at + 5
+            for run in runs
+        )
+        is_missing = has_stayed and app.stable.version.image.image_id not in node.machine.images
         if world.duration(("collected", app.name, node.name), is_missing) > REACTION_SECONDS:
-            yield f"{node.name} has deleted {app.stable.image}, which a rollback would need."
+            yield f"{node.name} has deleted {app.stable.version.image}, which a rollback would need."
 
 
 @invariant(When.CONTAINER_STARTED, needs_policy=True)
@@ -284,7 +353,7 @@ def switch_respects_window_and_pause(world, app, run):
     if max(calm_since(node), node.last_fault("clock"), app.moved_at) > decided_at:
         return
     closed_at, opens_at = app.window_closed
-    if closed_at < decided_at and run.started_at < opens_at:
+    if closed_at < decided_at and run.started_at < opens_at and not set(run.version) <= app.promoted:
         yield f"{run.node} has switched to {run.version} outside the maintenance window."
     if app.paused_at < decided_at:
         yield f"{run.node} has switched to {run.version} although the rollout is paused."
@@ -314,7 +383,7 @@ def restart_keeps_the_version(_world, app, run):
         return
     # A StatefulSet's pod is updated in place. The invariants of the waves check when that happens.
     is_update = earlier[-1].was_stopped or earlier[-1].culprit
-    is_released = any(each.version == run.version for each in app.releases)
+    is_released = any(each.version_on(run.node) == run.version for each in app.releases)
     if not (app.spec.kind == "StatefulSet" and (is_update or is_released)):
         yield f"A pod on {run.node} ran {earlier[-1].version}, and has restarted with {run.version}."
 
@@ -327,7 +396,7 @@ def settings_are_intact(_world, _app, run):
 
 @invariant(When.PERIODICALLY, needs_policy=True)
 def mounted_settings_do_not_change(world, app):
-    if app.has("files") and now() - app.attempt_at < REACTION_SECONDS:
+    if app.has("files") and now() - max(app.attempt_at, app.upgraded_at) < REACTION_SECONDS:
         for run in app.working():
             found = received_version(app, world.nodes[run.node].containers_of[run])
             if found != run.version:
@@ -377,26 +446,60 @@ def download_comes_before_the_stop(world, app):
 def unchanged_app_keeps_running(_world, app):
     if app.attempt_at == 0 and not app.has("evictable"):
         for run in app.runs:
-            if run.was_stopped:
-                yield f"{run.node} has stopped a pod of an app that the owner has not changed."
+            if run.was_stopped and len({each.version_on(run.node) for each in app.releases}) == 1:
+                yield f"{run.node} has stopped a pod, although the owner has changed nothing for it."
+
+
+@invariant(When.CONTAINER_STARTED, needs_policy=True)
+def override_restarts_no_other_node(world, app, run):
+    old = run.previous
+    if not (old and old.was_stopped and app.attempt_at + REACTION_SECONDS < old.started_at < app.upgraded_at):
+        return
+    is_unchanged = old.version == app.release.version_on(run.node) and old.ended_at > app.upgraded_at
+    # A node abandons a trial during an outage.
+    is_calm = calm_since(world.nodes[run.node]) < old.started_at
+    may_roll_back = app.is_aborted or evidence.has_failed_since(world, app, app.complete_at)
+    if is_unchanged and is_calm and not may_roll_back:
+        yield f"{run.node} has stopped {old.version} because of an override for another node."
 
 
 # Everything resumes.
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
-def outage_does_not_fail_a_good_version(world, app):
-    is_excused = app.was_held or evidence.has_bad_release(world) or evidence.has_evicted(world)
-    if not is_excused and app.rollout and app.rollout.status.phase == "RolledBack":
-        yield app.rollout.status.message
+def rollback_has_a_cause(world, app):
+    """Neither an outage nor the result of an earlier rollout fails a version."""
+    if app.rollout and app.rollout.status.phase == "RolledBack":
+        is_restored = any(node.last_fault("restore") > 0 for node in world.nodes.values())
+        since = 0 if is_restored else app.complete_at
+        if app.aborted_at < since and not evidence.has_failed_since(world, app, since):
+            yield app.rollout.status.message
+
+
+@invariant(When.PERIODICALLY, needs_policy=True)
+def rollout_advances_or_is_reported(world, app):
+    delays = (*evidence.LASTING_OUTAGES, "metered", "registry", "clock")
+    problems = [each for each in world.server.problems() if each.reason.startswith("Rollout")]
+    is_reported = world.duration(("blocked", app.name), problems) > REACTION_SECONDS
+    is_waiting = (
+        app.rollout
+        and app.rollout.status.phase in {"Progressing", "Blocked"}
+        and app.window_closed[1] < now()
+        and all(node.last_fault(*delays) < now() for node in world.hosts(app))
+        and not is_reported
+        and len(app.working()) == evidence.desired_count(world, app)
+    )
+    limit = app.policy.soak + evidence.RECONNECT_SECONDS + REPORT_SECONDS
+    if world.duration(("idle", app.name, len(app.runs), app.attempt_at, app.revised_at), is_waiting) > limit:
+        yield f"No pod has started for {limit} s, but no problem says so: {app.rollout.status.message}"
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
 def fix_reaches_an_app_that_is_down(world, app):
     is_waiting = (
         not app.working()
-        and app.release.version.is_good
-        and all(version.is_good for version in app.desired_versions())
+        and app.replicas
+        and evidence.is_release_good(app)
         and not (app.is_aborted or app.paused_at < now())
         and evidence.is_fleet_calm(world, app)
         and not evidence.has_evicted(world)

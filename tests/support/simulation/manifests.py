@@ -1,11 +1,17 @@
 """Builds the API objects that the owner of an app applies."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from tests.support.simulation.versions import Version
+from tests.support.simulation.versions import Effect, Part, Version
 
 HOSTNAME = "kubernetes.io/hostname"
+ZONE = "topology.kubernetes.io/zone"
 EVICTION_SECONDS = 60
+
+
+def site_of(node):
+    """Return the name of a node's site. Each site has two nodes."""
+    return f"site{int(node[1:]) // 2}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,6 +22,20 @@ class Release:
     image_name: str
     config_name: str
     secret_name: str
+    overrides: dict[str, Part] = field(default_factory=dict)
+    """The replacements of `version.local`, by the name of a site or a node."""
+
+    @property
+    def parts(self):
+        return {*self.version, *self.overrides.values()}
+
+    @property
+    def is_good(self):
+        return all(part.behavior.effect is Effect.GOOD for part in self.parts)
+
+    def version_on(self, node):
+        local = self.overrides.get(node) or self.overrides.get(site_of(node)) or self.version.local
+        return self.version._replace(local=local)
 
 
 def policy_spec(policy):
@@ -89,8 +109,9 @@ def _container(app, release, volumes):
     }
     if "files" not in app.traits:
         container["envFrom"] = [{"configMapRef": {"name": release.config_name}}]
-        source = {"secretKeyRef": {"name": release.secret_name, "key": "secret"}}
-        container["env"].append({"name": "secret", "valueFrom": source})
+        for key in ("secret", "local"):
+            source = {"secretKeyRef": {"name": release.secret_name, "key": key}}
+            container["env"].append({"name": key, "valueFrom": source})
     if "probe" in app.traits:
         container["readinessProbe"] = {"exec": {"command": ["probe"]}, "failureThreshold": 1}
     if "host-port" in app.traits:

@@ -23,9 +23,9 @@ def received_version(app, container):
     """Return the version that a container finds in its image, its environment and its mounts."""
     values = {**container.spec.env, "image": container.info.image_id}
     for mount in container.spec.mounts:
-        name = mount.target.lstrip("/")
-        if name in Version._fields and (file := Path(mount.source, name)).exists():
-            values[name] = file.read_text()
+        if mount.target in {"/config", "/secret"}:
+            files = (Path(mount.source, name) for name in Version._fields)
+            values |= {file.name: file.read_text() for file in files if file.exists()}
     return Version(*(app.parts.get(values.get(name), DAMAGED) for name in Version._fields))
 
 
@@ -71,7 +71,7 @@ class Node(Board):
     @property
     def has_network(self):
         is_disconnected = (self.faults["app"] or self.faults["app-until-reboot"]) and not self.is_immune
-        return not (self.faults["power"] or self.faults["link"] or is_disconnected)
+        return not (self.faults["power"] or self.faults["link"] or self.faults["flap"] or is_disconnected)
 
     @property
     def is_reachable(self):

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from dataclasses import replace
 
 from tests.support.simulation.determinism import now
 from tests.support.simulation.invariants import INVARIANTS, When
@@ -69,19 +70,28 @@ class Oracle(logging.Handler):
         if self._is_verbose:
             states = (f"{node.name}={node.state}({node.reason})" for node in status.nodes)
             self._record_claim(f"nodes of {app.name}", " ".join(states))
-        if status.phase != "Complete" or status.revision == app.completed_revision:
+        if status.phase != "Complete":
+            # A revision that became stable while the app had no pods can still be rolled back.
+            if status.stable_revision in app.completed:
+                app.completed_revision = status.stable_revision
+                app.stable, _ = app.completed[status.stable_revision]
+            return
+        app.complete_at = now()
+        if status.revision == app.completed_revision:
             return
         # Directly after a release, the status still describes the previous one.
         if now() - app.upgraded_at < 5:
             return
         app.completed_revision = status.revision
-        desired = app.desired_versions()
-        ran = (run.version for run in reversed(app.runs) if run.version in desired)
-        version = next(ran, app.release.version)
-        for part in set(version) - app.accepted:
+        ran = (run.version for run in reversed(app.runs) if run.version in app.desired_versions(run.node))
+        image = next(ran, app.release.version).image
+        release = replace(app.release, version=app.release.version._replace(image=image))
+        for part in release.parts - app.accepted:
             self._call(When.ROLLOUT_COMPLETED, app, part)
-        app.accepted.update(version)
-        app.stable = version
+        app.accepted.update(release.parts)
+        app.stable = release
+        app.completed.pop(status.revision, None)
+        app.completed[status.revision] = (release, app.workload.spec.template)
 
     def _record_claim(self, subject, text):
         if self._claims.get(subject) != text:

@@ -147,9 +147,6 @@ async def _release_good_versions(world, oracle):
     # A whole rollout doubles the cost of a run, and the steps often cover one that follows a clean rollback.
     if world.scenario.seed % 4 and all(_is_rolled_back(world, app) and app.stable.is_good for app in apps):
         return
-    # A node under disk pressure rejects pods, which would fail the rollout.
-    freed_at = max(node.last_fault("full-disk") for node in world.nodes.values())
-    await asyncio.sleep(max(0, freed_at + evidence.DISK_PRESSURE_SECONDS - now()))
     for app in apps:
         await _repair(world, app)
     for node in world.nodes.values():
@@ -164,8 +161,8 @@ async def _release_good_versions(world, oracle):
 
 async def _repair(world, app):
     lacks_nodes = _lacks_nodes(world, app)
-    if lacks_nodes:
-        await set_replicas(world, app, len(world.hosts(app)))
+    if lacks_nodes or not app.replicas:
+        await set_replicas(world, app, min(app.spec.replicas, len(world.hosts(app))))
     if app.policy and not app.working():
         # An outage is usually noticed during business hours.
         await set_window(world, app, minutes=3)
@@ -173,12 +170,15 @@ async def _repair(world, app):
         if app.policy and app.policy.canary and world.nodes[app.policy.canary].is_removed:
             spec = manifests.policy_spec(replace(app.policy, canary=""))
             await client.patch(ROLLOUT_POLICIES, app.key, {"spec": spec})
-        if _is_done(world, app) and all(version.is_good for version in app.desired_versions()):
+        if _is_done(world, app) and evidence.is_release_good(app):
+            await app.publish()
             return
         pods = world.server.pods(app.name)
         app.is_aborted = False
         await app.upgrade(
-            replace(app.release, version=app.good_version("F"), image_name=app.image_name("final"))
+            replace(
+                app.release, version=app.good_version("F"), image_name=app.image_name("final"), overrides={}
+            )
         )
         if (app.policy is None or lacks_nodes) and app.spec.kind == "StatefulSet":
             # As in Kubernetes, a StatefulSet waits for its broken pods until the owner deletes them.

@@ -84,6 +84,8 @@ class StepKind:
     weight: int
     is_release: bool
     """Whether the step creates a new version of an app."""
+    applies_to: Callable
+    """Returns whether the step makes sense for an `AppSpec`."""
 
 
 class NotApplicable(Exception):
@@ -93,11 +95,13 @@ class NotApplicable(Exception):
 class StepKinds(dict[str, StepKind]):
     """The kinds of steps, by name."""
 
-    def add(self, *, weight, is_release=False):
+    def add(self, *, weight, is_release=False, applies_to=lambda _app: True):
         """Return a decorator that registers an async function, which receives the world and the step."""
 
         def register(perform):
-            self[perform.__name__] = StepKind(perform=perform, weight=weight, is_release=is_release)
+            self[perform.__name__] = StepKind(
+                perform=perform, weight=weight, is_release=is_release, applies_to=applies_to
+            )
             return perform
 
         return register

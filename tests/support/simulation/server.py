@@ -110,7 +110,8 @@ class Server(Cluster):
         try:
             await self.client.patch(resource, key, fields)
         except NotFound:
-            await self.create(resource, key.name, metadata={"namespace": key.namespace}, **fields)
+            metadata = {"namespace": key.namespace, **fields.pop("metadata", {})}
+            await self.create(resource, key.name, metadata=metadata, **fields)
 
     def problems(self):
         """Return the problems that keep `edgekube status` from reporting that everything is all right."""

@@ -65,6 +65,8 @@ class Version(NamedTuple):
     env: Part
     config: Part
     secret: Part
+    local: Part
+    """A second key of the Secret, which the owner may override for a site or a node."""
 
     @property
     def is_good(self):

@@ -13,6 +13,7 @@ from tests.support.simulation.apps import App
 from tests.support.simulation.determinism import now
 from tests.support.simulation.disks import PageCache
 from tests.support.simulation.images import Registry
+from tests.support.simulation.manifests import ZONE, site_of
 from tests.support.simulation.nodes import Node
 from tests.support.simulation.server import LossyBroker, Server
 
@@ -42,6 +43,10 @@ class World:
         )
         nodes = await asyncio.gather(*(self.server.add_board(name, new_node) for name in self.scenario.nodes))
         self.nodes = {node.name: node for node in nodes}
+        for node in nodes:
+            await self.server.client.patch(
+                NODES, node.key, {"metadata": {"labels": {ZONE: site_of(node.name)}}}
+            )
         for app in self.apps.values():
             await app.install()
 
