@@ -51,13 +51,18 @@ def pods_of(make, owner, text):
     return pods
 
 
-def decide(make, owner, text, *, current="new"):
+def decide(make, owner, text, *, current="new", replaced=()):
     """Plan a StatefulSet with the described pods, and return the actions as text.
 
     `+N` creates pod N, `+N*` creates it at the old revision, and `-N` deletes it.
     """
     observed = ObservedStatefulSet(
-        owner=owner, pods=pods_of(make, owner, text), current_revision=current, update_revision="new", now=NOW
+        owner=owner,
+        pods=pods_of(make, owner, text),
+        current_revision=current,
+        update_revision="new",
+        now=NOW,
+        replaced=replaced,
     )
     result = plan(observed)
     created = [f"+{ordinal}{'*' if name == 'old' else ''}" for ordinal, name in result.create]

@@ -142,6 +142,7 @@ class StatefulSetReconciler:
             held=directions.held,
             outcome=outcome_of(directions.rollout, owner),
             is_staged=directions.rollout is not None,
+            replaced=directions.rollout.status.replacements if directions.rollout else (),
         )
 
     async def _create(

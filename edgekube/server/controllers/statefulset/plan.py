@@ -54,6 +54,8 @@ class ObservedStatefulSet:
     outcome: Outcome = NO_ROLLOUT
     is_staged: bool = False
     """Whether a staged rollout replaces the pods instead of the rolling update."""
+    replaced: Collection[str] = ()
+    """The names of the pods that a staged rollout is replacing."""
 
 
 @dataclass(slots=True)
@@ -137,7 +139,8 @@ def _create_next(
     """Plan the next step for a StatefulSet's first missing or unhealthy pod, in order of ordinals.
 
     A missing pod is added to `planned` for creation. A terminated pod is added for deletion, so that it can
-    be recreated. For any other unhealthy pod, nothing is added and the StatefulSet waits.
+    be recreated. For any other unhealthy pod, the StatefulSet waits. Only the pods that a staged rollout has
+    deleted do not wait for a pod of an older revision, because its repair may be in a later wave.
 
     Returns:
         True if all pods are healthy.
@@ -150,8 +153,20 @@ def _create_next(
             planned.delete.append(pod)
         elif is_healthy(observed, pod):
             continue
+        elif revision_of(pod) != observed.update_revision and not pod.metadata.deletion_timestamp:
+            _create_replaced(observed, planned, replicas=replicas, by_ordinal=by_ordinal)
         return False
     return True
+
+
+def _create_replaced(
+    observed: ObservedStatefulSet, planned: Plan, *, replicas: range, by_ordinal: Mapping[int, core_v1.Pod]
+) -> None:
+    """Add the pods that a staged rollout has deleted to `planned`, for creation."""
+    suffixes = {name.rpartition("-")[2] for name in observed.replaced}
+    for ordinal in sorted(int(suffix) for suffix in suffixes if suffix.isdecimal()):
+        if ordinal in replicas and ordinal not in by_ordinal:
+            planned.create.append((ordinal, _revision_for(observed, ordinal - replicas.start)))
 
 
 def _create_all(

@@ -60,6 +60,11 @@ def test_stateful_set_controller_chooses_the_expected_pods_to_create_and_delete(
     assert decide(make, stateful(make, **spec), pods, current="old") == expected
 
 
+@pytest.mark.parametrize(("pods", "expected"), [("0:u'", "+2"), ("0:u", ""), ("0:t'", ""), ("0:u' 2:r", "")])
+def test_pod_that_a_rollout_has_deleted_does_not_wait_for_a_broken_old_pod(make, pods, expected):
+    assert decide(make, stateful(make), pods, replaced={"db-2", "db-3"}) == expected
+
+
 def test_stateful_set_waits_for_min_ready_seconds_before_creating_the_next_pod(make):
     owner = stateful(make, min_ready_seconds=30)
     pod = make.pod("db-0", owner=owner, ready=NOW - 10, labels={"app": "web", REVISION_LABEL: "new"})
