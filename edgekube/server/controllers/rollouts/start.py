@@ -54,6 +54,8 @@ def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> St
     known = {*workload.revisions, *(replica.revision for replica in replicas)}
     is_edit = not is_needless and old.attempt == rollout.spec.attempt
     keeps_images = is_edit and _has_images(workload, old.revision, images=old.images)
+    # The stored progress of the nodes can be a few seconds old.
+    updated = {replica.node for replica in replicas if replica.revision == old.revision}
     status = replace(
         status,
         repeats=old.repeats + (workload.revision in old.revisions and workload.revision != stable),
@@ -64,7 +66,7 @@ def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> St
         started_at=observed.timestamp,
         waves=(),
         nodes=tuple(
-            _after_edit(workload, node, old=old, keeps_images=keeps_images)
+            _after_edit(workload, node, old=old, is_updated=node.name in updated, keeps_images=keeps_images)
             if is_edit
             else _restarted(node, old)
             for node in old.nodes
@@ -95,11 +97,11 @@ def _has_images(workload: Workload, revision: str, *, images: tuple[str, ...]) -
 
 
 def _after_edit(
-    workload: Workload, node: NodeProgress, *, old: StagedRolloutStatus, keeps_images: bool
+    workload: Workload, node: NodeProgress, *, old: StagedRolloutStatus, is_updated: bool, keeps_images: bool
 ) -> NodeProgress:
     """Return a node's first entry in the rollout of a changed revision."""
     has_result = node.state == "Failed" or (
-        is_in_progress(old) and (node.revision == old.revision or node.carried_over)
+        is_in_progress(old) and (is_updated or node.revision == old.revision or node.carried_over)
     )
     if has_result and workload.is_same_on(node.name, old.revision, workload.revision):
         return replace(node, wave="", carried_over=True)

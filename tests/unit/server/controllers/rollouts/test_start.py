@@ -27,6 +27,11 @@ def test_edit_for_another_node_neither_downgrades_a_node_nor_shortens_its_soak(s
     assert actions(planned([pod("a"), pod("b", "older"), pod("c")], status, **ONLY_C_DIFFERS)) == expected
 
 
+def test_edit_for_another_node_keeps_an_update_that_the_status_does_not_show_yet():
+    status = stored("b", "Switching", revision="old")
+    assert actions(planned([pod("a"), pod("b", "older")], status, **ONLY_C_DIFFERS)) == {"b": "RELABEL"}
+
+
 @pytest.mark.parametrize(("node", "phase"), [("a", "RolledBack"), ("c", "Progressing")])
 def test_failure_is_retried_only_if_the_edit_changes_its_node(node, phase):
     status = stored(node, "Failed") | {"phase": "RolledBack"}
