@@ -269,7 +269,7 @@ def untested_version_does_not_stay_stable(world, app):
     """A release for an app without pods has no waves, but it must still be rolled back if it fails."""
     for part in app.stable.parts & app.release.parts:
         is_refuted = (
-            len(evidence.harmed_nodes(app, part)) > app.policy.max_failures
+            len({run.node for run in app.runs if run.culprit == part}) > app.policy.max_failures
             and not (part.behavior.nodes or part.behavior.after)
             and app.replicas
             and app.rollout.status.phase == "Complete"
@@ -456,10 +456,10 @@ def override_restarts_no_other_node(world, app, run):
     if not (old and old.was_stopped and app.attempt_at + REACTION_SECONDS < old.started_at < app.upgraded_at):
         return
     is_unchanged = old.version == app.release.version_on(run.node) and old.ended_at > app.upgraded_at
-    # A node abandons a trial during an outage.
-    is_calm = calm_since(world.nodes[run.node]) < old.started_at
+    # Every new revision cancels the unfinished trials, and an outage prolongs them.
+    trial_end = max(old.started_at, calm_since(world.nodes[run.node])) + app.policy.min_ready
     may_roll_back = app.is_aborted or evidence.has_failed_since(world, app, app.complete_at)
-    if is_unchanged and is_calm and not may_roll_back:
+    if is_unchanged and trial_end < app.upgraded_at + 1 and not may_roll_back:
         yield f"{run.node} has stopped {old.version} because of an override for another node."
 
 
@@ -479,8 +479,8 @@ def rollback_has_a_cause(world, app):
 @invariant(When.PERIODICALLY, needs_policy=True)
 def rollout_advances_or_is_reported(world, app):
     delays = (*evidence.LASTING_OUTAGES, "metered", "registry", "clock")
-    problems = [each for each in world.server.problems() if each.reason.startswith("Rollout")]
-    is_reported = world.duration(("blocked", app.name), problems) > REACTION_SECONDS
+    is_blocked = app.rollout and app.rollout.status.phase == "Blocked" and evidence.is_reported(world, app)
+    is_reported = world.duration(("blocked", app.name), is_blocked) > REACTION_SECONDS
     is_waiting = (
         app.rollout
         and app.rollout.status.phase in {"Progressing", "Blocked"}
