@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "22cb96633ce1846af2a5c7fce6a913c90d8e96f9"
+BASELINE = "2511cf6489bd7cd972dc11b15e3b47733bcd4303"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 

@@ -14,6 +14,9 @@ from edgekube.api.edge.node_conditions import AGENT_STOPPED, NODE_NOT_READY
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 
+SUSPENDED = "PodSuspended"
+"""The reason of the Ready condition of a pod that its own node has stopped, for example to move a volume."""
+
 
 def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
     """Return a node's Ready condition if it is False or Unknown, and None otherwise.
@@ -56,3 +59,8 @@ def status_on_node(status: core_v1.PodStatus, node: core_v1.Node | None) -> core
 def is_marked_not_ready(pod: core_v1.Pod) -> bool:
     """Return whether the server has marked the pod as not Ready because its node is not ready."""
     return any((each.type, each.reason) == ("Ready", NODE_NOT_READY) for each in pod.status.conditions)
+
+
+def is_suspended(pod: core_v1.Pod) -> bool:
+    """Return whether the pod is not Ready because its own node has stopped it."""
+    return any((each.type, each.reason) == ("Ready", SUSPENDED) for each in pod.status.conditions)

@@ -324,6 +324,7 @@ class ContainerCreator:
         worker_state.failures.pop(container.name, None)
         self._create_backoff.forget(container.name)
         worker_state.attempts[container.name] = step.attempt
+        worker_state.is_suspended = worker_state.shutdown_grace is not None
         if previous is not None:
             is_same = all(
                 previous.labels.get(label) == spec.labels.get(label)

@@ -253,6 +253,7 @@ class PodWorker:
         with the same `holder`, or when the agent restarts.
         """
         self.suspensions[holder] = grace
+        self.state.is_suspended |= self.running
         self.state.shutdown_grace = min(self.suspensions.values())
         self._terminating.set()
         self.wake()
@@ -266,6 +267,7 @@ class PodWorker:
         if self.suspensions.pop(holder, None) is None or self.suspensions:
             return
         state.shutdown_grace = None
+        state.is_suspended &= not self.running
         state.restarts.clear()
         if not (state.removed or state.termination or self.pod.metadata.deletion_timestamp):
             self._terminating.clear()

@@ -9,7 +9,7 @@ The functions in this module do no I/O.
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from edgekube.api.edge.pod_readiness import is_marked_not_ready
+from edgekube.api.edge.pod_readiness import is_marked_not_ready, is_suspended
 from edgekube.api.edge.pod_rollouts import COMMITTED
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
@@ -76,7 +76,8 @@ def observe_health(
         node = nodes.get(intended_node(pod))
         statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
         waiting = {each.state.waiting.reason for each in statuses if each.state and each.state.waiting}
-        boot_id = node.status.node_info.boot_id if node and node.status.node_info else ""
+        info = node.status.node_info if node and pod.spec.node_name else None
+        boot_id = info.boot_id if info else ""
         # A pod that already has a status was there before the server started, perhaps after a power cut.
         may_have_booted = before.boot_id not in {"", boot_id} if before else bool(statuses)
         current = PodHealth(
@@ -99,9 +100,9 @@ def observe_health(
 
 
 def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
-    """Return whether a pod's state is evidence about its revision. That of a drained pod is not."""
+    """Return whether a pod's state is evidence about its revision, and not about its node."""
     is_drained = node.spec.unschedulable and not pod.spec.node_name
-    return is_node_ready(node) and not (is_drained or is_marked_not_ready(pod))
+    return is_node_ready(node) and not (is_drained or is_marked_not_ready(pod) or is_suspended(pod))
 
 
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:

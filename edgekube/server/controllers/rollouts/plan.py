@@ -63,7 +63,7 @@ _NO_CAPACITY = Decision(
 _ORDERED = Decision(
     "Waiting",
     "OrderedReady",
-    "The pod cannot be recreated while another pod has no usable node, because the StatefulSet's "
+    "The pod cannot be recreated while an earlier pod has no online node, because the StatefulSet's "
     "podManagementPolicy is OrderedReady.",
 )
 
@@ -99,7 +99,11 @@ def plan(observed: ObservedRollout) -> Plan:
     finished = {wave.name for wave in status.waves if wave.phase == "Complete"}
     unfinished = (index for index, wave in enumerate(waves) if wave.name not in finished)
     current = len(waves) if status.phase == "Complete" else next(unfinished, len(waves) - 1)
-    assigned = assign_waves(waves, _candidates(members), current=current)
+    later = {wave.name for wave in waves[current + 1 :]}
+    early = {
+        name for name, member in members.items() if member.before.wave in later and _has_guest(member, status)
+    }
+    assigned = assign_waves(waves, _candidates(members, early=early), current=current)
     opened = {wave.name for wave in waves[: current + 1]}
     goals = {
         name: _goal(
@@ -114,7 +118,10 @@ def plan(observed: ObservedRollout) -> Plan:
     }
     usable = {name for name, member in members.items() if member.outage is None}
     busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
-    decisions = _decisions(observed, replicas, goals=goals, usable=usable, busy=busy)
+    guests = {
+        each.pod.metadata.uid for each in replicas if each.node in early and each.revision == status.revision
+    }
+    decisions = _decisions(observed, replicas, goals=goals, kept=guests, busy=busy)
     steps = [
         Step(decision.action, replica, goals[replica.node])
         for replica in replicas
@@ -302,14 +309,29 @@ def _waves(observed: ObservedRollout, status: StagedRolloutStatus) -> list[Wave]
     return [*observed.policy.waves, Wave(name=LAST_WAVE)]
 
 
-def _candidates(members: Mapping[str, Member]) -> list[Candidate]:
+def _has_guest(member: Member, status: StagedRolloutStatus) -> bool:
+    """Return whether a pod of the new revision may have moved to a node that has older pods of its own.
+
+    The guest must not be downgraded. But if its node joined the wave, the node's own pods would be updated,
+    and could move to further nodes in turn.
+    """
+    return (
+        is_in_progress(status)
+        and member.is_testing
+        and member.failure is None
+        and not any(replica.is_on_trial for replica in member.replicas)
+        and {replica.revision == status.revision for replica in member.replicas} == {True, False}
+    )
+
+
+def _candidates(members: Mapping[str, Member], *, early: Collection[str]) -> list[Candidate]:
     excused = budget.excused_nodes(members)
     return [
         Candidate(
             name=name,
             labels=member.node.metadata.labels,
             is_usable=member.outage is None,
-            has_started=member.has_started,
+            has_started=member.has_started and name not in early,
             wave=member.before.wave,
         )
         for name, member in members.items()
@@ -372,27 +394,30 @@ def _decisions(
     replicas: Sequence[Replica],
     *,
     goals: Mapping[str, Goal],
-    usable: Collection[str],
+    kept: Collection[str],
     busy: int,
 ) -> dict[str, Decision]:
     """Return a decision for each pod that has not reached its goal, by UID.
 
     `busy` is the number of replicas that already count against `maxUnavailable`. Replacing a pod that is not
-    ready does not count.
+    ready does not count. `kept` holds the UIDs of the pods that keep their revision in any case.
     """
     workload = observed.workload
-    # An OrderedReady StatefulSet does not create a pod again while another of its pods is not ready.
-    may_recreate = not _is_ordered(workload) or all(replica.node in usable for replica in replicas)
+    # An OrderedReady StatefulSet does not create a pod again while one with a lower ordinal is offline.
+    offline = (
+        index for index, each in enumerate(replicas) if not observed.health[each.pod.metadata.uid].is_online
+    )
+    lowest_offline = max(offline, default=0) if _is_ordered(workload) else 0
     decisions = {}
-    for replica in replicas:
-        if replica.node not in goals:
+    for index, replica in enumerate(replicas):
+        if replica.node not in goals or replica.pod.metadata.uid in kept:
             continue
         pod = replica.pod
         decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
         if decision.action in REPLACEMENTS and observed.is_ready(pod):
-            if decision.action is Action.RECREATE and not may_recreate:
+            if decision.action is Action.RECREATE and index < lowest_offline:
                 decision = _ORDERED
             elif busy >= workload.max_unavailable:
                 decision = _NO_CAPACITY

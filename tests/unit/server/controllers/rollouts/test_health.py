@@ -3,6 +3,7 @@
 import math
 
 from edgekube.server.controllers.rollouts.health import observe_health
+from edgekube.server.controllers.rollouts.workload import preferring_node
 from tests.support.rollout_states import node, pod, workload
 from tests.support.tables import cases
 
@@ -80,3 +81,8 @@ def test_restart_is_a_crash_unless_a_boot_explains_it(boot_at, crashed_at):
 def test_soak_continues_after_an_outage(seconds, afterward, boot_at, kept):
     health = measure({0: READY, seconds: READY, 9000: afterward}, offline_at=seconds, boot_at=boot_at)
     assert health.earlier_ready_seconds == kept
+
+
+def test_binding_to_another_node_than_the_preferred_one_is_no_boot():
+    unbound = preferring_node(pod("a", ready=False, spec={"nodeName": ""}), "a")
+    assert measure({0: unbound, 500: READY, 520: pod("a", restarts=1)}, boot_at=500).crashed_at == 520

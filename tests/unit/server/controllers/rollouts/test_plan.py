@@ -579,3 +579,26 @@ def test_fix_reaches_a_node_whose_fallback_no_longer_works():
         assert result.revisions == {"a": expected}
         status["nodes"] = result.status.nodes
         pods = pods[:1]
+
+
+def test_new_pod_that_lands_on_a_node_of_a_later_wave_stays_but_releases_no_other_pod():
+    status = stored("b", "Pending", wave="rest")
+    pods = [pod("a", "new"), pod("b", "new"), pod("b2")]
+    for _ in range(2):
+        result = planned(pods, policy={"waves": CANARY}, status=status)
+        assert not result.steps
+        status = {"nodes": result.status.nodes}
+    status["waves"] = CANARY_PASSED["waves"]
+    assert actions(planned(pods, policy={"waves": CANARY}, status=status)) == {"b2": "DOWNLOAD"}
+
+
+@cases(
+    "nodes",
+    {
+        "later pod is offline": {"c": OFFLINE},
+        "earlier pod cannot be updated": {"a": {"conditions": [{"type": "DiskPressure", "status": "True"}]}},
+    },
+)
+def test_ordered_statefulset_waits_only_for_an_earlier_pod_that_is_offline(nodes):
+    result = planned([pod("a"), announced("b"), pod("c")], nodes=nodes, **ORDERED | NO_TRIALS)
+    assert actions(result).get("b") == "RECREATE"
