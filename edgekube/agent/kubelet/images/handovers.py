@@ -17,7 +17,7 @@ HANDOVER_SECONDS = 300.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handover:
-    """The images that a terminating pod leaves for the pods of its next revision."""
+    """The images that a terminating pod leaves for one pod of its next revision."""
 
     namespace: str
     revision: str
@@ -25,30 +25,52 @@ class Handover:
     """The IDs of the downloaded images, by reference."""
     fallback_ids: Collection[str] = ()
     """The IDs of the old pod's images, if a rollback may need them."""
+    skips_registry: bool = True
+    """Whether the new pod starts without a pull. Otherwise, the images are only kept for it."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _Entry:
+    handover: Handover
+    deadline: float
+    claimed_by: str = ""
+    """The UID of the pod that has replaced the old one, or ""."""
 
 
 class Handovers:
     """The recent handovers of this node. They are kept only in memory."""
 
     def __init__(self) -> None:
-        self._entries: list[tuple[float, Handover]] = []
+        self._entries: list[_Entry] = []
 
     def __iter__(self) -> Iterator[Handover]:
         self._expire()
-        return (handover for _, handover in reversed(self._entries))
+        return (entry.handover for entry in reversed(self._entries))
 
     def add(self, handover: Handover, *, grace_seconds: float) -> None:
         """Record the handover of a pod that has begun to terminate."""
         self._expire()
-        self._entries.append((asyncio.get_running_loop().time() + grace_seconds + HANDOVER_SECONDS, handover))
+        deadline = asyncio.get_running_loop().time() + grace_seconds + HANDOVER_SECONDS
+        self._entries.append(_Entry(handover=handover, deadline=deadline))
 
-    def image_for(self, pod: core_v1.Pod, image: str) -> str:
-        """Return the ID of the image that was just downloaded for a pod's revision, or ""."""
+    def claim(self, pod: core_v1.Pod) -> Mapping[str, str]:
+        """Return the IDs of the images that were just downloaded for a pod, by reference.
+
+        Each handover serves one pod. Later pods follow their pull policy, because a tag may have moved.
+        """
+        self._expire()
         key = (pod.metadata.namespace, labeled_revision(pod))
-        return next(
-            (each.image_ids.get(image, "") for each in self if (each.namespace, each.revision) == key), ""
-        )
+        by_claimant = {
+            entry.claimed_by: entry
+            for entry in self._entries
+            if entry.handover.skips_registry and (entry.handover.namespace, entry.handover.revision) == key
+        }
+        entry = by_claimant.get(pod.metadata.uid) or by_claimant.get("")
+        if entry is None:
+            return {}
+        entry.claimed_by = pod.metadata.uid
+        return entry.handover.image_ids
 
     def _expire(self) -> None:
         now = asyncio.get_running_loop().time()
-        self._entries = [(deadline, handover) for deadline, handover in self._entries if deadline > now]
+        self._entries = [entry for entry in self._entries if entry.deadline > now]

@@ -151,6 +151,13 @@ class PodImages:
         def record_event(reason: str, message: str) -> None:
             self._events.pod_event(pod, reason, message, container=container.name)
 
+        previous_image_ids = {
+            info.image_id
+            for info in self._containers.of_pod(pod.metadata.uid)
+            if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == container.image
+        }
+        # A container that restarts follows its pull policy again.
+        handed_over = {} if previous_image_ids else self._images.handovers.claim(pod)
         volume_image_ids = self._worker_state.volume_image_ids.setdefault(container.name, {})
         try:
             for volume_container in images_of(pod, container):
@@ -161,15 +168,10 @@ class PodImages:
                     record_event,
                     namespace=pod.metadata.namespace,
                     is_static=is_static(pod),
-                    rules=self._rules(pod, image),
+                    rules=self._rules(pod, image, handed_over=handed_over),
                 )
                 volume_image_ids[image] = info.id
             image = container.image
-            previous_image_ids = {
-                info.image_id
-                for info in self._containers.of_pod(pod.metadata.uid)
-                if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == image
-            }
             info = await self._image_of_update(image) or await self._images.ensure(
                 container,
                 logins_for(image, secrets),
@@ -177,7 +179,7 @@ class PodImages:
                 before=previous_image_ids,
                 namespace=pod.metadata.namespace,
                 is_static=is_static(pod),
-                rules=self._rules(pod, image),
+                rules=self._rules(pod, image, handed_over=handed_over),
             )
         except ImageUnavailable as error:
             if len(secrets) < len(pod.spec.image_pull_secrets):
@@ -200,11 +202,11 @@ class PodImages:
         self._ensured[container.name] = info
         return True
 
-    def _rules(self, pod: core_v1.Pod, image: str) -> UpdateRules:
+    def _rules(self, pod: core_v1.Pod, image: str, *, handed_over: Mapping[str, str]) -> UpdateRules:
         images = pod_images_of(pod)
         return UpdateRules(
             pin=find_pin(images.pins, image),
-            handed_over=self._images.handovers.image_for(pod, image),
+            handed_over=handed_over.get(image, ""),
             is_recovery=images.is_recovery,
         )
 

@@ -290,11 +290,16 @@ class PodRollouts:
         if download is None or not download.is_complete:
             return
         in_use = switch.images_in_use(self._containers.of_pod(meta.uid))
+        # Such a replacement may run already, or on another node. An unrelated pod would claim the handover.
+        is_scheduled_freely = not (update.keeps_node or update.pins) and any(
+            owner.kind == "ReplicaSet" for owner in meta.owner_references
+        )
         handover = Handover(
             namespace=meta.namespace,
             revision=update.revision,
             image_ids=download.image_ids,
             fallback_ids=set(in_use.values()) if update.pins else (),
+            skips_registry=not (is_scheduled_freely and update.always_pull),
         )
         self._images.handovers.add(handover, grace_seconds=grace_of(entry.pod))
 
