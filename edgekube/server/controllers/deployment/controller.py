@@ -8,7 +8,6 @@ import msgspec
 
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.errors import AlreadyExists, StatusError, is_rejection
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -28,7 +27,7 @@ from edgekube.server.controllers.controller_refs import (
 from edgekube.server.controllers.deployment import staged
 from edgekube.server.controllers.deployment.plan import UNSTAGED, Staging, find_new_replica_set, plan
 from edgekube.server.controllers.deployment.replica_counts import REVISION
-from edgekube.server.controllers.deployment.rollout import is_recreate
+from edgekube.server.controllers.deployment.rollout import delays_recreation, is_recreate
 from edgekube.server.controllers.deployment.status import PROGRESSING, Conditions
 from edgekube.server.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
@@ -255,7 +254,7 @@ class DeploymentReconciler:
         counts: Counter[str] = Counter()
         for rs in sets:
             uid = rs.metadata.uid
-            counts[uid] = sum(pod.status.phase not in TERMINAL_PHASES for pod in self._pods_of.of(uid))
+            counts[uid] = sum(delays_recreation(pod) for pod in self._pods_of.of(uid))
         return counts
 
 

@@ -15,7 +15,10 @@ pods that are not available yet:
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
-from edgekube.api.types import apps_v1
+from edgekube.api.edge.offline_pods import offline_reason
+from edgekube.api.edge.offline_policy import REPLACEABLE
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.deployment.replica_counts import (
     active_replica_sets,
     available_replicas,
@@ -30,6 +33,14 @@ from edgekube.server.controllers.pods import desired_replicas
 
 Sizes = Mapping[str, int]
 RECREATE = "Recreate"
+
+
+def delays_recreation(pod: core_v1.Pod) -> bool:
+    """Return whether the Recreate strategy must wait for an old pod to stop.
+
+    It does not wait for a pod on an offline node beside which the ReplicaSet may already run a replacement.
+    """
+    return pod.status.phase not in TERMINAL_PHASES and offline_reason(pod) != REPLACEABLE
 
 
 def is_recreate(deployment: apps_v1.Deployment) -> bool:

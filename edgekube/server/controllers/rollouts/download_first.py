@@ -4,6 +4,7 @@ This applies to workloads that name no RolloutPolicy. The functions in this modu
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
@@ -13,7 +14,7 @@ from edgekube.api.edge.offline_policy import REPLACEABLE
 from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.lib.oci.reference import parse_reference
-from edgekube.server.controllers.deployment.rollout import is_recreate
+from edgekube.server.controllers.deployment.rollout import delays_recreation, is_recreate
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step, cannot_start, node_message
 from edgekube.server.controllers.rollouts.workload import ENDING, Replica, Workload, replicas_of, update_id
@@ -52,13 +53,14 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
         for each in online
         if (message := _obstacle(workload, each, node=nodes[each.node]))
     }
+    stuck |= _unstoppable_pods(workload, nodes, online=online)
     planned = Plan(steps=[], held=set(stuck), failures=set(), recreations=[], obstacles=list(stuck.values()))
     for replica in (each for each in replicas if each.pod.metadata.uid not in stuck):
         pod = replica.pod
         update = pod_rollouts.update_of(pod)
         condition = pod_rollouts.update_condition(pod)
         is_due = _must_download(workload, replica, node=nodes.get(pod.spec.node_name))
-        if is_due and goal.keeps_node and not _is_down(pod):
+        if is_due and goal.keeps_node:
             planned.recreations.append(Step(Action.RECREATE, replica, goal))
         must_download = is_due and workload.fit_of(replica, workload.revision).may_download
         has_trial = replica.trial is not None and replica.trial.state != ENDING
@@ -66,12 +68,14 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
             planned.steps.append(Step(Action.CANCEL, replica, goal))
         elif must_download and (update is None or update.id != goal.id or update.window is not None):
             planned.steps.append(Step(Action.DOWNLOAD, replica, goal))
+        elif update is not None and update.always_pull and _may_have_broken_downloads(pod):
+            planned.steps.append(Step(Action.DOWNLOAD, replica, replace(goal, accepts_present_images=True)))
         elif condition is not None and condition.status == "True":
             continue
         elif condition is not None and pod_rollouts.download_failure(pod):
             message = node_message(condition.message, goal.id)
             planned.failures.add(f"Pod {pod.metadata.name} on node {replica.node} is not updated: {message}")
-        if not must_download or _is_down(pod):
+        if not must_download:
             continue
         node = nodes[replica.node]
         is_skipped = skips_offline and not is_node_ready(node)
@@ -83,12 +87,31 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
 def _obstacle(workload: Workload, replica: Replica, *, node: core_v1.Node) -> str:
     """Return why the next version of a working pod cannot start, or "" if no reason is known."""
     fit = workload.fit_of(replica, workload.revision)
-    is_working = _must_download(workload, replica, node=node) and not _is_down(replica.pod)
-    if not is_working or replica.trial is not None:
+    if not _must_download(workload, replica, node=node) or replica.trial is not None:
         return ""
     if missing := workload.missing_config(workload.revision, replica.node):
         return f"Pod {replica.pod.metadata.name} is kept. Its next version cannot start: {missing}"
     return fit.message if fit.is_refused and not fit.node else ""
+
+
+def _unstoppable_pods(
+    workload: Workload, nodes: Mapping[str, core_v1.Node], *, online: Sequence[Replica]
+) -> dict[str, str]:
+    """Return a message, by UID, for each offline pod that a Recreate Deployment would wait for."""
+    owner = workload.owner
+    if not (isinstance(owner, apps_v1.Deployment) and is_recreate(owner)):
+        return {}
+    if workload.suspension or all(each.revision == workload.revision for each in online):
+        return {}
+    return {
+        pod.metadata.uid: f"The old pods are kept. The strategy Recreate must first stop pod "
+        f"{pod.metadata.name}, but its node {node.metadata.name} is offline"
+        for pod in workload.pods
+        if workload.revision_of(pod) != workload.revision
+        and delays_recreation(pod)
+        and (node := nodes.get(pod.spec.node_name))
+        and not is_node_ready(node)
+    }
 
 
 def _is_rolling_deployment(workload: Workload) -> bool:
@@ -117,10 +140,17 @@ def _repositories(spec: core_v1.PodSpec) -> set[str]:
     return {parse_reference(image).repository for image in pod_spec_images(spec)}
 
 
-def _is_down(pod: core_v1.Pod) -> bool:
-    """Return whether all containers of a pod keep crashing, so that it has nothing to lose."""
-    waiting = (each.state.waiting if each.state else None for each in pod.status.container_statuses)
-    return {each.reason if each else "" for each in waiting} == {"CrashLoopBackOff"}
+def _is_crashing(pod: core_v1.Pod) -> bool:
+    """Return whether a container waits for its restart. It may work again in a few seconds."""
+    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    waiting = (each.state.waiting for each in statuses if each.state and each.state.waiting)
+    return any(each.reason == "CrashLoopBackOff" for each in waiting)
+
+
+def _may_have_broken_downloads(pod: core_v1.Pod) -> bool:
+    """Return whether a pod crashes while the registry is unreachable, as a broken DNS server would."""
+    condition = pod_rollouts.update_condition(pod)
+    return condition is not None and condition.reason == pod_rollouts.DOWNLOAD_BLOCKED and _is_crashing(pod)
 
 
 def _must_download(workload: Workload, replica: Replica, *, node: core_v1.Node | None) -> bool:

@@ -229,10 +229,11 @@ def pod_update(
 ) -> PodUpdate:
     """Return the request to download the images of a new pod."""
     pulls = list(images_with_policies(pod.spec))
+    always_pull = tuple(dict.fromkeys(image for image, policy in pulls if policy == "Always"))
     return PodUpdate(
         id=goal.id,
         images=tuple(dict.fromkeys(image for image, _ in pulls)),
-        always_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Always")),
+        always_pull=() if goal.accepts_present_images else always_pull,
         never_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Never")),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
         window=goal.window,

@@ -77,6 +77,8 @@ class Goal:
     """Whether a download or a replacement may start. Trials that have started always finish."""
     keeps_node: bool = False
     """Whether the scheduler must return the pod to the node that downloads its images."""
+    accepts_present_images: bool = False
+    """Whether the download skips the images that the node has, even if their pull policy is Always."""
 
 
 class Step(NamedTuple):

@@ -3,11 +3,24 @@
 import pytest
 
 from edgekube.api.edge.budgets import PARSERS
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.server.controllers.rollouts.download_first import plan
-from tests.support.rollout_states import WINDOW, actions, announced, node, owner, pod, successor, workload
+from edgekube.server.controllers.rollouts.pod_writer import pod_update
+from tests.support.rollout_states import (
+    TIME,
+    WINDOW,
+    actions,
+    announced,
+    node,
+    owner,
+    pod,
+    successor,
+    workload,
+)
 from tests.support.tables import cases
 
 NODES = {"a": node("a")}
+CRASHING = {"waiting": "CrashLoopBackOff", "status": {"phase": "Running"}}
 REPLACEABLE = pod(
     "a", conditions=[{"type": "edgekube.io/NodeOffline", "status": "True", "reason": "Replaceable"}]
 )
@@ -26,12 +39,8 @@ REPLACEABLE = pod(
         "trial of a removed policy": ([announced("a"), successor("a")], {}, "CANCEL", True),
         "starting after a boot": ([announced("a", "", waiting="ContainerCreating")], {}, None, True),
         "cannot start": ([announced("a", "", waiting="ErrImagePull")], {}, "CANCEL", False),
-        "crashing": (
-            [pod("a", waiting="CrashLoopBackOff", status={"phase": "Running"})],
-            {},
-            "DOWNLOAD",
-            False,
-        ),
+        "crashing": ([pod("a", **CRASHING)], {}, "DOWNLOAD", True),
+        "crashing after a boot": ([announced("a", "", waiting="CrashLoopBackOff")], {}, None, True),
         "never started": ([pod("a", waiting="ContainerCreating")], {}, None, False),
         "current": ([pod("a", "new")], {}, None, False),
         "paused": ([pod("a")], {"suspension": "Paused."}, None, False),
@@ -71,3 +80,36 @@ RECREATE = {"owner": owner(strategy={"type": "Recreate"})}
 def test_pods_that_wait_in_a_workload_with_two_replicas(reason, state, second_node, held):
     pods = [announced("a", reason), announced("b", "")]
     assert plan(workload(pods, **state), NODES | {"b": node("b", **second_node)}).held == set(held)
+
+
+@cases(
+    "offline_pod, is_held",
+    {
+        "has downloaded": (announced("a"), True),
+        "terminating": (pod("a", deletionTimestamp=TIME), True),
+        "replaced elsewhere": (REPLACEABLE, False),
+        "ended": (pod("a", status={"phase": "Failed"}), False),
+    },
+)
+def test_recreate_stops_no_pod_while_another_one_cannot_be_stopped(offline_pod, is_held):
+    nodes = {"a": node("a", ready=False), "b": node("b")}
+    planned = plan(workload([offline_pod, announced("b")], **RECREATE), nodes)
+    assert (bool(planned.held), bool(planned.obstacles)) == (is_held, is_held)
+
+
+@cases(
+    "reason, state, requested",
+    {
+        "no registry": ("DownloadBlocked", CRASHING, [()]),
+        "working": ("DownloadBlocked", {}, []),
+        "wrong tag": ("DownloadFailed", CRASHING, []),
+        "metered": ("DownloadDeferred", CRASHING, []),
+    },
+)
+def test_crashing_pod_is_held_but_accepts_present_images_without_a_registry(reason, state, requested):
+    update = encode(PodUpdate(id="new-0", images=("app:new",), always_pull=("app:new",)))
+    old = announced("a", reason, annotations={UPDATE_ANNOTATION: update}, **state)
+    new = pod("a", spec={"containers": [{"name": "main", "image": "app:new", "imagePullPolicy": "Always"}]})
+    planned = plan(workload([old]), NODES)
+    assert planned.held == {"a"}
+    assert [pod_update(new, step.goal).always_pull for step in planned.steps] == requested
