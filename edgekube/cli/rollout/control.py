@@ -233,6 +233,7 @@ def run_promote(session: Session, options: argparse.Namespace) -> None:
         raise UsageError(f"cannot promote {target.name}. {obstacle}")
     _patch(session, rollout, staged_rollouts.promote_patch(rollout))
     print(f"Revision {status.revision} of {target.name} is released to all nodes.")
+    print("A node in its metered hours, or without budget, still defers a large download.")
 
 
 def run_abort(session: Session, options: argparse.Namespace) -> None:
