@@ -259,7 +259,7 @@ class NodeImages:
                     raise
         found = await pull(by_tag, before=())
         if pin.digest not in self._pulled.digests_of(image, found.id):
-            message = f"the tag does not point to {pin.digest}, which this revision uses on another node"
+            message = f"the tag has moved. Retry the rollout, which uses {pin.digest} on another node"
             cause = ImagePullError(message, problem_reason="ImageTagMoved")
             raise ImageUnavailable("ErrImagePull", message, retry_after=MOVED_TAG_RETRY_SECONDS) from cause
         return found

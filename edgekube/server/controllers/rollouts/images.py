@@ -15,7 +15,7 @@ from functools import cache, partial
 
 from msgspec.structs import replace
 
-from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge import pod_rollouts, stamp
 from edgekube.api.edge.image_pins import (
     IMAGE_DIGESTS,
     IMAGES_ANNOTATION,
@@ -26,22 +26,28 @@ from edgekube.api.edge.image_pins import (
 )
 from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.helpers.conditions import find_condition
-from edgekube.api.kinds.edgekube_rollouts_v1 import ImageDigest, StagedRolloutStatus
+from edgekube.api.kinds.edgekube_rollouts_v1 import ImageDigest, StagedRollout, StagedRolloutStatus
 from edgekube.api.types import core_v1
+from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts.pod_writer import images_with_policies
 from edgekube.server.controllers.rollouts.workload import Workload, intended_node
+from edgekube.server.controllers.template_hash import is_same_template
 
 
-def learn_digests(workload: Workload, status: StagedRolloutStatus) -> tuple[ImageDigest, ...]:
+def learn_digests(workload: Workload, rollout: StagedRollout) -> tuple[ImageDigest, ...]:
     """Return the new value of `status.imageDigests`."""
+    status = replace(rollout.status, image_digests=_remembered(workload, rollout))
     pushes = (
         ImageDigest(revision=revision, image=image, digest=digest, pushed=True)
         for revision in workload.revisions
         for image, digest in workload.pushes_of(revision).items()
     )
     found = defaultdict[tuple[str, str], list[ImageDigest]](list)
-    for entry in (*pushes, *status.image_digests, *_inherited(workload, status), *_reports(workload)):
+    taken_over = _restored(workload, rollout) or _inherited(workload, status)
+    substitutes = _substitutes(workload, status)
+    reports = (substitutes.get(replace(each, reported_by=""), each) for each in _reports(workload))
+    for entry in (*pushes, *status.image_digests, *taken_over, *reports):
         if entry.revision in workload.revisions:
             found[entry.revision, entry.image].append(entry)
     only_node = _only_node(workload)
@@ -50,6 +56,61 @@ def learn_digests(workload: Workload, status: StagedRolloutStatus) -> tuple[Imag
         for (revision, _), entries in sorted(found.items())
         for entry in _combined(entries, trusted=only_node if revision == status.stable_revision else "")
     )
+
+
+def _remembered(workload: Workload, rollout: StagedRollout) -> tuple[ImageDigest, ...]:
+    """Return the stored digests. A retry drops the unconfirmed ones, because their tags may have moved."""
+    status = rollout.status
+    revision = workload.revision
+    is_retry = rollout.spec.attempt != status.attempt or (
+        revision != status.revision and revision in status.withdrawn_revisions
+    )
+    if not is_retry or revision in {status.stable_revision, status.previous_revision}:
+        return status.image_digests
+    return tuple(each for each in status.image_digests if each.revision != revision or not each.reported_by)
+
+
+def _restored(workload: Workload, rollout: StagedRollout) -> list[ImageDigest]:
+    """Return the digests of the revision that `edgekube rollout undo` has restored under a new name.
+
+    The name changes if the revision had no stamp, because its supplement then becomes the stamp.
+    """
+    if workload.revision == rollout.status.revision:
+        return []
+    contents = stamp.contents_of(workload.owner.spec.template)
+    supplements = stamp.record_of(rollout).supplements
+    return [
+        replace(entry, revision=workload.revision)
+        for entry in rollout.status.image_digests
+        if entry.revision in workload.revisions
+        and supplements.get(entry.revision) == contents
+        and is_same_template(workload.template_of(entry.revision), workload.template_of(workload.revision))
+    ]
+
+
+def _substitutes(workload: Workload, status: StagedRolloutStatus) -> dict[ImageDigest, ImageDigest]:
+    """Map the digests that a new revision must not get to the stable ones that it gets instead.
+
+    After the undo of a restart, a tag still points to the undone image. Only another restart releases it.
+    """
+    revision = workload.revision
+    stable = status.stable_revision
+    has_started = any(workload.revision_of(pod) == revision for pod in workload.pods)
+    if has_started or not {revision, stable} <= workload.revisions.keys():
+        return {}
+    restarts = {each: parse_time(_restarted_at(workload.template_of(each))) for each in workload.revisions}
+    if restarts[revision] != restarts[stable]:
+        return {}
+    kept = {
+        each.image: replace(each, revision=revision)
+        for each in status.image_digests
+        if each.revision == stable and not (each.pushed or each.reported_by)
+    }
+    return {
+        replace(each, revision=revision, reported_by=""): kept[each.image]
+        for each in status.image_digests
+        if each.image in kept and restarts.get(each.revision, 0.0) > restarts[revision]
+    }
 
 
 def _combined(entries: Sequence[ImageDigest], *, trusted: str) -> Iterable[ImageDigest]:

@@ -303,7 +303,7 @@ class RolloutReconciler:
         memory.health = observe_health(
             memory.health, workload, nodes=nodes, soak_seconds=soak_seconds, now=now
         )
-        known = replace(rollout.status, image_digests=learn_digests(workload, rollout.status))
+        known = replace(rollout.status, image_digests=learn_digests(workload, rollout))
         workload = RevisionImages(workload, known).describe()
         observed = ObservedRollout(
             workload=workload,

@@ -5,13 +5,22 @@ import dataclasses
 import pytest
 
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS, pod_images_of
-from edgekube.api.kinds.edgekube_rollouts_v1 import ImageDigest, NodeProgress, StagedRolloutStatus
+from edgekube.api.edge.pod_rollouts import UPDATE_DIGESTS
+from edgekube.api.kinds.edgekube_rollouts_v1 import (
+    ImageDigest,
+    NodeProgress,
+    StagedRollout,
+    StagedRolloutSpec,
+    StagedRolloutStatus,
+)
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
-from tests.support.rollout_states import pod, workload
+from tests.support.rollout_states import announced, pod, workload
 from tests.support.tables import cases
 
 REAL = f"sha256:{'1' * 64}"
 FORGED = f"sha256:{'2' * 64}"
+UNDONE = f"sha256:{'3' * 64}"
+FIXED = f"sha256:{'4' * 64}"
 
 
 def reporting(name, digest, revision="new"):
@@ -38,9 +47,9 @@ def reporting(name, digest, revision="new"):
 )
 def test_another_node_pulls_a_digest_only_if_it_is_confirmed(pods, stable, expected):
     app = workload(pods)
-    digests = learn_digests(app, StagedRolloutStatus(stable_revision=stable))
+    digests = learn_digests(app, StagedRollout(status=StagedRolloutStatus(stable_revision=stable)))
     status = StagedRolloutStatus(stable_revision=stable, image_digests=digests)
-    assert learn_digests(app, status) == digests
+    assert learn_digests(app, StagedRollout(status=status)) == digests
     (pin,) = RevisionImages(app, status).pins("new", "z")
     assert (pin.digest, pin.source) == expected
 
@@ -55,10 +64,16 @@ def test_another_node_pulls_a_digest_only_if_it_is_confirmed(pods, stable, expec
 )
 def test_new_revision_keeps_the_digest_of_an_unchanged_image(policy, annotations, is_kept):
     container = {"name": "main", "image": "app:old", "imagePullPolicy": policy, "args": ["-v"]}
-    templates = {"old": pod("a"), "new": pod("a", spec={"containers": [container]}, annotations=annotations)}
+    templates = {
+        "older": pod("a"),
+        "old": pod("a"),
+        "new": pod("a", spec={"containers": [container]}, annotations=annotations),
+    }
     known = ImageDigest(revision="old", image="app:old", digest=REAL)
     status = StagedRolloutStatus(revision="old", stable_revision="old", image_digests=(known,))
-    digests = learn_digests(dataclasses.replace(workload([]), template_of=templates.get), status)
+    digests = learn_digests(
+        dataclasses.replace(workload([]), template_of=templates.get), StagedRollout(status=status)
+    )
     assert ("new" in {each.revision for each in digests}) == is_kept
 
 
@@ -82,3 +97,52 @@ def test_pod_keeps_the_images_that_its_node_may_return_to(stable, fallback, fall
 def test_only_a_recreated_pod_ignores_metered_hours(name, expected):
     images = RevisionImages(workload([]), StagedRolloutStatus(replacements={"gone": "a"}))
     assert pod_images_of(images.pinned(pod(name))).is_recovery == expected
+
+
+@cases(
+    "attempt, revision, reported_by, is_kept",
+    {
+        "rolled back": (0, "new", "a", True),
+        "resumed": (1, "new", "a", False),
+        "applied again": (0, "old", "a", False),
+        "confirmed": (1, "new", "", True),
+    },
+)
+def test_retry_forgets_an_unconfirmed_digest(attempt, revision, reported_by, is_kept):
+    known = ImageDigest(revision="new", image="app:new", digest=REAL, reported_by=reported_by)
+    status = StagedRolloutStatus(
+        revision=revision, stable_revision="old", withdrawn_revisions=("new",), image_digests=(known,)
+    )
+    rollout = StagedRollout(spec=StagedRolloutSpec(attempt=attempt), status=status)
+    assert (known in learn_digests(workload([]), rollout)) == is_kept
+
+
+@cases(
+    "restarts, downloaded, expected",
+    {
+        "undone restart": ({"older": 2}, UNDONE, REAL),
+        "tag has moved again": ({"older": 2}, FIXED, FIXED),
+        "restarted again": ({"older": 2, "new": 3}, UNDONE, UNDONE),
+        "not undone": ({"older": 2, "new": 2}, UNDONE, UNDONE),
+        "tag has moved back": ({"old": 2, "new": 2}, UNDONE, UNDONE),
+    },
+)
+def test_edit_does_not_release_the_image_of_an_undone_restart(restarts, downloaded, expected):
+    def template_of(revision):
+        container = {"name": "main", "image": "app", "imagePullPolicy": "Always", "args": [revision]}
+        annotations = {"kubectl.kubernetes.io/restartedAt": f"2026-01-0{restarts.get(revision, 1)}T00:00:00Z"}
+        return pod("a", spec={"containers": [container]}, annotations=annotations)
+
+    canary = pod(
+        "a",
+        annotations=announced("a").metadata.annotations,
+        conditions=[{"type": UPDATE_DIGESTS, "status": "True", "message": f"Update new-0: app@{downloaded}"}],
+    )
+    known = (
+        ImageDigest(revision="old", image="app", digest=REAL),
+        ImageDigest(revision="older", image="app", digest=UNDONE, reported_by="a"),
+    )
+    status = StagedRolloutStatus(revision="new", stable_revision="old", image_digests=known)
+    app = dataclasses.replace(workload([canary]), template_of=template_of)
+    digests = learn_digests(app, StagedRollout(status=status))
+    assert [each.digest for each in digests if each.revision == "new"] == [expected]

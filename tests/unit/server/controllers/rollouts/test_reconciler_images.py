@@ -280,3 +280,42 @@ async def test_pod_that_is_deleted_before_its_download_ends_keeps_its_version(cl
     assert fleet.images() == {"pi000": OLD}
     await push(cluster, GOOD, 1)
     await fleet.reach("Complete", 60)
+
+
+@pytest.mark.parametrize("spec", [RECREATE, {}])
+async def test_pull_policy_always_applies_again_after_the_first_start_of_an_update(cluster, spec):
+    fleet = Fleet(cluster, "Deployment")
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="", template=template("app", image=OLD), **spec)
+    await fleet.update(image=GOOD, imagePullPolicy="Always")
+    await asyncio.sleep(5)
+    board = fleet.boards["pi000"]
+    board.machine.pulls.clear()
+    (container_id,) = board.running("app")
+    board.machine.end(container_id, 1)
+    await asyncio.sleep(5)
+    assert board.machine.pulls == [GOOD]
+    await cluster.client.delete(PODS, key_of(cluster.pods("app")[0]))
+    await asyncio.sleep(5)
+    assert board.machine.pulls == [GOOD, GOOD]
+
+
+async def test_recreate_does_not_wait_for_a_pod_that_was_replaced_on_another_node(cluster):
+    fleet = Fleet(cluster, "Deployment")
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="", template=template("app", image=OLD), **RECREATE)
+    fleet.boards["pi001"] = await cluster.add_board("pi001")
+    await fleet.disconnect(["pi000"])
+    await until(lambda: fleet.images()["pi001"] == OLD, 400)
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.images()["pi001"] == GOOD, 30)
+
+
+async def test_undo_to_a_revision_without_a_stamp_does_not_pull_its_tag_again(cluster):
+    fleet = await start_fleet(cluster, "Deployment", boards=1, policy={"soakSeconds": 0})
+    first = Revision(1, fleet.status.revision, msgspec.to_builtins(fleet.workload.spec.template), "")
+    await fleet.update(image=GOOD)
+    await fleet.reach("Complete")
+    await restore(fleet, restored_template(first, fleet.rollout))
+    await fleet.settle({OLD: 1}, 60)
+    assert fleet.boards["pi000"].machine.pulls == [OLD, GOOD]
