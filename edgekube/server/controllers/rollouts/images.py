@@ -135,14 +135,24 @@ def _only_node(workload: Workload) -> str:
 
 
 def _inherited(workload: Workload, status: StagedRolloutStatus) -> Iterator[ImageDigest]:
-    """Yield the registry digests that a new revision takes over from the stable one.
+    """Yield the registry digests that a new revision takes over from the stable or the superseded one.
 
     A change of the configuration must not pick up a moved tag. `kubectl rollout restart` always does.
     """
-    stable = status.stable_revision
-    if workload.revision == status.revision or stable not in workload.revisions:
+    if workload.revision == status.revision:
         return
-    old = workload.template_of(stable)
+    stable = status.stable_revision
+    yield from (each for each in _unchanged(workload, status, source=stable) if not each.reported_by)
+    is_unfinished = status.revision not in {stable, *status.withdrawn_revisions}
+    if is_unfinished and workload.revision not in status.revisions:
+        yield from _unchanged(workload, status, source=status.revision)
+
+
+def _unchanged(workload: Workload, status: StagedRolloutStatus, *, source: str) -> Iterator[ImageDigest]:
+    """Yield the registry digests of the revision `source` whose tags the new revision need not pull again."""
+    if source not in workload.revisions:
+        return
+    old = workload.template_of(source)
     new = workload.template_of(workload.revision)
     if _restarted_at(old) != _restarted_at(new):
         return
@@ -152,7 +162,7 @@ def _inherited(workload: Workload, status: StagedRolloutStatus) -> Iterator[Imag
         if policy != "Always" or old.spec == new.spec
     }
     for entry in status.image_digests:
-        if entry.revision == stable and entry.image in kept and not (entry.pushed or entry.reported_by):
+        if entry.revision == source and entry.image in kept and not entry.pushed:
             yield replace(entry, revision=workload.revision)
 
 

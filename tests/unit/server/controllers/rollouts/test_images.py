@@ -146,3 +146,15 @@ def test_edit_does_not_release_the_image_of_an_undone_restart(restarts, download
     app = dataclasses.replace(workload([canary]), template_of=template_of)
     digests = learn_digests(app, StagedRollout(status=status))
     assert [each.digest for each in digests if each.revision == "new"] == [expected]
+
+
+@pytest.mark.parametrize(("withdrawn", "expected"), [((), [(REAL, "a")]), (("old",), [])])
+def test_edit_during_a_rollout_keeps_the_digest_of_its_canary(withdrawn, expected):
+    known = ImageDigest(revision="old", image="app:old", digest=REAL, reported_by="a")
+    status = StagedRolloutStatus(
+        revision="old", stable_revision="older", withdrawn_revisions=withdrawn, image_digests=(known,)
+    )
+    templates = {"older": pod("a", "older"), "old": pod("a"), "new": pod("a")}
+    app = dataclasses.replace(workload([]), template_of=templates.get)
+    digests = learn_digests(app, StagedRollout(status=status))
+    assert [(each.digest, each.reported_by) for each in digests if each.revision == "new"] == expected
