@@ -369,7 +369,8 @@ def _goal(
     else:
         # Going back needs no download, so it ends an outage sooner than going forward does.
         goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
-        must_wait = is_halted or goes_back_first or (is_held and not member.replicas)
+        rejects_pods = member.outage is not None and member.outage.reason == UNSCHEDULABLE
+        must_wait = is_halted or goes_back_first or ((is_held or rejects_pods) and not member.replicas)
         revision = status.revision if is_open and (member.has_started or not must_wait) else fallback
     is_down = any(
         replica.revision != revision and observed.is_down(replica.pod) for replica in member.replicas

@@ -434,6 +434,12 @@ def test_pod_that_was_deleted_for_a_superseded_revision_waits_for_its_wave(recre
     assert result.revisions["b"] == revision
 
 
+@pytest.mark.parametrize(("pressure", "revision"), [("True", "old"), ("False", "new")])
+def test_node_that_rejects_pods_gets_no_pod_of_the_new_revision(pressure, revision):
+    nodes = {"a": {"conditions": [{"type": "DiskPressure", "status": pressure}]}}
+    assert planned([pod("b")], nodes=nodes, **DAEMONS).revisions["a"] == revision
+
+
 def test_lost_canary_keeps_its_place_in_later_plans():
     status = stored("a", "Switching")
     for _ in range(3):
