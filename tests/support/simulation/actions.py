@@ -15,7 +15,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROL
 from edgekube.api.resource import key_of
 from edgekube.apiserver.store.memory import MemoryStore
 from tests.support.simulation.determinism import now
-from tests.support.simulation.faults import on_nodes, time_of_day
+from tests.support.simulation.faults import WRITE_BACK_SECONDS, long_absence, on_nodes, time_of_day
 from tests.support.simulation.manifests import site_of
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.versions import Behavior, Effect
@@ -30,6 +30,15 @@ def _has_policy(spec):
 @ACTIONS.add(weight=8, is_release=True)
 async def update_image(world, step):
     await _release(world, step, "image", image_name=world.apps[step.app].image_name(step.index + 1))
+
+
+@ACTIONS.add(weight=3, is_release=True)
+async def update_during_absence(world, step):
+    """Release a version that one node must catch up with later."""
+    async with asyncio.TaskGroup() as group:
+        group.create_task(long_absence(world, step))
+        await asyncio.sleep(2 * WRITE_BACK_SECONDS)
+        await update_image(world, step)
 
 
 @ACTIONS.add(weight=2, is_release=True)
@@ -62,7 +71,7 @@ async def rename_secret(world, step):
     await _release(world, step, "secret", secret_name=f"{step.app}-{step.index + 1}")
 
 
-@ACTIONS.add(weight=8, applies_to=lambda app: app.kind == "DaemonSet" and app.policy)
+@ACTIONS.add(weight=16, applies_to=lambda app: app.kind == "DaemonSet" and app.policy)
 async def edit_override(world, step):
     """Set a value for one node, or for its site."""
     app = world.apps[step.app]
@@ -110,11 +119,13 @@ async def undo(world, step):
         await app.publish()
 
 
-@ACTIONS.add(weight=3)
-async def release_again(world, step):
+@ACTIONS.add(weight=2, is_release=True)
+async def release_twice(world, step):
     """Take a release back, and apply it again later, as a second `helm upgrade --atomic` does."""
     app = world.apps[step.app]
+    await update_image(world, step)
     release = app.release
+    await asyncio.sleep(step.seconds)
     await helm_rollback(world, step)
     await asyncio.sleep(step.seconds)
     async with world.owner(f"releases {release.version} again"):
@@ -141,15 +152,21 @@ async def scale(world, step):
 
 @ACTIONS.add(weight=3, applies_to=lambda app: app.kind != "DaemonSet")
 async def scale_to_zero(world, step):
+    """Stop an app for maintenance, which often includes an update."""
     app = world.apps[step.app]
     await set_replicas(world, app, 0)
-    await asyncio.sleep(30 + step.seconds)
+    await asyncio.sleep(20)
+    if step.index % 3:
+        await update_image(world, step)
+    await asyncio.sleep(step.seconds)
     await set_replicas(world, app, min(app.spec.replicas, len(world.hosts(app))))
 
 
 async def set_replicas(world, app, replicas):
     async with world.owner(f"scales {app.name} to {replicas}") as client:
         world.expect_moves()
+        if not app.replicas:
+            app.revived_at = now()
         app.replicas = replicas
         await client.patch(app.resource, app.key, {"spec": {"replicas": replicas}})
 

@@ -35,6 +35,7 @@ class App:
         accepted: The parts of those releases. Their failures only need to be reported.
         promoted: The parts for which the owner has skipped the waves.
         pins: The time of each node's pin, and the release that it names.
+        revived_at: When the owner last scaled the app up from zero replicas.
         complete_at: The last time at which the rollout was in the phase Complete.
         attempt_at: When the owner last did something that justifies a new first wave.
         released_at: When the owner first applied each part.
@@ -67,6 +68,7 @@ class App:
         self.promoted = set()
         self.pins = {}
         self.complete_at = 0.0
+        self.revived_at = -math.inf
         self.aborted_at = -math.inf
         self.completed_revision = None
         self.attempt_at = 0.0

@@ -81,7 +81,7 @@ async def node_link(world, step):
         await asyncio.sleep(step.seconds)
 
 
-@FAULTS.add(weight=2)
+@FAULTS.add(weight=1)
 async def long_absence(world, step):
     """Switch a node off for longer than a whole rollout takes."""
     await _cut_power(world, step.node, LONG_SECONDS + step.seconds)
@@ -89,11 +89,11 @@ async def long_absence(world, step):
 
 @FAULTS.add(weight=2)
 async def flapping_link(world, step):
-    """Interrupt a connection briefly and regularly, as a mobile network or a NAT router can."""
+    """Interrupt connections briefly and regularly, as a mobile network or a NAT router can."""
     # The hub treats the node as offline with the short period, but not with the long one.
     period = 25 if step.seconds < 60 else 110
     for _ in range(7):
-        with on_nodes(world, [step.node], "flap"):
+        with on_nodes(world, step.nodes, "flap"):
             await asyncio.sleep(3)
         await asyncio.sleep(period - 3)
 

@@ -149,6 +149,8 @@ def kubectl_reports_success_after_the_soak(_world, app):
 
 @invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
 def complete_needs_a_success_in_each_wave(world, app, part):
+    if app.revived_at > app.released_at[part]:
+        return
     # Only the nodes that had a pod during the whole rollout are certain to belong to a wave.
     members = [
         node

@@ -24,6 +24,7 @@ class Oracle(logging.Handler):
         self._is_verbose = is_verbose
         self._checked_runs = dict.fromkeys(world.apps, 0)
         self._claims = {}
+        self._revisions = {}
 
     @property
     def has_seen_enough(self):
@@ -70,33 +71,35 @@ class Oracle(logging.Handler):
         if self._is_verbose:
             states = (f"{node.name}={node.state}({node.reason})" for node in status.nodes)
             self._record_claim(f"nodes of {app.name}", " ".join(states))
-        if status.phase != "Complete":
-            # A revision that became stable while the app had no pods can still be rolled back.
-            if status.stable_revision in app.completed:
-                app.completed_revision = status.stable_revision
-                app.stable, _ = app.completed[status.stable_revision]
-            return
-        app.complete_at = now()
-        if status.revision == app.completed_revision:
-            return
+        if status.phase == "Complete":
+            app.complete_at = now()
         # Directly after a release, the status still describes the previous one.
-        if now() - app.upgraded_at < 5:
+        is_current = now() - app.upgraded_at >= 5
+        if is_current and status.revision not in {"", app.completed_revision}:
+            self._revisions[app.name, status.revision] = (_running_release(app), app.workload.spec.template)
+        stable = self._revisions.get((app.name, status.stable_revision))
+        if stable is None or status.stable_revision == app.completed_revision:
             return
-        app.completed_revision = status.revision
-        ran = (run.version for run in reversed(app.runs) if run.version in app.desired_versions(run.node))
-        image = next(ran, app.release.version).image
-        release = replace(app.release, version=app.release.version._replace(image=image))
-        for part in release.parts - app.accepted:
+        release, _ = stable
+        for part in release.parts - app.accepted if is_current and status.phase == "Complete" else ():
             self._call(When.ROLLOUT_COMPLETED, app, part)
         app.accepted.update(release.parts)
         app.stable = release
-        app.completed.pop(status.revision, None)
-        app.completed[status.revision] = (release, app.workload.spec.template)
+        app.completed_revision = status.stable_revision
+        app.completed.pop(status.stable_revision, None)
+        app.completed[status.stable_revision] = stable
 
     def _record_claim(self, subject, text):
         if self._claims.get(subject) != text:
             self._claims[subject] = text
             self._world.record(f"{subject}: {text}")
+
+
+def _running_release(app):
+    """Return the owner's last release, with the build of its tag that the nodes have pulled."""
+    ran = (run.version for run in reversed(app.runs) if run.version in app.desired_versions(run.node))
+    image = next(ran, app.release.version).image
+    return replace(app.release, version=app.release.version._replace(image=image))
 
 
 def _describe_pod(pod):
