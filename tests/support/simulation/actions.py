@@ -15,7 +15,13 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROL
 from edgekube.api.resource import key_of
 from edgekube.apiserver.store.memory import MemoryStore
 from tests.support.simulation.determinism import now
-from tests.support.simulation.faults import WRITE_BACK_SECONDS, long_absence, on_nodes, time_of_day
+from tests.support.simulation.faults import (
+    LONG_SECONDS,
+    WRITE_BACK_SECONDS,
+    long_absence,
+    on_nodes,
+    time_of_day,
+)
 from tests.support.simulation.manifests import site_of
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.versions import Behavior, Effect
@@ -34,7 +40,9 @@ async def update_image(world, step):
 
 @ACTIONS.add(weight=3, is_release=True)
 async def update_during_absence(world, step):
-    """Release a version that one node must catch up with later."""
+    """Release a version that one node must catch up with later. A late failure begins while it is off."""
+    if step.behavior.after:
+        step = replace(step, behavior=replace(step.behavior, after=LONG_SECONDS // 2))
     async with asyncio.TaskGroup() as group:
         group.create_task(long_absence(world, step))
         await asyncio.sleep(2 * WRITE_BACK_SECONDS)

@@ -473,7 +473,7 @@ def rollback_has_a_cause(world, app):
     """Neither an outage nor the result of an earlier rollout fails a version."""
     if app.rollout and app.rollout.status.phase == "RolledBack":
         is_restored = any(node.last_fault("restore") > 0 for node in world.nodes.values())
-        since = 0 if is_restored else app.complete_at
+        since = 0 if is_restored else min(app.complete_at, app.upgraded_at)
         if app.aborted_at < since and not evidence.has_failed_since(world, app, since):
             yield app.rollout.status.message
 
