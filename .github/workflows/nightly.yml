@@ -26,6 +26,7 @@ jobs:
           - system-test SUITE=kubernetes
           - system-test SUITE=network
           - system-test SUITE=security
+          - system-test SUITE=simulation
           - system-test SUITE=status
           - system-test SUITE=volumes
           # These suites could exceed the time limit even alone, so each part gets a runner.

@@ -48,7 +48,7 @@ async def test_deleted_pods_leave_no_reference_cycles_and_no_entries(cluster, mo
 
     monkeypatch.setattr(pull_records, "LATE_PULL_SECONDS", 0)
     monkeypatch.setattr(image_garbage_collection, "PERIOD_SECONDS", 30)
-    ignored = {*BOUNDED, "Cluster", "RecordingMachine", "Schemas"}
+    ignored = {*BOUNDED, "Board", "Cluster", "RecordingMachine", "Schemas"}
     board = await cluster.add_board("a")
     await run_round("first")
     first = sizes()

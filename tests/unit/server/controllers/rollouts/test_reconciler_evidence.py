@@ -67,12 +67,13 @@ async def test_aborted_version_can_be_applied_again_and_soaks_despite_an_unrelia
     await fleet.reach("Complete", 80)
 
 
-async def test_pod_that_its_own_node_has_stopped_is_no_failure(cluster):
+@pytest.mark.parametrize("seconds", [0.5, 40])
+async def test_pod_that_its_own_node_has_stopped_is_no_failure(cluster, seconds):
     fleet = await start_fleet(cluster, "Deployment", boards=1, policy=SHORT_SOAK)
     await fleet.update(image=GOOD)
     await until(lambda: fleet.node("pi000").reason == "Soaking")
     (worker,) = (each for each in fleet.boards["pi000"].kubelet.workers.values() if each.running)
     worker.suspend(1, holder="volume")
-    await asyncio.sleep(40)
+    await asyncio.sleep(seconds)
     worker.resume("volume")
     await fleet.reach("Complete", 60)
