@@ -24,6 +24,7 @@ from edgekube.agent.kubelet.containers.log_rotation import rotate_logs
 from edgekube.agent.kubelet.devices.manager import DeviceManager
 from edgekube.agent.kubelet.eviction.image_garbage_collection import ImageGc
 from edgekube.agent.kubelet.eviction.manager import EvictionManager
+from edgekube.agent.kubelet.eviction.pull_guard import PullGuard
 from edgekube.agent.kubelet.eviction.signals import UsageMeter
 from edgekube.agent.kubelet.images.imported import ImportedImages
 from edgekube.agent.kubelet.images.manager import NodeImages
@@ -350,6 +351,17 @@ class KubeletAssembly:
             self._pulled,
             imported=self._imported,
             pushed=PushedImages(self._cache.pushed_images),
+            guard=self._pull_guard.run,
+        )
+
+    @cached_property
+    def _pull_guard(self) -> PullGuard:
+        return PullGuard(
+            settings=self._config.eviction,
+            board=self._board,
+            images=self._runtime.images,
+            pulled=self._pulled,
+            delete_unused=lambda: self._image_gc.delete_unused(),
         )
 
     @cached_property
@@ -473,6 +485,7 @@ class KubeletAssembly:
             errors=self._cache.errors,
             containers_synced=self._containers.synced,
             events=self._events,
+            is_pulling=self._pull_guard.is_pulling,
             reclaim=(self._container_gc.delete_unused, self._image_gc.delete_unused),
             changed=self._status_changed.set,
         )

@@ -59,6 +59,12 @@ class PullTooLarge(RegistryUnavailable):
     problem_reason = "ImagePullDeferred"
 
 
+class NoRoomForImage(RegistryUnavailable):
+    """The image does not fit on the disk. As with an unreachable registry, a later pull may succeed."""
+
+    problem_reason = "ImageDiskFull"
+
+
 class InvalidContainerSpec(ContainerRuntimeError):
     """The runtime cannot create a container with this spec (kubelet's CreateContainerError)."""
 

@@ -2,5 +2,5 @@
 
 Start with `manager`. It reads measurements from `signals`, uses `plan` to find the thresholds that are met,
 and uses `rank` to choose a pod. Under disk pressure, it first frees space, for example through
-`image_garbage_collection`.
+`image_garbage_collection`. `pull_guard` keeps image pulls from causing disk pressure.
 """

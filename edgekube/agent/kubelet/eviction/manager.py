@@ -73,6 +73,7 @@ class EvictionManager:
 
     Args:
         pods: Returns the workers of the node's pods.
+        is_pulling: Returns whether an image pull is running or its data is being removed.
         reclaim: Functions that free disk space. They are tried before any pod is evicted.
         changed: Called when a pressure condition is set or cleared.
     """
@@ -88,6 +89,7 @@ class EvictionManager:
         containers_synced: asyncio.Event,
         events: EventRecorder,
         errors: ObjectErrors,
+        is_pulling: Callable[[], bool],
         reclaim: Sequence[Reclaim],
         changed: Callable[[], None],
     ) -> None:
@@ -99,6 +101,7 @@ class EvictionManager:
         self._containers_synced = containers_synced
         self._events = events
         self._errors = errors
+        self._is_pulling = is_pulling
         self._reclaim = reclaim
         self._changed = changed
         self._thresholds = self._settings.thresholds()
@@ -165,9 +168,13 @@ class EvictionManager:
         observed = observations(self._board.stats(sensors=False), memory=self._total_memory)
         self._free_memory = observed["memory.available"].available
         previous = self._state
+        thresholds = list(self._thresholds)
+        if self._is_pulling():
+            # A pull stops at a disk threshold. Only a shortage that outlasts its cleanup is pressure.
+            thresholds = [t for t in thresholds if t.condition != DISK or t in previous.met_since]
         self._state = plan.update_state(
             previous,
-            self._thresholds,
+            thresholds,
             observed,
             now=asyncio.get_running_loop().time(),
             transition=self._settings.transition,

@@ -5,7 +5,16 @@ This module handles pushed and imported images, pull policies, registry credenti
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import dataclass
 from functools import partial
 from weakref import WeakValueDictionary
@@ -28,6 +37,7 @@ from edgekube.host.runtime.base import (
     ImageManager,
     ImageNotFound,
     ImagePullError,
+    NoRoomForImage,
     PullTooLarge,
     RegistryUnavailable,
 )
@@ -51,6 +61,9 @@ DEFERRED_RETRY_SECONDS = 3600.0
 """The delay before a deferred large pull is tried again."""
 EXCLUSIVE_PULL_SECONDS = 60.0
 """The time that a pull runs alone before a pull from another namespace may start in parallel."""
+
+Pull = Callable[[], Coroutine[None, None, str]]
+"""Pulls one image and returns its ID."""
 
 
 class PullQueue:
@@ -121,11 +134,21 @@ NO_UPDATE = UpdateRules()
 
 
 class NodeImages:
-    """Provides images to the pod workers."""
+    """Provides images to the pod workers.
+
+    `guard` runs the pull of the named image, and raises NoRoomForImage if it does not fit on the disk.
+    """
 
     def __init__(
-        self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages, pushed: PushedImages
+        self,
+        images: ImageManager,
+        pulled: PulledImages,
+        *,
+        imported: ImportedImages,
+        pushed: PushedImages,
+        guard: Callable[[str, Pull], Awaitable[str]],
     ) -> None:
+        self._guard = guard
         self._images = images
         self._pulled = pulled
         self.imported = imported
@@ -497,10 +520,15 @@ class NodeImages:
         for login in (*logins, None):
             if login is None and is_unavailable:
                 break  # An anonymous request would only add to the load of a busy registry.
+            pull = partial(
+                self._pull_within_budget, image, login, on_fallback=on_fallback, is_urgent=is_urgent
+            )
             try:
-                identity = await self._pull_within_budget(
-                    image, login, on_fallback=on_fallback, is_urgent=is_urgent
-                )
+                identity = await self._guard(image, pull)
+            except NoRoomForImage as error:
+                raise ImageUnavailable(
+                    "ErrImagePull", str(error), retry_after=self._backoff.next(image)
+                ) from error
             except PullTooLarge as error:
                 self._too_large.add(image)
                 message = (

@@ -27,7 +27,12 @@ from edgekube.api.edge.pod_rollouts import (
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
-from edgekube.host.runtime.base import ContainerRuntimeError, PullTooLarge, RegistryUnavailable
+from edgekube.host.runtime.base import (
+    ContainerRuntimeError,
+    NoRoomForImage,
+    PullTooLarge,
+    RegistryUnavailable,
+)
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.errors import problem_reason_of
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
@@ -108,6 +113,9 @@ def classify_error(error: ImageUnavailable, image: str, *, missing_secret: str) 
     if isinstance(error.__cause__, PullTooLarge):
         return DownloadProgress(DOWNLOAD_DEFERRED, f'The image "{image}" is downloaded later: {detail}')
     cause = problem_reason_of(error) or _DEFAULT_CAUSES.get(error.reason, "ImagePullFailed")
+    if isinstance(error.__cause__, NoRoomForImage):
+        text = f'The image "{image}" cannot be stored: {detail}'
+        return DownloadProgress(DOWNLOAD_BLOCKED, text, cause, image)
     if isinstance(error.__cause__, RegistryUnavailable):
         text = f'The registry of the image "{image}" is unavailable: {detail}'
         return DownloadProgress(DOWNLOAD_BLOCKED, text, cause, image)

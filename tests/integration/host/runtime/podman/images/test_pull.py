@@ -511,7 +511,13 @@ def test_pin_names_all_architectures_and_outlives_a_moved_tag(run_in_machine, tm
         imported = AsyncMock(find=AsyncMock(return_value=None), name_for=Mock(return_value=""))
         imported.wait_for = lambda _image: asyncio.Event().wait()
         records = PulledImages(tmp_path / "pulled", lambda: 0.0)
-        images = NodeImages(podman, records, imported=imported, pushed=PushedImages(ObjectCache()))
+        images = NodeImages(
+            podman,
+            records,
+            imported=imported,
+            pushed=PushedImages(ObjectCache()),
+            guard=lambda _, pull: pull(),
+        )
         events = Mock()
 
         async def ensure(**fields):
