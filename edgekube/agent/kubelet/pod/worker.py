@@ -395,6 +395,7 @@ class PodWorker:
         Image pulls, container starts with their postStart hooks, and container stops can be slow. They are
         canceled if the pod starts terminating, because termination has its own grace period.
         """
+        spec = self.pod.spec
         perform = self._timings.measure(step, partial(self._executor.perform, self.pod, step))
         if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._terminating.is_set():
             return await perform
@@ -403,6 +404,8 @@ class PodWorker:
                 loop = asyncio.get_running_loop()
                 stack.callback(loop.call_later(SLOW_PULL_SECONDS, self._report_slow_pull, step).cancel)
             done, _ = await run_until_event(self._terminating, perform)
+        if isinstance(step, EnsureImage) and self.pod.spec != spec:
+            return False  # The container would run the previous image under the name of the new one.
         return bool(done)
 
     def _report_slow_pull(self, step: EnsureImage) -> None:
