@@ -536,7 +536,7 @@ def test_pin_names_all_architectures_and_outlives_a_moved_tag(run_in_machine, tm
         assert "already present" in events.call_args.args[1]
 
         await podman.remove(first_id)
-        with pytest.raises(ImageUnavailable, match="does not point to"):
+        with pytest.raises(ImageUnavailable, match="the tag has moved"):
             await ensure(digest=first)
         assert await ensure(digest=first, source="Digest") == (first_id, first)
 
