@@ -3,6 +3,7 @@
 This applies to workloads that name no RolloutPolicy. The functions in this module do no I/O.
 """
 
+import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -41,7 +42,7 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     has_survivors = len(online) > workload.max_unavailable
     goal = Goal(
         revision=workload.revision,
-        id=update_id(workload.revision, 0),
+        id=_download_id(workload),
         # Other rolling updates may move pods, which is how owners spread them over new nodes.
         keeps_node=not has_survivors or isinstance(workload.owner, apps_v1.StatefulSet),
     )
@@ -82,6 +83,12 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
         if not is_skipped and (not is_given_up or is_metered(node.metadata.annotations)):
             planned.held.add(pod.metadata.uid)
     return planned
+
+
+def _download_id(workload: Workload) -> str:
+    """Return an ID that changes when a tag is pushed again, so that an earlier download no longer counts."""
+    digests = sorted(workload.pushes_of(workload.revision).values())
+    return update_id(workload.revision, zlib.crc32("".join(digests).encode()))
 
 
 def _obstacle(workload: Workload, replica: Replica, *, node: core_v1.Node) -> str:

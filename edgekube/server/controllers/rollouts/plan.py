@@ -103,7 +103,7 @@ def plan(observed: ObservedRollout) -> Plan:
     early = {
         name for name, member in members.items() if member.before.wave in later and _has_guest(member, status)
     }
-    assigned = assign_waves(waves, _candidates(members, early=early), current=current)
+    assigned = assign_waves(waves, _candidates(observed, members, early=early), current=current)
     opened = {wave.name for wave in waves[: current + 1]}
     goals = {
         name: _goal(
@@ -324,7 +324,19 @@ def _has_guest(member: Member, status: StagedRolloutStatus) -> bool:
     )
 
 
-def _candidates(members: Mapping[str, Member], *, early: Collection[str]) -> list[Candidate]:
+def _is_preferred(observed: ObservedRollout, replica: Replica) -> bool:
+    """Return whether a pod should be updated before the others.
+
+    A broken pod of a StatefulSet uses up `maxUnavailable`, so no ready pod could test its fix. A pod whose
+    trial is being canceled has already been interrupted.
+    """
+    is_strict = isinstance(observed.workload.owner, apps_v1.StatefulSet)
+    return replica.is_on_trial or (is_strict and observed.is_failing(replica.pod))
+
+
+def _candidates(
+    observed: ObservedRollout, members: Mapping[str, Member], *, early: Collection[str]
+) -> list[Candidate]:
     excused = budget.excused_nodes(members)
     return [
         Candidate(
@@ -333,6 +345,7 @@ def _candidates(members: Mapping[str, Member], *, early: Collection[str]) -> lis
             is_usable=member.outage is None,
             has_started=member.has_started and name not in early,
             wave=member.before.wave,
+            is_preferred=any(_is_preferred(observed, replica) for replica in member.replicas),
         )
         for name, member in members.items()
         if not (member.pin or member.is_unaffected or member.is_carried_over or name in excused)

@@ -42,6 +42,7 @@ from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts import download_first, history
 from edgekube.server.controllers.rollouts.blocked_downloads import with_blocked_download
 from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, Prepared, W
+from edgekube.server.controllers.rollouts.contents.pushes import newest_pushes, pushes_in
 from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.download_pods import DownloadPods
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
@@ -254,7 +255,11 @@ class RolloutReconciler:
     ) -> Directions:
         owner = workload.owner
         missing = self._contents.missing_original(owner)
-        workload = dataclasses.replace(workload, missing_config=lambda _revision, _node: missing)
+        spec = owner.spec.template.spec
+        pushes = pushes_in(newest_pushes(owner.metadata.namespace, spec, pushed=self._pushed_images), spec)
+        workload = dataclasses.replace(
+            workload, missing_config=lambda _revision, _node: missing, pushes_of=lambda _revision: pushes
+        )
         planned = download_first.plan(workload, nodes)
         self._report(key_of(owner), planned.obstacles)
         writer = StepWriter(

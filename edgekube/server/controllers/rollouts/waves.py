@@ -22,6 +22,8 @@ class Candidate(NamedTuple):
     """Whether the node runs the new revision, is switching to it, or has failed to."""
     wave: str
     """The wave that the node was assigned to before, or ""."""
+    is_preferred: bool = False
+    """Whether the node gets a free place before other nodes do."""
 
 
 def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: int) -> dict[str, str]:
@@ -57,7 +59,7 @@ def _fill(wave: Wave, free: Sequence[Candidate], *, size: int) -> list[Candidate
     started = [node for node in free if node.has_started]
     others = sorted(
         (node for node in free if not node.has_started and _is_selected(wave, node)),
-        key=lambda node: (not node.is_usable, node.wave != wave.name, node.name),
+        key=lambda node: (not node.is_usable, not node.is_preferred, node.wave != wave.name, node.name),
     )
     return started + others[: max(0, size - len(started))]
 

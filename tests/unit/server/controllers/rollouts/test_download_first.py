@@ -113,3 +113,12 @@ def test_crashing_pod_is_held_but_accepts_present_images_without_a_registry(reas
     planned = plan(workload([old]), NODES)
     assert planned.held == {"a"}
     assert [pod_update(new, step.goal).always_pull for step in planned.steps] == requested
+
+
+def test_finished_download_is_repeated_when_its_tag_is_pushed_again():
+    def planned(old, digest):
+        return plan(workload([old], pushes_of=lambda _revision: {"app:new": digest}), NODES)
+
+    downloaded = announced("a", update_id=planned(pod("a"), "sha256:1").steps[0].goal.id)
+    assert planned(downloaded, "sha256:1").held == set()
+    assert planned(downloaded, "sha256:2").held == {"a"}

@@ -608,3 +608,16 @@ def test_new_pod_that_lands_on_a_node_of_a_later_wave_stays_but_releases_no_othe
 def test_ordered_statefulset_waits_only_for_an_earlier_pod_that_is_offline(nodes):
     result = planned([pod("a"), announced("b"), pod("c")], nodes=nodes, **ORDERED | NO_TRIALS)
     assert actions(result).get("b") == "RECREATE"
+
+
+@cases(
+    "pods, state, canary",
+    {
+        "healthy": ([pod("b")], PARALLEL, "a"),
+        "broken pod of a StatefulSet": ([pod("b", ready=False)], PARALLEL, "b"),
+        "trial of a superseded revision": ([pod("b"), successor("b", update_id="older-0")], {}, "b"),
+    },
+)
+def test_canary_is_a_node_that_is_already_disturbed(pods, state, canary):
+    nodes = planned([pod("a"), *pods], policy={"waves": CANARY}, age=90, **state).status.nodes
+    assert [node.name for node in nodes if node.wave == "canary"] == [canary]
