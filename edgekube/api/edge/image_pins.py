@@ -31,7 +31,7 @@ class ImagePin(_Value, frozen=True, kw_only=True):
     digest: str = ""
     """The digest of the index that lists all architectures, or "" if no node has reported one yet."""
     source: Literal["Push", "Digest", "Tag"] = "Tag"
-    """What the node pulls if it lacks the image.
+    """The source from which the node pulls the image if it lacks it.
 
     With Tag, it pulls the tag and compares the result with `digest`. This applies to a digest that only one
     other node has reported, so that a stolen node cannot choose the image.

@@ -204,7 +204,7 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     attempt: int = 0
     """The spec.attempt that this status describes."""
     repeats: int = 0
-    """How often an earlier revision has been applied again. Each time, its old trials no longer count."""
+    """The number of times that an earlier revision was applied again. Its old trials then no longer count."""
     images: tuple[str, ...] = ()
     """The container images of the workload's current pod template."""
     image_digests: tuple[ImageDigest, ...] = ()

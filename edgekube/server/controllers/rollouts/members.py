@@ -86,7 +86,7 @@ class Member:
     has_started: bool
     """Whether the node runs the new revision, is switching to it, or has failed to."""
     ready_seconds: float | None
-    """How long all pods of the node have been ready with the new revision, or None if they are not."""
+    """The time for which all pods of the node have been ready with the new revision, or else None."""
 
     @property
     def has_lost_old_pod(self) -> bool:

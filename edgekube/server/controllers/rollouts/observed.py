@@ -27,7 +27,7 @@ CRASH_CONFIRMATION_SECONDS = 10.0
 PROOF_SECONDS = 3600.0
 """The time after the soak from which an outage or a single crash is no longer attributed to the update."""
 WITNESS_SECONDS = 60.0
-"""How long a node that has passed its soak must be ready again, until it counts as a success of its wave."""
+"""The time for which a soaked node must be ready again before it counts as a success of its wave."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,7 +25,7 @@ SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
 """The labels that a standby shares with the primary. Images and database files depend on the architecture."""
 MAX_DIRECTORY_LENGTH = 512
 POD_GAP_SECONDS = 60.0
-"""How long a volume without pods gets no new standby, because its next pod may exclude some nodes."""
+"""The time in which a volume without pods gets no new standby, because its next pod may exclude nodes."""
 _IGNORED_FILTERS = ("DynamicResources",)
 """A pod's devices are allocated on the primary. Allocatable resources still cover board devices."""
 
