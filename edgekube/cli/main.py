@@ -98,33 +98,19 @@ def main() -> None:
         for each in leaf_exceptions(error):
             if not isinstance(each, EdgekubeError | OSError | UnicodeError):
                 raise
-            print(
-                escape_controls(_with_hints(each) + _pointer(each, sys.argv[1:])),
-                file=sys.stderr,
-            )
+            print(escape_controls(_with_hints(each, sys.argv[1:])), file=sys.stderr)
         code = 1
     sys.exit(code)
 
 
-def _pointer(error: BaseException, words: Sequence[str]) -> str:
-    """Return the text that points from an error of the command line `words` to its section, or ""."""
-    from edgekube.cli.status.connection import reason_of  # noqa: PLC0415 - only for errors
-    from edgekube.lib.problems.catalog import INDEX, section_of  # noqa: PLC0415 - only for errors
-
-    section = section_of(getattr(error, "problem_reason", "") or reason_of(error))
-    if section == INDEX:
-        return ""
-    # Status reports quote the last line of a service's log, so that line must still contain the error.
-    return f" (see {section})" if SERVICE_COMMANDS.intersection(words[:1]) else f"\nSee {section}"
-
-
-def _with_hints(error: Exception) -> str:
-    """Return the message of an error, with a hint if the local cluster may have been stopped or recreated.
+def _with_hints(error: Exception, words: Sequence[str]) -> str:
+    """Return the error of the command line `words`, with a likely cause and its troubleshooting section.
 
     Also rewrite the commands in the message so that they work when pasted into the user's shell.
     """
     from edgekube.cli import hints  # noqa: PLC0415 - only for errors
     from edgekube.cli.status.connection import reason_of  # noqa: PLC0415 - only for errors
+    from edgekube.lib.problems.catalog import INDEX, section_of  # noqa: PLC0415 - only for errors
 
     message = format_error(error)
     reason = reason_of(error) if os.path.exists(LOCAL_DATA) else ""  # noqa: PTH110 - avoids importing pathlib
@@ -135,6 +121,9 @@ def _with_hints(error: Exception) -> str:
             "\nWas the cluster on this machine recreated? Update your credentials: sudo edgekube "
             "user kubeconfig --merge"
         )
+    if (section := section_of(getattr(error, "problem_reason", "") or reason_of(error))) != INDEX:
+        # Status reports quote the last line of a service's log, so that line must still contain the error.
+        message += f" (see {section})" if SERVICE_COMMANDS.intersection(words[:1]) else f"\nSee {section}"
     return hints.pasteable(message, COMMAND_WORDS)
 
 

@@ -144,7 +144,7 @@ class Parser(argparse.ArgumentParser):
                 self.error(f"unexpected arguments: {' '.join(unknown)}")
             name = option.partition("=")[0]
             hint = suggestion(name, list(self.flags))
-            raise NotSupported(f"unknown option: {name}{hint}\nSee '{self.prog} --help' for usage.")
+            self.error(f"unknown option: {name}{hint}")
         options.command = command
         return options
 

@@ -16,7 +16,7 @@ from edgekube.cli.node.join_requests import (
 )
 from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.token import authority_hash
 from edgekube.config.values import node_name
@@ -233,14 +233,12 @@ def _key_of_node(session: Session, name: str) -> str:
 
 
 def _wait_until_signed(session: Session, path: str, *, name: str) -> None:
-    deadline = time.monotonic() + SIGNING_TIMEOUT_SECONDS
-    while time.monotonic() < deadline:
+    for _ in poll(SIGNING_TIMEOUT_SECONDS, interval=POLL_SECONDS):
         application = Application(session.get(path))
         if "Failed" in application.conditions:
             raise UsageError(f"{application.name} cannot join: {application.conditions['Failed']}")
         if application.tree["status"].get("certificate"):
             return
-        time.sleep(POLL_SECONDS)
     raise UsageError(
         f"the approval of {name} is recorded, but the server has not issued its certificates within "
         f"{SIGNING_TIMEOUT_SECONDS:.0f} seconds. Check the server with: edgekube status"
