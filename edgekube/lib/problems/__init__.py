@@ -92,9 +92,9 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, ren
         """Return a copy of this problem whose message ends with `cause`."""
         return replace(self, message=f"{self.message.rstrip('.')}: {cause}")
 
-    def about(self, machine: Subject) -> "Problem":
-        """Return this problem with `machine` as its subject, unless it already has one."""
-        return self if self.subject.kind else replace(self, subject=machine)
+    def about(self, subject: Subject) -> "Problem":
+        """Return this problem with the given subject, unless it already has one."""
+        return self if self.subject.kind else replace(self, subject=subject)
 
     def with_values(self, **values: str) -> "Problem":
         """Return a copy of this problem with more values for its placeholders."""

@@ -15,7 +15,6 @@ from typing import NamedTuple
 from edgekube.api.edge.listeners import target_of
 from edgekube.api.edge.pod_config import config_of
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
-from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PODS, SERVICES
 from edgekube.api.kinds.networking_v1 import SERVICE_CIDRS
 from edgekube.api.resource import Key, key_of
@@ -24,7 +23,7 @@ from edgekube.lib.problems import Problem
 from edgekube.server.checks.cluster import WORKLOADS, Cluster
 from edgekube.server.checks.intent import is_generated, is_typo
 from edgekube.server.checks.network_policies import check_connection
-from edgekube.server.health.pod_failures import workload_of
+from edgekube.server.health.pod_failures import service_selects, workload_of
 
 MAX_ADDRESSES = 10
 STEM_LENGTH = 5
@@ -59,7 +58,7 @@ def check_pod_addresses(pod: core_v1.Pod, cluster: Cluster) -> Iterator[Problem]
     namespace = pod.metadata.namespace
     if (subdomain := pod.spec.subdomain) and not cluster.of(SERVICES).get(Key(namespace, subdomain)):
         for service in cluster.within(SERVICES, namespace):
-            is_own = service.spec.cluster_ip == "None" and _selects(service, pod)
+            is_own = service.spec.cluster_ip == "None" and service_selects(service, pod)
             if is_typo(subdomain, service.metadata.name) or (is_own and not is_generated(service)):
                 yield _unnamed(pod, service)
     for address in islice(_addresses(pod, _own_words(pod, cluster)), MAX_ADDRESSES):
@@ -139,7 +138,7 @@ def _trace(pod: core_v1.Pod, address: _Address, *, cluster: Cluster) -> Iterator
         peer = _pod_behind(key, hosts[0], cluster=cluster)
         if peer and (service.spec.cluster_ip != "None" or peer.spec.subdomain != key.name):
             yield _unnamed(peer, service)
-    elif not _selects(service, pod):  # An app often has its own address only to display it.
+    elif not service_selects(service, pod):  # An app often has its own address only to display it.
         yield from _connection_problems(pod, address, service=service, cluster=cluster)
     if cause:
         message = f"The pod refers to {address.text}, but {cause}."
@@ -178,7 +177,7 @@ def _has_role(service: core_v1.Service, name: str, *, address: _Address, client:
     """
     # A name such as nas.home can be on the LAN, even if there is a namespace "home".
     may_be_on_lan = len(address.labels) > 1 and not address.is_full
-    if _selects(service, client):
+    if service_selects(service, client):
         return False
     if not may_be_on_lan and address.port in {each.port for each in service.spec.ports} - WEB_PORTS:
         return True
@@ -206,7 +205,7 @@ def _connection_problems(
             yield Problem(subject=workload_of(pod), reason="ServicePortMissing", message=message)
     elif service.spec.internal_traffic_policy == "Local":
         node = pod.spec.node_name
-        if node and not any(_selects(service, each) for each in cluster.pods_on(node)):
+        if node and not any(service_selects(service, each) for each in cluster.pods_on(node)):
             message = f"Service {key} has internalTrafficPolicy: Local, and no pod on {node}."
             yield Problem(subject=workload_of(pod), reason="ServiceNotOnNode", message=message)
 
@@ -225,13 +224,7 @@ def _pod_behind(key: Key, name: str, *, cluster: Cluster) -> core_v1.Pod | None:
     """Return the pod of this name if the Service `key` selects it."""
     service = cluster.of(SERVICES).get(key)
     pod = cluster.of(PODS).get(Key(key.namespace, name))
-    return pod if service and pod and _selects(service, pod) else None
-
-
-def _selects(service: core_v1.Service, pod: core_v1.Pod) -> bool:
-    selector = service.spec.selector
-    is_near = service.metadata.namespace == pod.metadata.namespace
-    return is_near and bool(selector) and has_labels(selector, pod.metadata.labels)
+    return pod if service and pod and service_selects(service, pod) else None
 
 
 def _fits(service: core_v1.Service, address: _Address) -> bool:

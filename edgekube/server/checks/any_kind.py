@@ -14,7 +14,6 @@ import msgspec
 
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
-from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.core_v1 import PODS, SERVICES
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import core_v1, meta_v1
@@ -29,7 +28,7 @@ from edgekube.server.checks.annotations import find_mistake
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.states import unapplied_update
 from edgekube.server.controllers.garbage_collector.graph import FOREGROUND
-from edgekube.server.health.pod_failures import workload_of
+from edgekube.server.health.pod_failures import service_selects, workload_of
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +168,7 @@ class ObjectInspector:
 def _has_pods(service: core_v1.Service, cluster: Cluster) -> bool:
     """Return whether a Service selects any pod. If that is not ready, its workload has the problem."""
     pods = cluster.within(PODS, service.metadata.namespace)
-    return any(has_labels(service.spec.selector, pod.metadata.labels) for pod in pods)
+    return any(service_selects(service, pod) for pod in pods)
 
 
 def _scope(subject: Subject) -> str:

@@ -80,12 +80,16 @@ class Cluster:
     def check_each(
         self, resource: Resource[T], check: Callable[[T, "Cluster"], Iterable[Problem]]
     ) -> list[Problem]:
-        """Return the problems of all objects of a resource, except for those that are being deleted."""
+        """Return the problems of all objects of a resource, except for those that are being deleted.
+
+        A problem without a subject belongs to the object that was checked.
+        """
         found: list[Problem] = []
         for obj in self.of(resource):
             if not obj.metadata.deletion_timestamp:
                 with self._informers.errors.isolate(obj, component="checks"):
-                    found += check(obj, self)
+                    subject = Subject(resource.kind, obj.metadata.namespace, obj.metadata.name)
+                    found += (each.about(subject) for each in check(obj, self))
         return found
 
     def within(self, resource: Resource[T], namespace: str) -> tuple[T, ...]:

@@ -48,15 +48,16 @@ def check_ingresses(
     unserved: list[Problem] = []
     addresses: set[str] = set()
     for ingress in inputs.ingresses:
-        found += _missing_service(ingress, inputs)
-        found += _misspelled_hosts(ingress)
-        found += _certificate_problems(ingress, inputs, now=cluster.now())
+        subject = subject_of(ingress)
+        problems = [*_missing_service(ingress, inputs), *_misspelled_hosts(ingress)]
+        problems += _certificate_problems(ingress, inputs, now=cluster.now())
         if is_for_this_controller(ingress, inputs.classes):
-            unserved += _proxy_problems(ingress, cluster)
-            found += _backend_problems(ingress, cluster)
+            unserved += (each.about(subject) for each in _proxy_problems(ingress, cluster))
+            problems += _backend_problems(ingress, cluster)
             addresses |= {each.ip for each in published_entries(ingress) if not _has_error(each, "NotServed")}
         else:
-            found += _foreign_problems(ingress, inputs, has_controller=has_other_controller)
+            problems += _foreign_problems(ingress, inputs, has_controller=has_other_controller)
+        found += (each.about(subject) for each in problems)
     own = next((subject_of(each) for each in inputs.classes if each.spec.controller == CONTROLLER), None)
     if own and len(unserved) > 1 and not addresses:
         found.append(replace(unserved[0], subject=own, variant="All"))
@@ -75,9 +76,7 @@ def _proxy_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Iterato
     entries = published_entries(ingress)
     if not entries or any(_has_error(each, "NotServed") for each in entries):
         cause = cluster.last_warning(ingress, "NotServed", "StatusConflict")
-        yield Problem(
-            subject=subject_of(ingress), reason="NotServed", message=cause or "No proxy serves the Ingress."
-        )
+        yield Problem(reason="NotServed", message=cause or "No proxy serves the Ingress.")
 
 
 def _backend_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Iterator[Problem]:
@@ -87,7 +86,6 @@ def _backend_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Itera
         services = list(filter(None, map(cluster.of(SERVICES).get, keys)))
         workloads = {workload_of(pod) for each in services for pod in cluster.pods_of(each)}
         yield Problem(
-            subject=subject_of(ingress),
             reason=BACKEND_FAILING,
             message=cluster.last_warning(ingress, BACKEND_FAILING) or "The proxy gets no valid response.",
             caused_by=(*sorted(map(subject_of, services)), *sorted(workloads)),
@@ -110,7 +108,6 @@ def _foreign_problems(
     if not (has_controller and (has_class or published_entries(ingress))):
         own = next((each.metadata.name for each in inputs.classes if each.spec.controller == CONTROLLER), "")
         yield Problem(
-            subject=subject_of(ingress),
             reason="IngressClassNotServed",
             message=f"No ingress controller serves {f'the class {name}' if name else 'the default class'}.",
             variant="" if own else "Disabled",
@@ -127,7 +124,7 @@ def _missing_service(ingress: networking_v1.Ingress, inputs: IngressInputs) -> I
                 key.name, [each.name for each in inputs.services if each.namespace == namespace]
             )
             message = f"Service {key} does not exist{hint}"
-            yield Problem(subject=subject_of(ingress), reason="BadBackend", message=message)
+            yield Problem(reason="BadBackend", message=message)
             return
 
 
@@ -138,7 +135,7 @@ def _misspelled_hosts(ingress: networking_v1.Ingress) -> Iterator[Problem]:
     has_wildcard = any(not host or host.startswith("*") for host in secured | routed)
     if secured and routed and secured.isdisjoint(routed) and not has_wildcard:
         message = f"Its rule is for {min(routed)}, but tls.hosts lists {min(secured)}."
-        yield Problem(subject=subject_of(ingress), reason="TlsHostDiffers", message=message)
+        yield Problem(reason="TlsHostDiffers", message=message)
 
 
 def _class_patch(name: str) -> object:
@@ -167,6 +164,4 @@ def _certificate_problems(
         else:
             continue
         message = f"The certificate in Secret {key} {cause}."
-        yield Problem(
-            subject=subject_of(ingress), reason="BadCertificate", message=message, values={"secret": key.name}
-        )
+        yield Problem(reason="BadCertificate", message=message, values={"secret": key.name})

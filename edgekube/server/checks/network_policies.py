@@ -44,7 +44,7 @@ def check_exposure(service: core_v1.Service, cluster: Cluster) -> Iterator[Probl
     pods = ready_pods(service, cluster) if policies or ranges else []
     if ranges and pods and not any(_includes_lan(ranges, pod.status.host_ip) for pod in pods):
         message = f"loadBalancerSourceRanges has no address in the network of {pods[0].status.host_ip}."
-        yield Problem(subject=subject_of(service), reason="SourceRangesExcludeLan", message=message)
+        yield Problem(reason="SourceRangesExcludeLan", message=message)
     for pod in pods:
         own = [each for each in policies if selects(each, pod)]
         if own and (problem := _blocked(service, cluster, pod=pod, policies=own)):
@@ -71,19 +71,13 @@ def _blocked(
     targets = sorted({target for port in proxied or service.spec.ports if (target := target_of(port, pod))})
     if not targets:
         return None
-    rules = [
-        parse_rule(pod.metadata.namespace, rule.from_, rule.ports)
-        for each in policies
-        for rule in each.spec.ingress
-    ]
+    rules = _rules(policies, "ingress")
     matching = [rule for rule in rules if any(_has_port(rule, each, pod=pod) for each in targets)]
     names = sorted(each.metadata.name for each in policies)
 
     def problem(reason: str, clients: str) -> Problem:
         message = f"No rule of NetworkPolicy {', '.join(names)} admits {clients} to pod port {targets[0]}."
-        return Problem(
-            subject=subject_of(service), reason=reason, message=message, values={"policy": names[0]}
-        )
+        return Problem(reason=reason, message=message, values={"policy": names[0]})
 
     if not (proxied or is_published(service)):
         is_harmless = matching or routes or (rules and may_be_unused(service, cluster))
@@ -127,17 +121,7 @@ def check_connection(
             for each in cluster.within(NETWORK_POLICIES, namespace)
             if policy_directions(each)[index] and selects(each, pod)
         ]
-        if direction == "ingress":
-            rules = [
-                parse_rule(namespace, rule.from_, rule.ports)
-                for each in policies
-                for rule in each.spec.ingress
-            ]
-        else:
-            rules = [
-                parse_rule(namespace, rule.to, rule.ports) for each in policies for rule in each.spec.egress
-            ]
-        admitting = (rule for rule in rules if _has_peer(rule, peer, cluster=cluster))
+        admitting = (rule for rule in _rules(policies, direction) if _has_peer(rule, peer, cluster=cluster))
         if policies and not any(_has_port(rule, each, pod=server) for rule in admitting for each in targets):
             source, target = (f"{each.namespace}/{each.name}" for each in map(workload_of, (client, server)))
             yield Problem(
@@ -145,6 +129,14 @@ def check_connection(
                 reason="PolicyBlocksClient",
                 message=f"{source} refers to {target}, but no {direction} rule admits it to {targets[0]}.",
             )
+
+
+def _rules(policies: Iterable[networking_v1.NetworkPolicy], direction: str) -> list[PolicyRule]:
+    """Return all "ingress" or "egress" rules of the policies."""
+    specs = [(each.metadata.namespace, each.spec) for each in policies]
+    if direction == "ingress":
+        return [parse_rule(scope, rule.from_, rule.ports) for scope, spec in specs for rule in spec.ingress]
+    return [parse_rule(scope, rule.to, rule.ports) for scope, spec in specs for rule in spec.egress]
 
 
 def _has_peer(rule: PolicyRule, pod: core_v1.Pod, *, cluster: Cluster) -> bool:
@@ -194,7 +186,6 @@ def check_dns(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator
         ):
             message = f"No egress rule lets pod {pod.metadata.name} reach the cluster DNS on port 53/UDP."
             yield Problem(
-                subject=subject_of(policy),
                 reason="PolicyBlocksDns" if needs_names else "PolicyOmitsDns",
                 message=message,
                 values={"patch": json_patch("/spec/egress/-", DNS_RULE)},

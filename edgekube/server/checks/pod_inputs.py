@@ -10,6 +10,7 @@ from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
 from edgekube.api.edge.pod_config import PodConfig, config_of
+from edgekube.api.helpers.pod_references import config_uses
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key, Resource
 from edgekube.api.types import batch_v1, core_v1
@@ -24,7 +25,7 @@ from edgekube.server.health.pod_failures import not_ready_since, workload_of
 class _Reference(NamedTuple):
     resource: Resource[Any]
     name: str
-    is_optional: bool | None = False
+    is_optional: bool = False
     keys: tuple[str, ...] = ()
 
 
@@ -92,26 +93,20 @@ def _references(spec: core_v1.PodSpec) -> Iterator[_Reference]:
             yield from _files(volume)
 
 
+def _config_references(spec: core_v1.PodSpec) -> Iterator[_Reference]:
+    for use in config_uses(spec):
+        kind, _, name = use.source.partition("/")
+        yield _Reference(SECRETS if kind == "Secret" else CONFIG_MAPS, name, use.is_optional, use.keys)
+
+
 def _variables(spec: core_v1.PodSpec) -> Iterator[_Reference]:
-    for container in (*spec.init_containers, *spec.containers):
-        for source in container.env_from:
-            if whole := source.secret_ref or source.config_map_ref:
-                yield _Reference(SECRETS if source.secret_ref else CONFIG_MAPS, whole.name, whole.optional)
-        for value in (each.value_from for each in container.env if each.value_from):
-            if one := value.secret_key_ref or value.config_map_key_ref:
-                yield _Reference(
-                    SECRETS if value.secret_key_ref else CONFIG_MAPS, one.name, one.optional, (one.key,)
-                )
+    return _config_references(core_v1.PodSpec(containers=(*spec.init_containers, *spec.containers)))
 
 
 def _files(volume: core_v1.Volume) -> Iterator[_Reference]:
-    for holder in volume.projected.sources if volume.projected else (volume,):
-        if source := holder.secret or holder.config_map:
-            name = source.secret_name if isinstance(source, core_v1.SecretVolumeSource) else source.name
-            keys = tuple(each.key for each in source.items)
-            # The server maintains this ConfigMap.
-            if name != "kube-root-ca.crt":
-                yield _Reference(SECRETS if holder.secret else CONFIG_MAPS, name, source.optional, keys)
+    references = _config_references(core_v1.PodSpec(containers=(), volumes=(volume,)))
+    # The server maintains this ConfigMap.
+    return (each for each in references if each.name != "kube-root-ca.crt")
 
 
 def _keys(obj: core_v1.ConfigMap | core_v1.Secret) -> set[str]:

@@ -9,7 +9,6 @@ from edgekube.api.helpers.selectors import is_empty, matches
 from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, networking_v1, policy_v1
-from edgekube.client.control.events import subject_of
 from edgekube.lib.errors import suggestion
 from edgekube.lib.problems import Problem
 from edgekube.protocol.network_policy import PeerQuery, peer_queries
@@ -29,7 +28,7 @@ def check_external_name(service: core_v1.Service, cluster: Cluster) -> Iterator[
         message = (
             f"An alias needs the full name, such as {name}.{meant.metadata.namespace}.svc.cluster.local."
         )
-        yield Problem(subject=subject_of(service), reason="ExternalNameWrong", message=message)
+        yield Problem(reason="ExternalNameWrong", message=message)
     for name, namespace in re.findall(_SERVICE_NAME, service.spec.external_name):
         if service.spec.type == "ExternalName" and not cluster.of(SERVICES).get(Key(namespace, name)):
             known = [each.metadata.name for each in cluster.within(SERVICES, namespace)]
@@ -37,7 +36,7 @@ def check_external_name(service: core_v1.Service, cluster: Cluster) -> Iterator[
                 f"{name}.{namespace}", [f"{each}.{namespace}" for each in known if is_typo(name, each)]
             )
             message = f"Service {namespace}/{name} does not exist{hint}"
-            yield Problem(subject=subject_of(service), reason="ExternalNameWrong", message=message)
+            yield Problem(reason="ExternalNameWrong", message=message)
 
 
 def check_policy_selectors(policy: networking_v1.NetworkPolicy, cluster: Cluster) -> Iterator[Problem]:
@@ -75,4 +74,4 @@ def _unmatched(
         is_mistake = is_mistake or nearly_has_labels(selector.match_labels, labels)
     if is_mistake:
         message = f"No {'pod or workload' if selected else 'namespace'} matches the selector for {query}."
-        yield Problem(subject=subject_of(obj), reason="SelectorMatchesNothing", message=message)
+        yield Problem(reason="SelectorMatchesNothing", message=message)

@@ -21,7 +21,7 @@ def check_binding(binding: Binding, cluster: Cluster) -> Iterator[Problem]:
     for missing, similar in (*_missing_role(binding, cluster), *_missing_accounts(binding, cluster)):
         if similar or not is_generated(binding):
             message = f"{missing} does not exist{f', but {min(similar)} does' if similar else ''}."
-            yield Problem(subject=subject_of(binding), reason="BindingGrantsNothing", message=message)
+            yield Problem(reason="BindingGrantsNothing", message=message)
 
 
 def _missing_role(binding: Binding, cluster: Cluster) -> Iterator[tuple[str, list[str]]]:

@@ -26,11 +26,10 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, networking_v1
-from edgekube.client.control.events import subject_of
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.intent import is_generated, is_typo, nearly_has_labels
-from edgekube.server.health.pod_failures import workload_of
+from edgekube.server.health.pod_failures import service_selects, workload_of
 from edgekube.server.health.scheduling_failures import selection_failure
 from edgekube.server.ingress.plan import backends_of
 
@@ -67,7 +66,7 @@ def check_service(service: core_v1.Service, cluster: Cluster) -> Iterator[Proble
     if pods := ready_pods(service, cluster):
         found = list(_port_problems(service, cluster, pods=pods, routed=routed))
         if service.spec.ip_families == ("IPv6",) and not may_be_unused(service, cluster):
-            found += _family_problems(service, pods[0], ports=routed or service.spec.ports[:1])
+            found += _family_problems(pods[0], routed or service.spec.ports[:1])
         yield from found
         if all(each.reason != "ServiceSelectsOtherPods" for each in found):
             yield from _mixed_apps(service, pods)
@@ -101,22 +100,18 @@ def _slice_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[Prob
     names = {port.name or "" for each in slices for port in each.ports or ()}
     if not slices:
         message = "The Service has no selector, and no EndpointSlice lists an address for it."
-        yield Problem(subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message)
+        yield Problem(reason="ServiceWithoutEndpoints", message=message)
     elif service.spec.cluster_ip != "None" and names.isdisjoint(port.name for port in service.spec.ports):
         message = f"No port of the Service has one of the names {sorted(names)} that its endpoints use."
-        yield Problem(
-            subject=subject_of(service), reason="ServiceWithoutEndpoints", message=message, variant="PortName"
-        )
+        yield Problem(reason="ServiceWithoutEndpoints", message=message, variant="PortName")
 
 
-def _family_problems(
-    service: core_v1.Service, pod: core_v1.Pod, *, ports: Sequence[core_v1.ServicePort]
-) -> Iterator[Problem]:
+def _family_problems(pod: core_v1.Pod, ports: Sequence[core_v1.ServicePort]) -> Iterator[Problem]:
     report = find_condition(pod.status.conditions, PORT_CLOSED)
     for target in (target_of(port, pod) for port in ports):
         if report and f"{target}{IPV4_ONLY}" in report.message.split(", "):
             message = f"Pod {pod.metadata.name} listens on {target} only with IPv4."
-            yield Problem(subject=subject_of(service), reason="ServiceFamilyWrong", message=message)
+            yield Problem(reason="ServiceFamilyWrong", message=message)
 
 
 def _mixed_apps(service: core_v1.Service, pods: Sequence[core_v1.Pod]) -> Iterator[Problem]:
@@ -127,7 +122,7 @@ def _mixed_apps(service: core_v1.Service, pods: Sequence[core_v1.Pod]) -> Iterat
     if len(set(images.values())) > 1 and service.spec.cluster_ip != "None" and not is_generated(service):
         names = " and ".join(f"{each.kind} {each.name}" for each in sorted(images))
         message = f"The selector matches {names}, which run different images."
-        yield Problem(subject=subject_of(service), reason="ServiceSelectsSeveralApps", message=message)
+        yield Problem(reason="ServiceSelectsSeveralApps", message=message)
 
 
 def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
@@ -151,11 +146,11 @@ def _selector_problems(service: core_v1.Service, cluster: Cluster) -> Iterator[P
     scores = {name: _similarity(selector, labels) for name, labels in candidates.items()}
     nearest = max(typos or scores, key=lambda name: scores[name], default="")
     if scores.get(nearest, 0) < 0.5:
-        yield Problem(subject=subject_of(service), reason="ServiceSelectsNoPod", message=message)
+        yield Problem(reason="ServiceSelectsNoPod", message=message)
         return
     labels = candidates[nearest]
     message += f" The closest match is {nearest}, with {_text(labels)}."
-    problem = Problem(subject=subject_of(service), reason="ServiceSelectsNoPod", message=message)
+    problem = Problem(reason="ServiceSelectsNoPod", message=message)
     # A merely similar workload can be the app's database, which a patch would publish.
     is_meant = typos == [nearest] or nearest.endswith(f" {service.metadata.name}")
     if is_meant and len(_workloads(labels, cluster, namespace=namespace)) == 1:
@@ -223,16 +218,14 @@ def _port_problems(
         served = sockets & {
             target_of(each, pod)
             for other in cluster.within(SERVICES, service.metadata.namespace)
-            if other.spec.selector
-            and other.spec.cluster_ip != "None"
-            and has_labels(other.spec.selector, pod.metadata.labels)
+            if other.spec.cluster_ip != "None" and service_selects(other, pod)
             for each in other.spec.ports
         }
-        problem = _closed_port(service, port, pod=pod, sockets=sockets)
+        problem = _closed_port(port, pod, sockets=sockets)
         if set(map(workload_of, used)) - set(map(workload_of, closed)):
             other = workload_of(pod)
             message = f"The selector also matches {other.kind} {other.name}. {problem.message}"
-            problem = Problem(subject=problem.subject, reason="ServiceSelectsOtherPods", message=message)
+            problem = Problem(reason="ServiceSelectsOtherPods", message=message)
         elif len(closed) == len(used) and (
             patch := _port_patch(service, cluster, port=port, pod=pod, unused=sockets - served)
         ):
@@ -247,21 +240,18 @@ def _port_problems(
         if port in routed or is_misspelled or (is_main and not is_optional):
             yield problem
         elif not (is_optional or is_generated(service)) and (sockets - served or not target):
-            yield Problem(subject=problem.subject, reason="ServicePortClosed", message=problem.message)
+            yield Problem(reason="ServicePortClosed", message=problem.message)
 
 
-def _closed_port(
-    service: core_v1.Service, port: core_v1.ServicePort, *, pod: core_v1.Pod, sockets: set[Listener]
-) -> Problem:
+def _closed_port(port: core_v1.ServicePort, pod: core_v1.Pod, *, sockets: set[Listener]) -> Problem:
     """Describe a Service port that leads nowhere."""
     target = target_of(port, pod)
     start = f"Port {port.port} leads to {port.target_port}/{port.protocol}, but pod {pod.metadata.name}"
     if target and target._replace(is_loopback=True) in sockets:
         message = f"{start} listens there only on the loopback address (127.0.0.1 or ::1)."
-        return Problem(subject=subject_of(service), reason="ServiceTargetOnLoopback", message=message)
+        return Problem(reason="ServiceTargetOnLoopback", message=message)
     message = f"{start} {'does not listen there' if target else 'declares no such port'}."
     return Problem(
-        subject=subject_of(service),
         reason="ServiceTargetPortWrong",
         message=f"{message} It listens on {_listed(sockets)}." if sockets else message,
         variant="NoSocket" if target and not sockets else "",
@@ -317,12 +307,8 @@ def check_load_balancer(service: core_v1.Service, cluster: Cluster) -> Iterator[
         return
     if name := spec.load_balancer_class:
         message = f"No load balancer of the class {name} has assigned an address."
-        yield Problem(
-            subject=subject_of(service), reason="LoadBalancerPending", message=message, variant="Class"
-        )
+        yield Problem(reason="LoadBalancerPending", message=message, variant="Class")
     elif ready_pods(service, cluster):
         # Without a ready pod, it is normal that no node qualifies.
         message = "No load balancer has assigned an address."
-        yield Problem(
-            subject=subject_of(service), reason="LoadBalancerPending", message=message, variant="Unserved"
-        )
+        yield Problem(reason="LoadBalancerPending", message=message, variant="Unserved")

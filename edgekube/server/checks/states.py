@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, UNSCHEDULABLE
@@ -43,12 +41,7 @@ SAME_APPLY_SECONDS = 60.0
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a claim has no volume, unless a waiting pod already reports that."""
     if failure := find_condition(claim.status.conditions, "NodeResizeError"):
-        yield Problem(
-            subject=subject_of(claim),
-            reason="ObjectNotReady",
-            message=failure.message,
-            values={"resource": "pvc"},
-        )
+        yield Problem(reason="ObjectNotReady", message=failure.message, values={"resource": "pvc"})
     if claim.status.phase == "Bound":
         return
     waiting = (pod for pod in cluster.within(PODS, claim.metadata.namespace) if not pod.spec.node_name)
@@ -59,7 +52,7 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
     if waits_for_first_consumer(claim, classes) and not claim.spec.volume_name:
         return
     if found := binding_failure(claim, cluster.of(PERSISTENT_VOLUMES), classes=cluster.of(STORAGE_CLASSES)):
-        yield replace(found, subject=subject_of(claim))
+        yield found
         return
     if claim.spec.volume_name:
         message = f"The PersistentVolume {claim.spec.volume_name} does not exist."
@@ -69,13 +62,13 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
     else:
         known = ", ".join(sorted(classes)) or "none"
         message = f'No volume matches, and there is no StorageClass "{name}". Existing classes: {known}.'
-    yield Problem(subject=subject_of(claim), reason="ClaimWithoutVolume", message=message.strip())
+    yield Problem(reason="ClaimWithoutVolume", message=message.strip())
 
 
 def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a PersistentVolume cannot be reclaimed, or if its claim has got another volume."""
     if volume.status.phase == "Failed":
-        yield Problem(subject=subject_of(volume), reason="VolumeNotReclaimed", message=volume.status.message)
+        yield Problem(reason="VolumeNotReclaimed", message=volume.status.message)
     if volume.status.phase == "Bound" or volume.spec.persistent_volume_reclaim_policy != "Retain":
         return
     created = parse_time(volume.metadata.creation_timestamp)
@@ -86,7 +79,7 @@ def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator
         is_pair = abs(parse_time(claim.metadata.creation_timestamp) - created) < SAME_APPLY_SECONDS
         if claim_of(volume) == key_of(claim) or (is_pair and is_made_to_measure(volume, claim)):
             message = f"The claim {key_of(claim)} started with an empty {storage_class_name(claim)} volume."
-            yield Problem(subject=subject_of(volume), reason="VolumeBypassed", message=message)
+            yield Problem(reason="VolumeBypassed", message=message)
 
 
 def check_storage_class(storage_class: storage_v1.StorageClass, _cluster: Cluster) -> Iterator[Problem]:
@@ -96,14 +89,14 @@ def check_storage_class(storage_class: storage_v1.StorageClass, _cluster: Cluste
     if unknown := storage_class.parameters.keys() - {*local_path.PARAMETERS, "pathPattern"}:
         message = f"The parameter {min(unknown)} is not one of {', '.join(local_path.PARAMETERS)}."
     if message and storage_class.provisioner in local_path.PROVISIONERS:
-        yield Problem(subject=subject_of(storage_class), reason="StorageClassInvalid", message=message)
+        yield Problem(reason="StorageClassInvalid", message=message)
 
 
 def check_node(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a node has returned, but still has the taint that allowed a failover."""
     if any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints) and not is_out_of_service(node):
         message = "The taint keeps pods and standby copies off the node."
-        yield Problem(subject=subject_of(node), reason="StillOutOfService", message=message)
+        yield Problem(reason="StillOutOfService", message=message)
 
 
 def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: Cluster) -> Iterator[Problem]:
@@ -113,7 +106,6 @@ def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: C
         found = find_condition(scaler.status.conditions if scaler.status else (), kind)
         if found and found.status == "False" and found.reason != "ScalingDisabled":
             yield Problem(
-                subject=subject_of(scaler),
                 reason="AutoscalerFailing",
                 message=found.message,
                 variant="Resources" if found.reason.endswith("ResourceMetric") else "",
@@ -156,7 +148,7 @@ def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Ite
                 f"Pod {pod.metadata.name} cannot be evicted from the cordoned node {node.metadata.name}, "
                 f"because the budget requires {status.desired_healthy} of {status.expected_pods} pods."
             )
-            yield Problem(subject=subject_of(budget), reason="DrainBlocked", message=message)
+            yield Problem(reason="DrainBlocked", message=message)
             return
 
 
@@ -168,7 +160,7 @@ def check_rollout_policy(policy: RolloutPolicy, cluster: Cluster) -> Iterator[Pr
             matches(wave.node_selector, each.metadata.labels) for each in nodes
         ):
             message = f"No node matches the nodeSelector of the wave {wave.name}."
-            yield Problem(subject=subject_of(policy), reason="WaveSelectsNoNode", message=message)
+            yield Problem(reason="WaveSelectsNoNode", message=message)
 
 
 def check_deployment(owner: apps_v1.Deployment, _cluster: Cluster) -> Iterator[Problem]:
@@ -177,7 +169,7 @@ def check_deployment(owner: apps_v1.Deployment, _cluster: Cluster) -> Iterator[P
         owner.status.replicas or owner.spec.replicas or 0
     ):
         message = "The current pod template is not rolled out."
-        yield Problem(subject=subject_of(owner), reason="RolloutPaused", message=message)
+        yield Problem(reason="RolloutPaused", message=message)
 
 
 def check_update_strategy(
@@ -196,7 +188,7 @@ def check_update_strategy(
     if outdated > 0 and (partition or strategy.type == "OnDelete"):
         setting = f"partition {partition}" if partition else "type OnDelete"
         message = f"Its updateStrategy has the {setting}. Pods with an earlier template: {outdated}."
-        yield Problem(subject=subject_of(owner), reason="RolloutPaused", message=message, variant="Strategy")
+        yield Problem(reason="RolloutPaused", message=message, variant="Strategy")
 
 
 def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem]:

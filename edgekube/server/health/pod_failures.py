@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.pod_rollouts import COMMITTED, SWITCHED, TRIAL, is_replaced_by, replacement_of
 from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.problems.catalog import images, pods, scheduling
@@ -44,6 +45,13 @@ def workload_of(pod: core_v1.Pod) -> Subject:
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):
         return Subject("Deployment", meta.namespace, owner.name.removesuffix(suffix))
     return Subject(owner.kind, meta.namespace, owner.name)
+
+
+def service_selects(service: core_v1.Service, pod: core_v1.Pod) -> bool:
+    """Return whether a Service selects a pod. A Service without a selector selects none."""
+    selector = service.spec.selector
+    is_near = service.metadata.namespace == pod.metadata.namespace
+    return is_near and bool(selector) and has_labels(selector, pod.metadata.labels)
 
 
 def printable(text: str, limit: int = MAX_WORD) -> str:

@@ -20,7 +20,6 @@ from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
-from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
@@ -45,6 +44,7 @@ from edgekube.server.health.pod_failures import (
     not_ready_since,
     printable,
     restated,
+    service_selects,
     without_parked_pods,
 )
 from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure, selection_failure
@@ -181,12 +181,8 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
 def _in_context(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Problem) -> Problem:
     """Correct the failure of a container with what Services and the workload's other pods show."""
     meta = pod.metadata
-    if failure.reason == "ContainerRepeats":
-        selectors = (
-            each.spec.selector for each in workload.services if each.metadata.namespace == meta.namespace
-        )
-        if any(each and has_labels(each, meta.labels) for each in selectors):
-            failure = replace(failure, reason="ContainerCompletes")
+    if failure.reason == "ContainerRepeats" and any(service_selects(each, pod) for each in workload.services):
+        failure = replace(failure, reason="ContainerCompletes")
     if "SharedWithOldPod" in CATALOG[failure.reason].variants and (own := _lockable(pod)):
         for other in workload.pods:
             is_other_revision = other.metadata.owner_references != meta.owner_references
