@@ -90,14 +90,16 @@ def answer(kind, reason, update_id):
     )
 
 
-def announced(name, reason="Downloaded", *, update_id="new-0", window=None, annotations=None, **fields):
+def announced(
+    name, reason="Downloaded", *, update_id="new-0", window=None, annotations=None, conditions=(), **fields
+):
     """Return a pod with a request to download images, to which its node has responded with `reason`."""
     update = encode(PodUpdate(id=update_id, images=("app:new",), window=window))
     annotations = {pod_rollouts.UPDATE_ANNOTATION: update, **(annotations or {})}
     return pod(
         name,
         annotations=annotations,
-        conditions=answer(pod_rollouts.UPDATE_READY, reason, update_id),
+        conditions=[*answer(pod_rollouts.UPDATE_READY, reason, update_id), *conditions],
         **fields,
     )
 

@@ -12,6 +12,7 @@ from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.budgets import is_metered
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
+from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.lib.oci.reference import parse_reference
@@ -71,7 +72,7 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
             planned.steps.append(Step(Action.DOWNLOAD, replica, goal))
         elif update is not None and update.always_pull and _may_have_broken_downloads(pod):
             planned.steps.append(Step(Action.DOWNLOAD, replica, replace(goal, accepts_present_images=True)))
-        elif condition is not None and condition.status == "True":
+        elif condition is not None and condition.status == "True" and _is_present(pod, nodes):
             continue
         elif condition is not None and pod_rollouts.download_failure(pod):
             message = node_message(condition.message, goal.id)
@@ -83,6 +84,17 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
         if not is_skipped and (not is_given_up or is_metered(node.metadata.annotations)):
             planned.held.add(pod.metadata.uid)
     return planned
+
+
+def _is_present(pod: core_v1.Pod, nodes: Mapping[str, core_v1.Node]) -> bool:
+    """Return whether a pod is known to run, and is neither offline nor starting after a boot.
+
+    Controllers replace pods that are not ready without regard to `maxUnavailable`. An outage of the server's
+    connection would then update all nodes at once, possibly to a later version that they have not downloaded.
+    """
+    node = nodes.get(pod.spec.node_name)
+    is_online = node is not None and is_node_ready(node) and not is_marked_not_ready(pod)
+    return is_online and (pod.status.phase == "Running" or _is_crashing(pod))
 
 
 def _download_id(workload: Workload) -> str:

@@ -21,6 +21,7 @@ from tests.support.tables import cases
 
 NODES = {"a": node("a")}
 CRASHING = {"waiting": "CrashLoopBackOff", "status": {"phase": "Running"}}
+MARKED_NOT_READY = {"type": "Ready", "status": "False", "reason": "NodeNotReady"}
 REPLACEABLE = pod(
     "a", conditions=[{"type": "edgekube.io/NodeOffline", "status": "True", "reason": "Replaceable"}]
 )
@@ -122,3 +123,17 @@ def test_finished_download_is_repeated_when_its_tag_is_pushed_again():
     downloaded = announced("a", update_id=planned(pod("a"), "sha256:1").steps[0].goal.id)
     assert planned(downloaded, "sha256:1").held == set()
     assert planned(downloaded, "sha256:2").held == {"a"}
+
+
+@cases(
+    "is_online, state, held",
+    {
+        "online": (True, {}, ""),
+        "offline": (False, {}, "a"),
+        "back, but not reported yet": (True, {"ready": False, "conditions": [MARKED_NOT_READY]}, "a"),
+        "starting after a boot": (True, {"waiting": "ContainerCreating"}, "a"),
+    },
+)
+def test_outage_does_not_release_a_pod_that_has_its_download(is_online, state, held):
+    daemons = workload([announced("a", **state)], owner=owner("DaemonSet"))
+    assert plan(daemons, {"a": node("a", ready=is_online)}).held == set(held)
