@@ -184,8 +184,13 @@ class App:
         old = self.release
         self.releases.append(release)
         self.upgraded_at = now()
-        # A new override is no reason to try the other parts again.
-        if release != replace(old, overrides=release.overrides) or release.parts <= self.released_at.keys():
+        # A new override is no reason to try the other parts again, unless it may repair a node that failed.
+        may_repair = any(
+            run.culprit in release.parts and release.version_on(run.node) != old.version_on(run.node)
+            for run in self.runs
+        )
+        is_known = release.parts <= self.released_at.keys()
+        if release != replace(old, overrides=release.overrides) or is_known or may_repair:
             self.attempt_at = now()
         if release != replace(old, version=old.version._replace(image=release.version.image)):
             self.revised_at = now()

@@ -474,7 +474,11 @@ def rollback_has_a_cause(world, app):
     if app.rollout and app.rollout.status.phase == "RolledBack":
         is_restored = any(node.last_fault("restore") > 0 for node in world.nodes.values())
         since = 0 if is_restored else min(app.complete_at, app.upgraded_at)
-        if app.aborted_at < since and not evidence.has_failed_since(world, app, since):
+        # Other nodes cannot get the build that the canary has tested once its tag has moved in a registry.
+        has_moved = "the tag has moved" in app.rollout.status.message and any(
+            len(set(world.registry.builds_of(each.image_name))) > 1 for each in app.releases
+        )
+        if app.aborted_at < since and not (has_moved or evidence.has_failed_since(world, app, since)):
             yield app.rollout.status.message
 
 
