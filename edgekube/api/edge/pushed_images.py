@@ -8,6 +8,7 @@ from the image name, so every component finds it without a search.
 import hashlib
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 
 import msgspec
 
@@ -80,6 +81,7 @@ class PushedImage(_Value, frozen=True, kw_only=True):
     status: PushedImageStatus = PushedImageStatus()
 
 
+@lru_cache(maxsize=32)
 def short_image_name(image: str) -> str:
     """Return the form in which image names are compared, or "" for a reference with a digest.
 
@@ -91,6 +93,7 @@ def short_image_name(image: str) -> str:
     return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
+@lru_cache(maxsize=32)
 def pushed_image_name(image: str) -> str:
     """Return the name of the PushedImage for an image, or "" for a reference with a digest.
 

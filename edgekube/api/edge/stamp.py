@@ -37,6 +37,7 @@ def is_config(entry: str) -> bool:
     return entry.startswith(("ConfigMap/", "Secret/"))
 
 
+@lru_cache(maxsize=64)
 def source_of(entry: str) -> str:
     """Return the source that an entry overrides, or the entry itself if it is not an override."""
     return "/".join(entry.split("/")[:2]) if is_config(entry) else entry

@@ -133,7 +133,8 @@ def is_up_to_date(world, app):
 
 def is_reported(world, app):
     """Return whether the list of problems names an app, or a node that really has a fault."""
-    troubled = {node.name for node in world.nodes.values() if calm_since(node) > now()}
+    subjects = [each.subject.name for each in world.server.problems()]
     return any(
-        app.name in each.subject.name or each.subject.name in troubled for each in world.server.problems()
+        app.name in name or (name in world.nodes and calm_since(world.nodes[name]) > now())
+        for name in subjects
     )

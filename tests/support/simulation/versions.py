@@ -54,6 +54,9 @@ class Part:
     def image_id(self):
         return hashlib.sha256(self.content.encode()).hexdigest()
 
+    def __hash__(self):
+        return hash(self.content)
+
     def __str__(self):
         return self.content
 

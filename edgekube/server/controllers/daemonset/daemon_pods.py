@@ -38,8 +38,10 @@ def node_fit(owner: apps_v1.DaemonSet, node: core_v1.Node) -> NodeFit:
         return NodeFit(should_run=False, may_stay=False)
     if not matches_node(spec, node.metadata.name, node.metadata.labels):
         return NodeFit(should_run=False, may_stay=False)
-    tolerations = daemon_tolerations(spec)
     node_taints = node.spec.taints if node.spec else ()
+    if not node_taints:
+        return NodeFit(should_run=True, may_stay=True)
+    tolerations = daemon_tolerations(spec)
     if taints.find_untolerated_taint(node_taints, tolerations, (taints.NO_EXECUTE,)) is not None:
         return NodeFit(should_run=False, may_stay=False)
     return NodeFit(

@@ -181,6 +181,8 @@ def rotation_of(layers: Sequence[ConfigObject], keys: Sequence[str]) -> int:
         layers: The pod's copies of one source. Later ones override earlier ones.
         keys: The keys that the pod uses, or none if it uses all.
     """
+    if not any(ROTATED_ANNOTATION in layer.metadata.annotations for layer in layers):
+        return 0
     versions: dict[str, int] = {}
     for layer in layers:
         versions = {key: version for key, version in versions.items() if key not in layer.data}

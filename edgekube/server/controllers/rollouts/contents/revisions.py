@@ -13,6 +13,7 @@ from edgekube.api.edge.stamp import (
     Contents,
     contents_of,
     is_config,
+    scope_of,
     stamped,
 )
 from edgekube.api.helpers.pod_references import ConfigUse
@@ -28,6 +29,8 @@ from edgekube.server.controllers.template_hash import is_same_template
 
 NEXT = "next"
 """Stands for the workload's own template, which may have no revision yet."""
+_Variant = tuple[str, tuple[str, ...]]
+"""A revision and the scopes that apply to a node. Nodes with the same variant have the same configuration."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,7 +80,9 @@ class RevisionContents:
         self._find_node = find_node
         self._contents: dict[str, Contents] = {}
         self._uses: dict[str, list[ConfigUse]] = {}
-        self._configs: dict[tuple[str, str], PodConfig] = {}
+        self._used_scopes: dict[str, set[str]] = {}
+        self._configs: dict[_Variant, PodConfig] = {}
+        self._complete: set[_Variant] = set()
         self._values: dict[tuple[str, tuple[str, ...]], Mapping[str, object] | None] = {}
 
     def of(self, revision: str) -> Contents:
@@ -123,6 +128,8 @@ class RevisionContents:
 
     def missing(self, revision: str, node: str) -> str:
         """Name an object or a key without which a revision cannot start on a node, or return ""."""
+        if (key := (revision, self._scopes(revision, node))) in self._complete:
+            return ""
         config = self._config(revision, node)
         for use in self._uses_of(revision):
             values = self._read(use.source, config)
@@ -130,6 +137,7 @@ class RevisionContents:
             if lack := unmet(use._replace(is_optional=False) if is_lost else use, values):
                 has_overrides = any(entry.startswith(f"{use.source}/") for entry in self.of(revision))
                 return f"{lack} for node {node} or its site." if has_overrides else f"{lack}."
+        self._complete.add(key)
         return ""
 
     def config_for(self, pod: core_v1.Pod) -> PodConfig:
@@ -164,11 +172,18 @@ class RevisionContents:
             self._uses[revision] = copied_uses(self._owner.metadata.namespace, self._template(revision).spec)
         return self._uses[revision]
 
+    def _scopes(self, revision: str, node: str) -> tuple[str, ...]:
+        """Return the scopes of a node for which a revision has entries."""
+        if revision not in self._used_scopes:
+            self._used_scopes[revision] = set(map(scope_of, self.of(revision)))
+        used = self._used_scopes[revision]
+        return tuple(scope for scope in scopes_of(self._find_node(Key("", node))) if scope in used)
+
     def _config(self, revision: str, node: str) -> PodConfig:
-        if (revision, node) in self._configs:
-            return self._configs[revision, node]
+        scopes = self._scopes(revision, node)
+        if (revision, scopes) in self._configs:
+            return self._configs[revision, scopes]
         contents = self.of(revision)
-        scopes = scopes_of(self._find_node(Key("", node)))
         copies = {}
         rotations = [0]
         for use in self._uses_of(revision):
@@ -177,7 +192,7 @@ class RevisionContents:
                 copies[use.source] = ids
             if use.is_read_once:
                 rotations.append(rotation_of(self._layers(use.source, ids), use.keys))
-        config = self._configs[revision, node] = PodConfig(copies=copies, rotation=max(rotations))
+        config = self._configs[revision, scopes] = PodConfig(copies=copies, rotation=max(rotations))
         return config
 
     def _layers(self, source: str, ids: Sequence[str]) -> list[ConfigObject]:
