@@ -4,6 +4,8 @@ from edgekube.api.types import core_v1
 
 TERMINAL_PHASES = ("Succeeded", "Failed")
 """The phases of a pod whose containers have all terminated and will not be restarted."""
+NOT_THE_CAUSE = "The pod did not fill the disk. "
+"""The end of an eviction's message if the node has measured that the pod uses too little to be the cause."""
 
 
 def is_rejected(status: core_v1.PodStatus) -> bool:
@@ -17,3 +19,9 @@ def is_refused(pod: core_v1.Pod) -> bool:
     if status.phase != "Failed" or pod.metadata.deletion_timestamp:
         return False
     return status.reason == "Evicted" or is_rejected(status)
+
+
+def is_victim_of_full_disk(message: str) -> bool:
+    """Return whether a pod's `status.message` shows that the files of others got it evicted or rejected."""
+    was_rejected = message.startswith("Pod was rejected: The node had condition: [DiskPressure")
+    return was_rejected or message.endswith(NOT_THE_CAUSE)

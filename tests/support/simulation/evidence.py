@@ -91,8 +91,11 @@ def has_failed_since(world, app, since):
         return True
     for run in app.runs:
         node = world.nodes[run.node]
+        # A node does not measure persistent volumes, so a pod that has one may have filled the disk.
         is_evicted = (
-            run.was_stopped and since < run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
+            app.has("volume")
+            and run.was_stopped
+            and since < run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
         )
         # A crashed container remains a failure until the next one starts, and an outage delays its report.
         replaced_at = next((each.started_at for each in app.runs if each.previous is run), now())

@@ -10,9 +10,13 @@ from edgekube.agent.kubelet.common.pod_priority import priority_of
 from edgekube.agent.kubelet.common.pod_spec import all_containers, is_sidecar
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.api import quantity
+from edgekube.api.helpers.pod_phases import NOT_THE_CAUSE
 from edgekube.api.quantity import format_binary
 from edgekube.api.types import core_v1
 from edgekube.config.eviction_settings import Threshold
+
+NEGLIGIBLE_DISK_BYTES = 10 << 20
+"""A pod that uses less has not filled a disk, even if the disk is only just below its threshold."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +128,23 @@ def message(threshold: Threshold, observation: Observation, usage: PodUsage) -> 
                 f"request is {format_binary(requested)}, "
                 f"has larger consumption of {resource}. "
             )
+    shortage = threshold.amount.of(observation.capacity) - observation.available
+    if resource == "ephemeral-storage" and not _may_have_filled_disk(usage, shortage):
+        text += NOT_THE_CAUSE
     return text
+
+
+def _may_have_filled_disk(usage: PodUsage, shortage: int) -> bool:
+    """Return whether a pod uses the bytes that are missing, or can write to a volume that is not measured."""
+    unmeasured = {
+        volume.name
+        for volume in usage.pod.spec.volumes
+        if volume.host_path or volume.persistent_volume_claim or volume.ephemeral
+    }
+    mounts = (mount for container in all_containers(usage.pod) for mount in container.volume_mounts)
+    if any(mount.name in unmeasured and not mount.read_only for mount in mounts):
+        return True
+    return usage.total("ephemeral-storage") >= max(shortage, NEGLIGIBLE_DISK_BYTES)
 
 
 def exceeded_limit(usage: PodUsage) -> str:

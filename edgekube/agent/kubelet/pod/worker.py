@@ -51,7 +51,7 @@ from edgekube.api.edge.pod_config import config_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.edge.resource_claims import unneeded_claims
 from edgekube.api.helpers.conditions import find_condition, has_condition
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.host.runtime.base import ContainerPhase, RuntimeUnavailable
@@ -223,7 +223,8 @@ class PodWorker:
         if not self.active:
             return
         is_candidate = self.state.update is not None and self.state.update.is_candidate
-        if is_candidate and termination.reason not in INTERRUPTIONS:
+        is_interrupted = termination.reason in INTERRUPTIONS or is_victim_of_full_disk(termination.message)
+        if is_candidate and not is_interrupted:
             # The server would create the pod again after any other reason, with the same result.
             termination = replace(termination, reason=ROLLED_BACK)
         existing = self.state.termination

@@ -42,7 +42,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not is_expected:
             message = (
-                f"No further node is updated, because the revision may have disconnected node {name}. "
+                f"No further node is updated, because the revision may have harmed node {name}. "
                 f"{doubt.message} To continue without that node, pin it or raise maxFailures."
             )
             return Halt("Blocked", "NodeLost", message)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from edgekube.api.edge.pod_readiness import is_marked_not_ready, is_suspended
 from edgekube.api.edge.pod_rollouts import COMMITTED
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
@@ -101,7 +102,8 @@ def observe_health(
 
 def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
     """Return whether a pod's state is evidence about its revision, and not about its node."""
-    is_drained = node.spec.unschedulable and not pod.spec.node_name
+    is_closed = node.spec.unschedulable or has_condition(node.status.conditions, "DiskPressure")
+    is_drained = is_closed and not pod.spec.node_name
     return is_node_ready(node) and not (is_drained or is_marked_not_ready(pod) or is_suspended(pod))
 
 

@@ -12,7 +12,7 @@ from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
-from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     StagedRolloutStatus,
@@ -29,6 +29,7 @@ from edgekube.server.controllers.rollouts.steps import (
     node_message,
 )
 from edgekube.server.controllers.rollouts.workload import (
+    INTERRUPTED,
     Destination,
     Replica,
     Trial,
@@ -55,6 +56,8 @@ class Obstacle(NamedTuple):
 
 UNHEALTHY = "Unhealthy"
 LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
+_DISK_FULL = Obstacle("DiskFullAfterSwitch", "The node's disk became full after it began to switch.")
+"""The revision may have filled the disk in a way that the node cannot measure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,16 +167,20 @@ def _member(
     failure = None if pin else next(filter(None, failures), None)
 
     is_offline = _is_offline(observed.nodes[name], replicas)
+    is_evicted = has_condition(observed.nodes[name].status.conditions, "DiskPressure") and not (
+        any(pod.spec.node_name for pod in updated) or any(trial.state != INTERRUPTED for trial in trials)
+    )
+    absence = LOST if is_offline else _DISK_FULL if is_evicted else None
     has_switched = (
         is_recreating
         or bool(trials)
         or any(replica.revision == status.revision for replica in replicas)
-        or (is_offline and is_testing and _had_switched(before, status.revision))
+        or (absence is not None and is_testing and _had_switched(before, status.revision))
     )
     doubt = None
     if is_testing and has_switched and failure is None:
-        lost = None if before.proven else LOST
-        doubt = lost if is_offline else _doubt(observed, updated, trials=trials, before=before)
+        lost = None if before.proven else absence
+        doubt = lost if absence else _doubt(observed, updated, trials=trials, before=before)
     elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_failing, updated)):
         doubt = Obstacle(UNHEALTHY, "Its pod is failing.")
     is_kept = bool(replicas) and all(
@@ -204,8 +211,8 @@ def _member(
         is_testing=is_testing,
         failure=failure,
         doubt=doubt,
-        outage=LOST
-        if doubt == LOST
+        outage=doubt
+        if doubt in {LOST, _DISK_FULL}
         else _outage(workload, observed.nodes[name], replicas=replicas, may_wait=may_wait),
         has_started=has_switched or failure is not None,
         ready_seconds=(
@@ -255,7 +262,7 @@ def _had_switched(before: NodeProgress, revision: str) -> bool:
     return (
         (before.state == "Switching" and before.reason != "Canceling")
         or before.revision == revision
-        or before.reason == LOST.reason
+        or before.reason in {LOST.reason, _DISK_FULL.reason}
     )
 
 
@@ -287,6 +294,8 @@ def _terminated_pods(observed: ObservedRollout, revision: str) -> dict[str, Obst
     """Return a failure for each node that has rejected or evicted a pod of `revision`."""
     found = {}
     for pod in without_successors(observed.workload.pods):
+        if is_victim_of_full_disk(pod.status.message):
+            continue
         health = observed.health.get(pod.metadata.uid)
         has_terminated = pod.status.phase in TERMINAL_PHASES and pod.status.reason not in _NODE_EVENTS
         if health is not None and health.revision == revision and has_terminated:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from edgekube.agent.kubelet.devices.manager import DeviceAllocation, DeviceOffer
 from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.api.edge.pod_rollouts import SWITCHED, MaintenanceWindow
+from edgekube.api.helpers.pod_phases import is_victim_of_full_disk
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.checked import StateFile, copy_of
@@ -229,6 +230,18 @@ async def test_only_a_termination_that_the_new_version_may_have_caused_counts_as
     node.kubelet.workers["new"].terminate(TerminationReason(reason=reason, message="The cause."))
     await node.runs_only(OLD)
     assert (node.reporter.last("new").reason, node.reporter.last("new").message) == (reported, "The cause.")
+
+
+async def test_disk_that_others_have_filled_does_not_fail_a_trial(node):
+    await begin(node, NEW, new=NEVER_READY)
+    await node.runs_only(NEW)
+    node.board.set_stats(disk_available=0)
+    await node.until(lambda: node.reporter.last("new").phase == "Failed")
+    node.put(app_pod("late", NEW))
+    await asyncio.sleep(1)
+    for status in (node.reporter.last("new"), node.reporter.last("late")):
+        assert status.reason == "Evicted"
+        assert is_victim_of_full_disk(status.message)
 
 
 @pytest.mark.parametrize(("image", "last"), [(NEW, NEW), (CRASHING, OLD)])

@@ -7,6 +7,7 @@ from tests.support.tables import cases
 
 SOAKED = stored("a", "Updated", wave="canary", soaked=True)
 SHOP = OFFLINE | {"annotations": {"edgekube.io/connection": "intermittent"}}
+FULL = {"conditions": [{"type": "DiskPressure", "status": "True"}]}
 SECOND_WAVE = {"waves": (WaveStatus(name="canary", phase="Complete"),)}
 UPDATED = [pod("a", "new")]
 
@@ -24,6 +25,8 @@ UPDATED = [pod("a", "new")]
         "offline in its soak": (UPDATED, OFFLINE, {}, "NodeLost"),
         "offline after its soak": (UPDATED, OFFLINE, SOAKED, "NodeLost"),
         "offline and evicted": ([], OFFLINE, stored("a", "Updated", revision="new"), "NodeLost"),
+        "evicted from a full disk": ([], FULL, stored("a", "Updated", revision="new"), "NodeLost"),
+        "disk is still full": ([], FULL, stored("a", "Offline", reason="DiskFullAfterSwitch"), "NodeLost"),
         "shop is offline in its soak": (UPDATED, SHOP, {}, "NodeLost"),
         "shop is offline after its soak": (UPDATED, SHOP, SOAKED, "WaitingForNodes"),
         "not ready after its soak": ([pod("a", "new", ready=False)], {}, SOAKED, "WaitingForNodes"),

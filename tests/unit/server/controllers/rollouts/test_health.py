@@ -86,3 +86,11 @@ def test_soak_continues_after_an_outage(seconds, afterward, boot_at, kept):
 def test_binding_to_another_node_than_the_preferred_one_is_no_boot():
     unbound = preferring_node(pod("a", ready=False, spec={"nodeName": ""}), "a")
     assert measure({0: unbound, 500: READY, 520: pod("a", restarts=1)}, boot_at=500).crashed_at == 520
+
+
+@cases("pressure, counts", {"full disk": ("True", False), "enough room": ("False", True)})
+def test_time_in_which_a_pod_waits_for_a_node_with_a_full_disk_does_not_count(pressure, counts):
+    unbound = preferring_node(pod("a", ready=False, spec={"nodeName": ""}), "a")
+    nodes = {"a": node("a", conditions=[{"type": "DiskPressure", "status": pressure}])}
+    health = observe_health({}, workload([unbound]), nodes=nodes, soak_seconds=60, now=0)
+    assert health["a"].is_online == counts

@@ -34,6 +34,7 @@ ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revisions": ("new",)}
 CANARY_PASSED = stored("a", "Updated", wave="canary", soaked=True) | {
     "waves": (WaveStatus(name="canary", phase="Complete"),)
 }
+BYSTANDER = {"phase": "Failed", "reason": "Evicted", "message": "The pod did not fill the disk. "}
 STALE_STATUS = {
     "ready": False,
     "conditions": [{"type": "Ready", "status": "False", "reason": "NodeNotReady"}],
@@ -276,6 +277,7 @@ def test_later_wave_does_not_finish_if_its_only_evidence_is_a_failure():
         "three interruptions": ([pod("a", "new")], {"interruptions": 3}, "Unstable"),
         "two interruptions": ([pod("a", "new")], {"interruptions": 2}, ""),
         "evicted": ([pod("a", "new", status={"phase": "Failed", "reason": "Evicted"})], {}, "PodFailed"),
+        "evicted for the files of others": ([pod("a", "new", status=BYSTANDER)], {}, ""),
         "old pod was evicted": ([pod("a", status={"phase": "Failed", "reason": "Evicted"})], {}, ""),
         "port is still in use": (
             [pod("a", "new", status={"phase": "Failed", "reason": "NodePorts"})],
