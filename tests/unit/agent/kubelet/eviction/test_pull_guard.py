@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
-from edgekube.agent.kubelet.images.manager import ImageUnavailable
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, UpdateRules
 from edgekube.agent.kubelet.rollouts.download import classify_error
+from edgekube.api.edge.image_pins import ImagePin
+from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import NoRoomForImage
 from edgekube.testing.runtime.runtime import FakeImages
 from tests.support.kubelet.kubelet_harness import USAGE
@@ -68,3 +70,19 @@ def test_full_disk_blocks_a_download_and_does_not_fail_it():
     error.__cause__ = NoRoomForImage("no room")
     progress = classify_error(error, "large:1", missing_secret="")
     assert (progress.reason, progress.cause) == ("DownloadBlocked", "ImageDiskFull")
+
+
+async def test_full_disk_does_not_keep_a_recovery_or_a_restart_from_a_present_image(harness):
+    harness.start()
+    container = core_v1.Container(name="main", image="example.org/app:1", image_pull_policy="Always")
+
+    async def ensure(**options):
+        return await harness.assembly._images.ensure(container, (), lambda *_: None, **options)
+
+    present = await ensure()
+    harness.board.set_stats(disk_available=THRESHOLD - MB)
+    pin = ImagePin(image=container.image)
+    assert (await ensure(rules=UpdateRules(pin=pin, is_download=True, is_recovery=True))).id == present.id
+    assert (await ensure(before={present.id})).id == present.id
+    with pytest.raises(ImageUnavailable, match="no room on the disk"):
+        await ensure(rules=UpdateRules(is_download=True))

@@ -81,3 +81,13 @@ async def test_second_update_during_a_trial_goes_back_to_the_last_proven_image(n
     node.put(database(CRASHING, trial="u2"))
     assert (await node.reach("db", SWITCHED, "RolledBack")).startswith("Update u2: ")
     await node.runs_only(OLD)
+
+
+async def test_last_proven_image_runs_while_a_second_update_waits(node):
+    await node.run_pod(database(OLD))
+    node.put(database(NEW, trial="u1", min_ready_seconds=10_000))
+    await node.runs_only(NEW)
+    node.go_offline()
+    node.put(database("example.org/app:3", trial="u2"))
+    await node.runs_only(OLD, 2)
+    assert node.condition("db", SWITCHED)[1] == "Waiting"
