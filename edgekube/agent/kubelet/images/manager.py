@@ -17,6 +17,7 @@ from collections.abc import (
 )
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -133,6 +134,15 @@ class UpdateRules:
 NO_UPDATE = UpdateRules()
 
 
+class _PullRequest(NamedTuple):
+    """The arguments of `NodeImages.ensure` that every pull for one container needs."""
+
+    logins: Sequence[PullLogin]
+    report_event: Callable[[str, str], None]
+    namespace: str
+    rules: UpdateRules
+
+
 class NodeImages:
     """Provides images to the pod workers.
 
@@ -183,6 +193,7 @@ class NodeImages:
             report_event: Reports an event with a reason and a message.
             before: The IDs of the images that this container has already run on this node. They are accepted
                 while the registry is unreachable, so that a node that boots offline can restart its pods.
+                A full disk has the same effect.
             namespace: The pod's namespace. Pulls are queued fairly between namespaces.
             is_static: Whether the pod is a static pod. It never uses a pushed image, because the users of its
                 namespace must not be able to change it.
@@ -200,14 +211,8 @@ class NodeImages:
             )
             raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_NAME_RETRY_SECONDS)
         pin = None if is_static else rules.pin
-        ensure_pushed = partial(
-            self._ensure_pushed,
-            container,
-            report_event=report_event,
-            before=before,
-            namespace=namespace,
-            rules=rules,
-        )
+        request = _PullRequest(logins=logins, report_event=report_event, namespace=namespace, rules=rules)
+        ensure_pushed = partial(self._ensure_pushed, container, request=request, before=before)
         if pin is not None and pin.source == "Push":
             return await ensure_pushed(pinned_reference(namespace, pin))
         # The first push of a name must not change a revision that takes this image from a registry.
@@ -223,14 +228,7 @@ class NodeImages:
                 found = await self._use_local(
                     container, logins, report_event=report_event, rules=rules
                 ) or await race(
-                    self._pull_revision(
-                        container,
-                        logins,
-                        report_event=report_event,
-                        before=before,
-                        namespace=namespace,
-                        rules=rules,
-                    ),
+                    self._pull_revision(container, request, before=before),
                     # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
                     self._wait_for_import(image, report_event),
                     self.pushed.wait_for_change(pushed_to, image, resolved=""),
@@ -251,27 +249,18 @@ class NodeImages:
         return found
 
     async def _pull_revision(
-        self,
-        container: core_v1.Container,
-        logins: Sequence[PullLogin],
-        *,
-        report_event: Callable[[str, str], None],
-        before: Collection[str],
-        namespace: str,
-        rules: UpdateRules,
+        self, container: core_v1.Container, request: _PullRequest, *, before: Collection[str]
     ) -> ImageInfo:
         """Pull an image from its registry, and make sure that it has the digest of its pin, if any."""
         image = container.image
-        pin = rules.pin
-        pull = partial(
-            self._from_registry, logins=logins, report_event=report_event, namespace=namespace, rules=rules
-        )
+        pin = request.rules.pin
+        pull = partial(self._from_registry, request=request)
         if pin is None:
             return await pull(container, before=before)
         by_tag = replace(container, image_pull_policy="Always")
         if not pin.digest:
-            needs_registry = pull_policy(container) == "Always" and not rules.is_recovery
-            local = None if needs_registry else await self._usable(image, logins)
+            needs_registry = pull_policy(container) == "Always" and not request.rules.is_recovery
+            local = None if needs_registry else await self._usable(image, request.logins)
             return await pull(by_tag, before={local.id} if local else before)
         if pin.source == "Digest":
             try:
@@ -288,17 +277,11 @@ class NodeImages:
         return found
 
     async def _ensure_pushed(
-        self,
-        container: core_v1.Container,
-        name: str,
-        *,
-        report_event: Callable[[str, str], None],
-        before: Collection[str],
-        namespace: str,
-        rules: UpdateRules,
+        self, container: core_v1.Container, name: str, *, request: _PullRequest, before: Collection[str]
     ) -> ImageInfo:
         """Return the pushed image with the local name `name`, or else one that the container ran before."""
         image = container.image
+        report_event = request.report_event
         if (found := await self._usable(name, ())) is not None:
             report_event("Pulled", f'The pushed image "{image}" is already present on this node')
             return found
@@ -308,10 +291,9 @@ class NodeImages:
 
         # The local name contains the digest, so a present image is always up to date.
         resolved = replace(container, image=name, image_pull_policy="IfNotPresent")
+        anonymous = request._replace(logins=(), report_event=report_with_pod_name)
         try:
-            return await self._from_registry(
-                resolved, (), report_event=report_with_pod_name, before=(), namespace=namespace, rules=rules
-            )
+            return await self._from_registry(resolved, anonymous, before=())
         except ImageUnavailable as error:
             message = str(error).replace(name, f"pushed image {image}")
             for image_id in sorted(before, key=lambda each: self._pulled.at(each) or 0.0, reverse=True):
@@ -397,17 +379,11 @@ class NodeImages:
                 return found
 
     async def _from_registry(
-        self,
-        container: core_v1.Container,
-        logins: Sequence[PullLogin],
-        *,
-        report_event: Callable[[str, str], None],
-        before: Collection[str],
-        namespace: str,
-        rules: UpdateRules,
+        self, container: core_v1.Container, request: _PullRequest, *, before: Collection[str]
     ) -> ImageInfo:
         image = container.image
         policy = pull_policy(container)
+        logins, report_event, namespace, rules = request
         clock = asyncio.get_running_loop().time
         queued_at = clock()
 
