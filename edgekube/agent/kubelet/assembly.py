@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.admission.admitter import PodAdmission
+from edgekube.agent.kubelet.admission.conflicts import has_conflict
 from edgekube.agent.kubelet.changes import ChangeRouter
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.common.loops import OnDemand
@@ -322,6 +323,9 @@ class KubeletAssembly:
             volumes=self._volumes,
             cgroups=self._cgroups,
             pod_reporter=self._pod_reporter,
+            has_conflict=partial(
+                has_conflict, workers=self._workers, containers=self._containers, cache=self._cache
+            ),
             on_status=self._changes.pod_status_changed,
         )
 

@@ -95,9 +95,8 @@ def _forbidden_since(app, node):
 
 
 @invariant(When.CONTAINER_STARTED)
-def exclusive_volume_has_one_user(world, app, run):
-    # A restored server does not know the pods that were created after its snapshot.
-    if app.has("volume") and world.nodes[run.node].last_fault("restore") < 0:
+def exclusive_volume_has_one_user(_world, app, run):
+    if app.has("volume"):
         for other in app.runs:
             if other.started_at < run.started_at < other.ended_at and other.node == run.node:
                 yield f"Two pods on {run.node} use a ReadWriteOncePod volume."

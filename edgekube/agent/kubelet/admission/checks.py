@@ -137,14 +137,20 @@ def _affinity(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
 
 
 def _ports(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
-    requested = _host_ports(pod)
-    used_ports = [port for other in node.pods for port in _host_ports(other)] if requested else ()
-    if not any(_ports_conflict(own, other) for own in requested for other in used_ports):
+    if not shares_host_port(pod, node.pods):
         return None
     return _failed("NodePorts", "node(s) didn't have free ports for the requested pod ports")
 
 
-def _host_ports(pod: core_v1.Pod) -> list[tuple[str, str, int]]:
+def shares_host_port(pod: core_v1.Pod, others: Iterable[core_v1.Pod]) -> bool:
+    """Return whether one of the other pods has a host port that `pod` needs."""
+    requested = host_ports(pod)
+    used_ports = [port for other in others for port in host_ports(other)] if requested else ()
+    return any(_ports_conflict(own, other) for own in requested for other in used_ports)
+
+
+def host_ports(pod: core_v1.Pod) -> list[tuple[str, str, int]]:
+    """Return the protocol, the address and the number of each host port of a pod."""
     return [
         (port.protocol or "TCP", port.host_ip or "0.0.0.0", port.host_port)
         for container in all_containers(pod)

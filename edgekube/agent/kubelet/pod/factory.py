@@ -71,6 +71,7 @@ class WorkerFactory:
     timings: PodTimings
     clock: Clock
     times: RecordedTimes
+    has_conflict: Callable[[core_v1.Pod], bool]
     on_status: Callable[[], None]
 
     def create(self, pod: core_v1.Pod) -> PodWorker:
@@ -85,6 +86,7 @@ class WorkerFactory:
             free_resources=lambda uid: self.allocations.free_resources(
                 uid, self.cache.pods, self.resources.allocatable()
             ),
+            has_conflict=self.has_conflict,
             pods_dir=self.config.pods_dir,
             boot_id=self.facts.boot_id,
         )

@@ -27,6 +27,7 @@ class PodObserver:
     """Reads the current state of one pod.
 
     `free_resources` takes a pod UID and returns the node resources that are available to that pod.
+    `has_conflict` returns whether another pod must stop before a pod may start.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class PodObserver:
         network: NetworkState,
         devices: PodDevices,
         free_resources: Callable[[str], FreeResources],
+        has_conflict: Callable[[core_v1.Pod], bool],
         pods_dir: Path,
         boot_id: str,
     ) -> None:
@@ -47,6 +49,7 @@ class PodObserver:
         self._network = network
         self._devices = devices
         self._free_resources = free_resources
+        self._has_conflict = has_conflict
         self._pods_dir = pods_dir
         self._boot_id = boot_id
         self._clock_offset = times.offset()
@@ -80,6 +83,7 @@ class PodObserver:
             other_ip=self._network.other_ip,
             boot_id=self._boot_id,
             network_ready=self._network.pod_network is not None,
+            has_conflict=self._has_conflict(pod),
             start_time=self._times.place(parse_time(start_time)) if start_time else None,
             free_resources=self._resources_for_resize(pod),
             device_health=self._devices.health(pod),

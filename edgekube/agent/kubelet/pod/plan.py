@@ -43,6 +43,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerPhase
 
+CONFLICT_RETRY_SECONDS = 1.0
 DEADLINE_EXCEEDED = PodOutcome(
     "Failed", "DeadlineExceeded", "Pod was active on the node longer than the specified deadline"
 )
@@ -90,7 +91,9 @@ def plan(pod: core_v1.Pod, observed: ObservedPod, worker_state: WorkerState, now
     outcome = outcome_of(snapshot)
     if outcome is not None:
         return _plan_terminated(draft, outcome)
-    if worker_state.shutdown_grace is None and not _runs_other_config(snapshot):
+    if worker_state.shutdown_grace is None and observed.has_conflict:
+        _wait_for_other_pod(draft)
+    elif worker_state.shutdown_grace is None and not _runs_other_config(snapshot):
         _sync(draft)
     elif stop_step := _stop_step(snapshot):
         draft.steps.append(stop_step)
@@ -139,6 +142,13 @@ def _deadline(snapshot: PodSnapshot) -> float:
 
 
 # Planning for a pod that should be running.
+
+
+def _wait_for_other_pod(draft: _Draft) -> None:
+    snapshot = draft.pod_snapshot
+    message = "Waiting for another pod to stop, because it may use the same volume or host port"
+    draft.events.append(EventOnce("Normal", "WaitingForPod", message, "", snapshot.pod.metadata.uid))
+    draft.at(snapshot.now + CONFLICT_RETRY_SECONDS)
 
 
 def _sync(draft: _Draft) -> None:

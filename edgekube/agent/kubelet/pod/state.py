@@ -65,6 +65,8 @@ class ObservedPod:
     other_ip: str = ""
     boot_id: str = ""
     network_ready: bool = True
+    has_conflict: bool = False
+    """Whether another pod still uses a volume or a host port that this pod needs."""
     start_time: float | None = None
     """The pod's status.startTime, adjusted for wall clock changes. None if the pod has not started."""
     free_resources: FreeResources | None = None
