@@ -6,6 +6,7 @@ The command line sends these patches, and other clients can send the same ones.
 from hashlib import sha256
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
+from edgekube.api.types import core_v1
 from edgekube.lib.json_types import JsonObject
 
 POLICY_ANNOTATION = "edgekube.io/rollout-policy"
@@ -17,6 +18,7 @@ STALLED = "Stalled"
 MAX_NAME_LENGTH = 253
 CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", "NodeLost", "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
+_VOLATILE_FOLDERS = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 
 
 def rollout_name(workload_kind: str, workload_name: str) -> str:
@@ -25,6 +27,24 @@ def rollout_name(workload_kind: str, workload_name: str) -> str:
     if len(name) <= MAX_NAME_LENGTH:
         return name
     return name[: MAX_NAME_LENGTH - 10] + sha256(name.encode()).hexdigest()[:10]
+
+
+def writes_to_claim(spec: core_v1.PodSpec) -> bool:
+    """Return whether a pod can leave data in a PersistentVolumeClaim."""
+    claims = (volume.persistent_volume_claim for volume in _writable_volumes(spec))
+    return any(claim and not claim.read_only for claim in claims)
+
+
+def writes_to_host(spec: core_v1.PodSpec) -> bool:
+    """Return whether a pod can leave data in a hostPath volume."""
+    paths = (volume.host_path.path for volume in _writable_volumes(spec) if volume.host_path)
+    return any(not f"{path}/".startswith(_VOLATILE_FOLDERS) for path in paths)
+
+
+def _writable_volumes(spec: core_v1.PodSpec) -> list[core_v1.Volume]:
+    mounts = [mount for each in (*spec.init_containers, *spec.containers) for mount in each.volume_mounts]
+    read_only = {each.name for each in mounts} - {each.name for each in mounts if not each.read_only}
+    return [volume for volume in spec.volumes if volume.name not in read_only]
 
 
 def pause_patch() -> JsonObject:

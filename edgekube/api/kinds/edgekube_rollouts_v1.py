@@ -197,6 +197,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The revision that was stable when this rollout started."""
     tested_revision: str = ""
     """The latest stable revision that has worked on any node. It is the first fallback of a new node."""
+    waves_deferred: bool = False
+    """Whether the revision was released without pods. Its waves start when the workload needs several."""
     withdrawn_revisions: tuple[str, ...] = ()
     """The revisions that were rolled back or undone. Nodes leave them without waiting for a window."""
     revisions: dict[str, int] = msgspec.field(default_factory=dict)
@@ -226,6 +228,7 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The unfinished revision that may have written to each PersistentVolumeClaim, by claim name.
 
     A new pod with such a claim gets that revision on any node, so that no older version starts on the data.
+    The key node/NAME stands for the hostPath volumes of a node.
     """
     history: tuple[HistoryEntry, ...] = ()
     """The latest 40 decisions of this and earlier rollouts, oldest first."""

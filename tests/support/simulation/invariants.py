@@ -148,7 +148,7 @@ def kubectl_reports_success_after_the_soak(_world, app):
 
 @invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
 def complete_needs_a_success_in_each_wave(world, app, part):
-    if app.revived_at > app.released_at[part]:
+    if not app.replicas or app.revived_at > app.released_at[part]:
         return
     # Only the nodes that had a pod during the whole rollout are certain to belong to a wave.
     members = [
@@ -267,7 +267,7 @@ def failing_version_is_not_caught_up_with(world, app, run):
 
 @invariant(When.PERIODICALLY, needs_policy=True)
 def untested_version_does_not_stay_stable(world, app):
-    """A release for an app without pods has no waves, but it must still be rolled back if it fails."""
+    """A release for a single new pod has no waves, but it must still be rolled back if it fails."""
     for part in app.stable.parts & app.release.parts:
         is_refuted = (
             len({run.node for run in app.runs if run.culprit == part}) > app.policy.max_failures

@@ -83,6 +83,11 @@ class Oracle(logging.Handler):
         release, _ = stable
         for part in release.parts - app.accepted if is_current and status.phase == "Complete" else ():
             self._call(When.ROLLOUT_COMPLETED, app, part)
+        if status.revision == app.completed_revision and status.phase != "RolledBack":
+            # The revision was released without pods, and its waves begin only now.
+            app.completed.pop(status.revision, None)
+            earlier = (each.parts for each, _ in app.completed.values())
+            app.accepted -= app.stable.parts.difference(*earlier)
         app.accepted.update(release.parts)
         app.stable = release
         app.completed_revision = status.stable_revision

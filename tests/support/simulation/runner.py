@@ -126,6 +126,12 @@ def _has_settled(world, app):
     is_reported = evidence.is_reported(world, app)
     if _is_rolled_back(world, app):
         is_stable = all(set(run.version) <= app.accepted for run in app.working())
+        # A pod with data keeps a superseded revision that works, unless the owner aborts the rollout.
+        is_stable |= (
+            app.has("volume")
+            and all(run.version != app.release.version_on(run.node) for run in app.working())
+            and not app.is_aborted
+        )
         return is_stable and (is_reported or app.is_aborted)
     # Any other problem may be temporary. It counts only after the other invariants have had time to fail.
     failures = filter(None, (evidence.ongoing_failure(app, node) for node in world.nodes))

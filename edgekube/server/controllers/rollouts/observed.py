@@ -145,6 +145,11 @@ def is_in_progress(status: StagedRolloutStatus) -> bool:
     return status.phase not in {"Complete", "RolledBack"}
 
 
+def is_newer(status: StagedRolloutStatus, revision: str, *, than: str) -> bool:
+    """Return whether a revision was applied after another one. An undo applies a revision again."""
+    return status.revisions.get(revision, 0) > status.revisions.get(than, 0)
+
+
 def attempt_id(status: StagedRolloutStatus, revision: str) -> str:
     """Return the ID under which nodes currently download a revision and run it on trial."""
     return update_id(revision, status.attempt + status.repeats)

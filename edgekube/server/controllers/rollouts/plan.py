@@ -28,13 +28,14 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts import budget, start, summary
+from edgekube.server.controllers.rollouts import budget, downgrades, start, summary
 from edgekube.server.controllers.rollouts.members import Member, members_of
 from edgekube.server.controllers.rollouts.observed import (
     WITNESS_SECONDS,
     ObservedRollout,
     attempt_id,
     is_in_progress,
+    is_newer,
 )
 from edgekube.server.controllers.rollouts.progress import is_soak_over, node_progress
 from edgekube.server.controllers.rollouts.recreation import data_revision
@@ -121,24 +122,36 @@ def plan(observed: ObservedRollout) -> Plan:
     guests = {
         each.pod.metadata.uid for each in replicas if each.node in early and each.revision == status.revision
     }
-    decisions = _decisions(observed, replicas, goals=goals, kept=guests, busy=busy)
+    protected = {
+        uid
+        for name, member in members.items()
+        for uid in downgrades.protected_pods(observed, member, status=status, goal=goals[name].revision)
+    }
+    decisions = _decisions(observed, replicas, goals=goals, kept=guests | protected, busy=busy)
     steps = [
         Step(decision.action, replica, goals[replica.node])
         for replica in replicas
         if (decision := decisions.get(replica.pod.metadata.uid)) and decision.action
     ]
     nodes = tuple(
-        node_progress(observed, member, status=status, goal=goals[name], decisions=decisions)
+        downgrades.with_protection(
+            node_progress(observed, member, status=status, goal=goals[name], decisions=decisions),
+            member,
+            protected=protected,
+        )
         for name, member in members.items()
     )
     status = replace(
         status,
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
-        replacements=owed | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status),
+        replacements=owed
+        | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
     )
     halt = (
         halt or _rejection(observed) or hold or _unschedulable(status.nodes) or _stall(observed, status.nodes)
     )
+    if not (halt or members) and status.waves_deferred and is_in_progress(status):
+        halt = summary.Halt("Progressing", "", "The pods start with the stable revision first.")
     updated = {name for name, member in members.items() if member.is_testing and member.is_ready_for(0)}
     evidence = _evidence(observed, members, nodes=nodes, updated=updated)
     pings = {node.name for node in nodes if not node.soaked and is_soak_over(observed, members[node.name])}
@@ -189,24 +202,25 @@ def _new_replacements(
     steps: Sequence[Step],
     goals: Mapping[str, Goal],
     status: StagedRolloutStatus,
+    protected: Collection[str],
 ) -> dict[str, str]:
     """Return the node of each pod whose replacement must get the revision of that node."""
     recreated = [step.replica for step in steps if step.action is Action.RECREATE]
     # A database must not change its version only because its pod was deleted by hand.
-    recreated += [
-        replica
-        for replica in replicas
-        if replica.node in goals
-        and goals[replica.node].revision != status.stable_revision
-        and _has_state(observed.workload, replica)
-    ]
+    for replica in replicas:
+        if replica.node in goals and _has_state(observed.workload, replica, status=status):
+            is_kept = replica.pod.metadata.uid in protected
+            revision = replica.revision if is_kept else goals[replica.node].revision
+            if revision != status.stable_revision:
+                recreated.append(replica)
     return {replica.pod.metadata.name: replica.node for replica in recreated}
 
 
-def _has_state(workload: Workload, replica: Replica) -> bool:
+def _has_state(workload: Workload, replica: Replica, *, status: StagedRolloutStatus) -> bool:
     """Return whether a pod's replacement should inherit its node. `recreation` covers the data in claims."""
     if isinstance(workload.owner, apps_v1.Deployment):
-        return replica.revision == workload.revision and any(
+        is_unfinished = is_newer(status, replica.revision, than=status.stable_revision)
+        return (is_unfinished or replica.revision == workload.revision) and any(
             each.host_path for each in replica.pod.spec.volumes
         )
     return isinstance(workload.owner, apps_v1.StatefulSet)

@@ -47,12 +47,17 @@ from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.download_pods import DownloadPods
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
-from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_newer
 from edgekube.server.controllers.rollouts.pings import NodePings
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.plan import active_nodes, plan
 from edgekube.server.controllers.rollouts.pod_writer import StepWriter
-from edgekube.server.controllers.rollouts.recreation import data_revision, returning_to, with_inheritance
+from edgekube.server.controllers.rollouts.recreation import (
+    data_revision,
+    host_revision,
+    returning_to,
+    with_inheritance,
+)
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step
 from edgekube.server.controllers.rollouts.workload import (
     Fit,
@@ -97,7 +102,9 @@ class Directions:
         assert self.rollout is not None
         status = self.rollout.status
         pin = self.rollout.spec.pins.get(node, "")
-        return self.revisions.get(node, pin if pin in status.revisions else status.stable_revision)
+        goal = self.revisions.get(node, pin if pin in status.revisions else status.stable_revision)
+        written = host_revision(status, node)
+        return written if is_newer(status, written, than=goal) and not pin else goal
 
     def replacement(self, name: str, build: Callable[[str], core_v1.Pod]) -> core_v1.Pod:
         """Return a new pod of a Deployment or StatefulSet in a staged rollout.

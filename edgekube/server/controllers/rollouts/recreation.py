@@ -8,15 +8,20 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.offline_pods import offline_reason
+from edgekube.api.edge.offline_policy import REPLACEABLE
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
+from edgekube.api.edge.staged_rollouts import writes_to_host
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.daemonset.daemon_pods import pin_to_node
-from edgekube.server.controllers.rollouts.observed import attempt_id, is_in_progress
+from edgekube.server.controllers.rollouts.observed import attempt_id
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step, needs_scheduler
 from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of
 from edgekube.server.scheduler.placement import tolerating_closure
+
+_HOST_PREFIX = "node/"
 
 
 def with_inheritance(
@@ -33,7 +38,7 @@ def with_inheritance(
     return replace(
         status,
         returning_pods=tuple(sorted(returning & status.replacements.keys())),
-        data_revisions=_data_revisions(status, workload, steps=steps) if is_in_progress(status) else {},
+        data_revisions=_data_revisions(status, workload, steps=steps) if status.reason != "Aborted" else {},
     )
 
 
@@ -52,8 +57,10 @@ def _data_revisions(
             replica.pod.metadata.uid, status.revision if is_on_trial else replica.revision
         )
         for key, is_ephemeral in pod_claims(replica.pod):
-            if not is_ephemeral:
+            if not is_ephemeral and offline_reason(replica.pod) != REPLACEABLE:
                 users[key.name].append(revision)
+        if replica.node and writes_to_host(replica.pod.spec):
+            users[_HOST_PREFIX + replica.node].append(revision)
 
     def number(revision: str) -> int:
         return workload.revisions.get(revision, 0)
@@ -63,8 +70,16 @@ def _data_revisions(
     return {
         claim: revision
         for claim, revision in found.items()
-        if number(revision) > number(status.stable_revision) and revision not in status.withdrawn_revisions
+        if number(revision) > number(status.stable_revision)
+        and revision not in status.withdrawn_revisions
+        # The waves already give the current revision to such a node, and each entry costs a write.
+        and not (claim.startswith(_HOST_PREFIX) and revision == status.revision)
     }
+
+
+def host_revision(status: StagedRolloutStatus, node: str) -> str:
+    """Return the revision that the data in a node's hostPath volumes requires, or "" if it requires none."""
+    return status.data_revisions.get(_HOST_PREFIX + node, "")
 
 
 def data_revision(status: StagedRolloutStatus, pod: core_v1.Pod) -> str:

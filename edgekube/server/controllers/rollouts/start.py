@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
 from edgekube.server.controllers.rollouts import summary
 from edgekube.server.controllers.rollouts.members import LOST
@@ -19,6 +20,38 @@ from edgekube.server.controllers.rollouts.workload import Replica, Workload, pol
 
 def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
     """Return the stored status with the workload's current data, or the status of a new rollout."""
+    status = _status_of_revision(observed, replicas)
+    return _with_deferred_waves(observed, replicas, status=status) if status.waves_deferred else status
+
+
+def _with_deferred_waves(
+    observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
+) -> StagedRolloutStatus:
+    """Start the waves of a revision that was released without pods, before it would start on several."""
+    workload = observed.workload
+    tested = status.tested_revision
+    if status.phase == "RolledBack" or tested == status.revision or tested not in status.revisions:
+        return replace(status, waves_deferred=False)
+    size = len(replicas) + workload.missing if workload.daemon_nodes is None else len(workload.daemon_nodes)
+    if status.phase == "Complete":
+        if size <= 1 or observed.is_promoted:
+            return status
+        status = replace(
+            status, phase="Progressing", stable_revision=tested, previous_revision=tested, waves=()
+        )
+    if any(each.revision != tested or each.pod.status.phase == "Running" for each in replicas):
+        return replace(status, waves_deferred=False)
+    if size == 0 or (replicas and all(cannot_start(replica.pod) for replica in replicas)):
+        return replace(status, phase="Complete", stable_revision=status.revision, waves_deferred=size == 0)
+    return status
+
+
+def _has_data(workload: Workload) -> bool:
+    spec = workload.new_pod(workload.revision, "").spec
+    return writes_to_claim(spec) or writes_to_host(spec)
+
+
+def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
     workload = observed.workload
     rollout = observed.rollout
     old = rollout.status
@@ -62,6 +95,8 @@ def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> St
         phase="Complete" if is_needless else "Progressing",
         stable_revision=workload.revision if is_needless else stable,
         previous_revision=stable,
+        # The owner may have stopped the app to convert its data, which the previous revision must not open.
+        waves_deferred=is_needless and not replicas and not _has_data(workload),
         withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
         started_at=observed.timestamp,
         waves=(),

@@ -8,7 +8,7 @@ from edgekube.api.edge.staged_rollouts import abort_patch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.resource import Key, key_of
-from tests.support.rollouts import GOOD, OLD, Fleet, start_app, until
+from tests.support.rollouts import APP, CRASHING, GOOD, OLD, Fleet, start_app, start_fleet, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -168,3 +168,15 @@ async def test_drained_pod_keeps_its_version_while_it_waits_for_its_only_node(cl
     assert [pod.spec.containers[0].image for pod in cluster.pods("app")] == [GOOD]
     await set_node(cluster, "pi000", {"unschedulable": None})
     await fleet.reach("Complete", 60)
+
+
+@pytest.mark.parametrize("kind", ["Deployment", extended("StatefulSet")])
+async def test_release_at_zero_replicas_reaches_only_the_canary(cluster, kind):
+    fleet = await start_fleet(cluster, kind, boards=2)
+    await cluster.client.patch(fleet.resource, APP, {"spec": {"replicas": 0}})
+    await until(lambda: not cluster.pods("app"))
+    await fleet.update(image=CRASHING)
+    await cluster.client.patch(fleet.resource, APP, {"spec": {"replicas": 2}})
+    await fleet.reach("RolledBack", 100)
+    assert len(fleet.pulled(CRASHING)) == 1
+    await fleet.settle({OLD: 2}, 60)

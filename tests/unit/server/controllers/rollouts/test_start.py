@@ -57,3 +57,40 @@ def test_revision_that_is_applied_again_gets_a_new_trial():
     status = {"revision": "old", "phase": "Complete", "revisions": {"new": 1, "old": 2}}
     result = planned([pod("a"), successor("a", "RolledBack")], status)
     assert (result.status.phase, actions(result)) == ("Progressing", {"a": "CANCEL"})
+
+
+def released_at_zero(**state):
+    status = planned([], {"revision": "old", "phase": "Complete"}, **state).status
+    assert status.phase == "Complete"
+    return asdict(status)
+
+
+@cases(
+    "pods, state",
+    {
+        "from zero": ([], {"missing": 3}),
+        "from one": ([pod("a", "new")], {"missing": 2}),
+        "new nodes of a DaemonSet": ([], {"daemon_nodes": frozenset("abc")}),
+    },
+)
+def test_release_without_pods_gets_its_waves_when_the_workload_grows(pods, state):
+    status = planned(pods, released_at_zero(), **state).status
+    assert (status.phase, status.stable_revision) == ("Progressing", "old")
+
+
+def test_release_without_pods_starts_directly_if_it_is_alone_or_promoted_or_has_data():
+    data = {"new_spec": {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}}
+    results = [
+        planned([], released_at_zero(), missing=1),
+        planned([], released_at_zero(), missing=3, spec={"promoted_revision": "new"}),
+        planned([], released_at_zero(**data), missing=3, **data),
+    ]
+    assert {each.status.stable_revision for each in results} == {"new"}
+
+
+@pytest.mark.parametrize(("waiting", "stable"), [("", "old"), ("ImagePullBackOff", "new")])
+def test_deferred_waves_are_skipped_if_the_previous_revision_no_longer_starts(waiting, stable):
+    status = asdict(planned([], released_at_zero(), missing=2).status)
+    for _ in range(2):
+        status = asdict(planned([pod("a", waiting=waiting), pod("b", waiting=waiting)], status).status)
+        assert status["stable_revision"] == stable

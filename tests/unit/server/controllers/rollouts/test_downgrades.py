@@ -1,0 +1,83 @@
+"""Tests that only a failure or the owner's rollback starts an older revision on the data of a newer one."""
+
+import pytest
+from msgspec.structs import asdict, replace
+
+from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.reconciler import Directions
+from edgekube.server.controllers.rollouts.recreation import with_inheritance
+from tests.support.rollout_states import CANARY, actions, announced, observe, owner, pod, stored
+from tests.support.tables import cases
+
+CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+FOLDER = {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}]}
+DEVICE = {"volumes": [{"name": "data", "hostPath": {"path": "/dev/ttyUSB0"}}]}
+SUPERSEDED = {"revisions": {"old": 1, "between": 2, "new": 3}, "policy": {"waves": CANARY}}
+PINNED = {"spec": {"pins": {"b": "old"}}}
+TOLERANT = {"policy": {"max_failures": 1}}
+COMPLETE = {"phase": "Complete", "stable_revision": "new"}
+PATHS = {
+    "further change": ("between", CLAIM, SUPERSEDED),
+    "further change with a hostPath": ("between", FOLDER, SUPERSEDED),
+    "further change that fails": ("between", CLAIM, SUPERSEDED | {"status": stored("b", "Failed")}),
+    "pin": ("new", CLAIM, PINNED),
+    "pin after the rollout": ("new", CLAIM, PINNED | {"status": COMPLETE, "owner": owner("StatefulSet")}),
+    "move to a failed node": ("new", CLAIM, TOLERANT | {"status": stored("b", "Failed", revision="old")}),
+}
+
+
+def directions(pods, state):
+    observed = observe(pods, **state)
+    planned = plan(observed)
+    status = with_inheritance(planned.status, observed.workload, steps=planned.steps)
+    return Directions(rollout=replace(observed.rollout, status=status), revisions=planned.revisions)
+
+
+def goes_back(subject, state):
+    steps = plan(observe([pod("a"), subject], **state)).steps
+    return any(step.replica.pod == subject and step.goal.revision == "old" for step in steps)
+
+
+@cases("revision, volume, state", PATHS)
+def test_working_pod_with_data_and_its_replacement_keep_their_revision(revision, volume, state):
+    subject = pod("b", revision, spec=volume)
+    for _ in range(2):
+        assert not goes_back(subject, state)
+        state = state | {"status": asdict(directions([pod("a"), subject], state).rollout.status)}
+    after_deletion = directions([pod("a")], state | {"missing": 1})
+    created = after_deletion.replacement("b", lambda each: pod("b", each, spec=volume))
+    assert created.spec.containers[0].image == f"app:{revision}"
+
+
+@cases("revision, volume, state", PATHS)
+def test_pod_without_data_and_pod_that_is_down_go_back(revision, volume, state):
+    assert goes_back(pod("b", revision, spec=DEVICE), state)
+    assert goes_back(pod("b", revision, spec=volume, ready=False), state | {"age": 100})
+
+
+@pytest.mark.parametrize("revision", ["between", "new"])
+def test_abort_returns_a_pod_with_data(revision):
+    assert goes_back(pod("b", revision, spec=CLAIM), SUPERSEDED | {"spec": {"aborted_revision": "new"}})
+
+
+def test_pod_that_has_failed_goes_back_although_it_is_ready_again():
+    state = TOLERANT | {"status": stored("b", "Failed", revision="new")}
+    assert goes_back(pod("b", "new", spec=CLAIM), state)
+
+
+def test_failed_download_of_a_kept_pod_is_canceled():
+    subject = announced("b", "DownloadFailed", revision="between", spec=CLAIM)
+    assert actions(plan(observe([subject], **SUPERSEDED))) == {"b": "CANCEL"}
+
+
+def test_status_explains_a_pin_that_is_not_applied():
+    (node,) = plan(observe([pod("b", "new", spec=CLAIM)], **PINNED)).status.nodes
+    assert (node.state, node.reason) == ("Pinned", "NewerData")
+
+
+def test_old_pod_that_a_failover_has_left_behind_does_not_decide_the_revision_of_the_data():
+    replaced = {"type": "edgekube.io/NodeOffline", "status": "True", "reason": "Replaceable"}
+    pods = [pod("a", spec=CLAIM, conditions=[replaced]), pod("b", "new", spec=CLAIM)]
+    assert directions(pods, {"nodes": {"a": {"ready": False}}}).rollout.status.data_revisions == {
+        "data": "new"
+    }
