@@ -1,8 +1,8 @@
 """Runs one pod of each DaemonSet on every eligible node, like Kubernetes' pkg/controller/daemon."""
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
-from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
@@ -13,24 +13,20 @@ from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.tasks import TaskGroup
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import owner_keys
 from edgekube.server.controllers.controller_revisions import (
     REVISION_LABEL,
-    ControllerRevisions,
-    RevisionTemplates,
 )
 from edgekube.server.controllers.daemonset.daemon_pods import new_pod
 from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
 from edgekube.server.controllers.daemonset.rollout import at_revision, describe
 from edgekube.server.controllers.failed_pods import ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
-from edgekube.server.controllers.rollouts.contents.revisions import history_of
+from edgekube.server.controllers.revisioned_workloads import Postponed, RevisionedWorkloads
 from edgekube.server.controllers.rollouts.outcome import outcome_of
-from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.server.controllers.rollouts.reconciler import earliest
 from edgekube.server.controllers.rollouts.recreation import returning_to
-from edgekube.server.controllers.rollouts.workload import policy_name, without_successors
+from edgekube.server.controllers.rollouts.workload import without_successors
 
-KIND = "DaemonSet"
 WORKERS = 2
 BURST = 250
 """The maximum number of pods that one reconcile creates, and the maximum that it deletes."""
@@ -45,8 +41,7 @@ class DaemonSetReconciler:
         self.sets = context.informers.of(apps.DAEMON_SETS)
         self.pods = PodControl(context, self.sets)
         self.nodes = context.informers.of(core.NODES)
-        self.revisions = ControllerRevisions(context)
-        self.rollouts = RolloutReconciler(context, KIND)
+        self.workloads = RevisionedWorkloads(context, self.sets, pods=self.pods)
         self._writer = ObjectWriter(context.client, self.sets)
         self._clock = context.clock
         self._times = context.recorded_times()
@@ -63,29 +58,19 @@ class DaemonSetReconciler:
         """Create and delete one DaemonSet's pods, and update its status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
-            self.rollouts.forget(key)
+            self.workloads.rollouts.forget(key)
             return None
         pods = await self.pods.claim(owner, owner.spec.selector)
-        if owner.metadata.deletion_timestamp:
-            return None
-        known = await self.revisions.claim(owner, self._writer)
-        prepared = await self.rollouts.prepare(owner, lambda: history_of(known, pods))
-        if prepared.is_held and not known:
-            return prepared.requeue_after
-        owner = prepared.owner
-        if prepared.contents:
-            pods = self.pods.by_owner.of(owner.metadata.uid)
-        previous_collisions = (owner.status.collision_count or 0) if owner.status else 0
-        history, collisions = await self.revisions.sync(owner, previous_collisions, known=known)
-        templates = RevisionTemplates(history)
-        directions = Directions()
-        returning = self.rollouts.returning_nodes(owner)
-        is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
-        if self.rollouts.concerns(owner, is_outdated=is_outdated):
-            nodes = self.nodes if policy_name(owner) or is_outdated else ()
-            workload = describe(owner, pods, templates=templates, nodes=nodes, returning=returning)
-            directions = await self.rollouts.reconcile(prepared.describe(workload))
-            pods = self.pods.by_owner.of(owner.metadata.uid)
+        returning = self.workloads.rollouts.returning_nodes(owner)
+        advanced = await self.workloads.advance(
+            owner, pods, describe=partial(describe, nodes=self.nodes, returning=returning)
+        )
+        if isinstance(advanced, Postponed):
+            return advanced.requeue_after
+        owner = advanced.prepared.owner
+        pods = advanced.pods
+        templates = advanced.templates
+        directions = advanced.directions
 
         def revision_on(node: str) -> str:
             return directions.revision_for(node) if directions.rollout else templates.current
@@ -94,7 +79,7 @@ class DaemonSetReconciler:
             return at_revision(owner, templates, revision_on(node))
 
         def pod_for(node: str) -> core_v1.Pod:
-            pod = prepared.pod(directions.pinned(new_pod(owner_on(node), node, revision_on(node))))
+            pod = advanced.with_contents(new_pod(owner_on(node), node, revision_on(node)))
             return returning_to(pod, node) if node in returning else pod
 
         observed = ObservedDaemonSet(
@@ -111,18 +96,14 @@ class DaemonSetReconciler:
         )
         planned = plan(observed)
         async with reporting_refusal(
-            lambda _error: self._writer.update_status(owner, status(observed, collisions))
+            lambda _error: self._writer.update_status(owner, status(observed, advanced.collisions))
         ):
             backoff_delay = await self._apply_plan(owner, planned, pod_for)
         if not planned.has_changes:
-            await self._writer.update_status(owner, status(observed, collisions))
+            await self._writer.update_status(owner, status(observed, advanced.collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
-            await self.revisions.truncate(
-                owner, history, templates.names(live | directions.revisions_in_use())
-            )
-        return earliest(
-            planned.requeue_after, backoff_delay, directions.requeue_after, prepared.requeue_after
-        )
+            await self.workloads.truncate(advanced, templates.names(live))
+        return earliest(planned.requeue_after, backoff_delay, advanced.requeue_after)
 
     async def _apply_plan(
         self, owner: apps_v1.DaemonSet, planned: Plan, pod_for: Callable[[str], core_v1.Pod]
@@ -167,6 +148,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(
         reconciler.nodes, lambda _node: reconciler.all_keys(), size=lambda _key: len(reconciler.nodes)
     )
-    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
-    reconciler.rollouts.watch(controller)
+    reconciler.workloads.watch(controller)
     return controller

@@ -9,7 +9,8 @@ from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.controller_revisions import REVISION_LABEL, RevisionTemplates
 from edgekube.server.controllers.daemonset.daemon_pods import new_pod, node_fit, target_node
 from edgekube.server.controllers.daemonset.plan import ON_DELETE
-from edgekube.server.controllers.rollouts.workload import Workload
+from edgekube.server.controllers.revisioned_workloads import has_outdated_pod
+from edgekube.server.controllers.rollouts.workload import Workload, policy_name
 
 
 def at_revision(owner: apps_v1.DaemonSet, templates: RevisionTemplates, revision: str) -> apps_v1.DaemonSet:
@@ -29,10 +30,13 @@ def describe(
     nodes: Iterable[core_v1.Node],
     returning: Iterable[str] = (),
 ) -> Workload:
-    """Describe a DaemonSet and its pods for a rollout. Only an update needs `nodes`.
+    """Describe a DaemonSet and its pods for a rollout.
 
     The nodes in `returning` count as occupied, because a rollback is recreating their pods.
     """
+    if not (policy_name(owner) or has_outdated_pod(pods, templates)):
+        # Only an update needs the nodes, and checking all of them is expensive.
+        nodes = ()
     occupied = {*map(target_node, pods), *returning}
     fits = ((node.metadata.name, node_fit(owner, node)) for node in nodes)
     daemon_nodes = frozenset(

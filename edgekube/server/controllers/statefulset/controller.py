@@ -5,7 +5,6 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.errors import AlreadyExists, Conflict, StatusError
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused
 from edgekube.api.helpers.selectors import is_empty, matches
@@ -16,20 +15,17 @@ from edgekube.api.types import apps_v1, core_v1
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.server.controllers.context import ControllerContext
-from edgekube.server.controllers.controller_refs import owner_keys, references_patch
+from edgekube.server.controllers.controller_refs import references_patch
 from edgekube.server.controllers.controller_revisions import (
-    ControllerRevisions,
     RevisionHistory,
-    RevisionTemplates,
     revision_template,
 )
 from edgekube.server.controllers.failed_pods import MAX_DELAY_SECONDS, ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.pods import desired_replicas
-from edgekube.server.controllers.rollouts.contents.keeper import Prepared
-from edgekube.server.controllers.rollouts.contents.revisions import history_of
+from edgekube.server.controllers.revisioned_workloads import Advanced, Postponed, RevisionedWorkloads
 from edgekube.server.controllers.rollouts.outcome import outcome_of
-from edgekube.server.controllers.rollouts.reconciler import Directions, RolloutReconciler, earliest
+from edgekube.server.controllers.rollouts.reconciler import Directions, earliest
 from edgekube.server.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.server.controllers.statefulset.pods import (
     claim_owners,
@@ -41,7 +37,6 @@ from edgekube.server.controllers.statefulset.pods import (
 )
 from edgekube.server.controllers.statefulset.rollout import describe, staged_pod, updated_ordinals
 
-KIND = "StatefulSet"
 WORKERS = 2
 
 
@@ -52,8 +47,7 @@ class StatefulSetReconciler:
         self.sets = context.informers.of(apps.STATEFUL_SETS)
         self.pods = PodControl(context, self.sets)
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
-        self.revisions = ControllerRevisions(context)
-        self.rollouts = RolloutReconciler(context, KIND)
+        self.workloads = RevisionedWorkloads(context, self.sets, pods=self.pods)
         self._writer = ObjectWriter(context.client, self.sets)
         self._claim_writer = ObjectWriter(context.client, self.claims)
         self._backoff = ReplacementBackoff(
@@ -77,32 +71,18 @@ class StatefulSetReconciler:
         """Create or delete one StatefulSet's next pods, and update its claims, status and revisions."""
         owner = self.sets.get(key)
         if owner is None or is_empty(owner.spec.selector):
-            self.rollouts.forget(key)
+            self.workloads.rollouts.forget(key)
             return None
         # Only pods named <set>-<ordinal> can be adopted.
         pods = await self.pods.claim(
             owner, owner.spec.selector, may_adopt=lambda pod: ordinal_of(owner, pod) >= 0
         )
-        if owner.metadata.deletion_timestamp:
-            return None
-        known = await self.revisions.claim(owner, self._writer)
-        prepared = await self.rollouts.prepare(owner, lambda: history_of(known, pods))
-        if prepared.is_held and not known:
-            return prepared.requeue_after
-        owner = prepared.owner
-        if prepared.contents:
-            pods = self.pods.by_owner.of(owner.metadata.uid)
-        old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
-        history, collisions = await self.revisions.sync(owner, old.collision_count or 0, known=known)
-        templates = RevisionTemplates(history)
-        directions = Directions()
-        is_outdated = any(labeled_revision(pod) != templates.current for pod in pods)
-        if self.rollouts.concerns(owner, is_outdated=is_outdated):
-            directions = await self.rollouts.reconcile(
-                prepared.describe(describe(owner, pods, templates=templates))
-            )
-            pods = self.pods.by_owner.of(owner.metadata.uid)
-        observed = self._observe(owner, pods, history, directions=directions)
+        advanced = await self.workloads.advance(owner, pods, describe=describe)
+        if isinstance(advanced, Postponed):
+            return advanced.requeue_after
+        owner = advanced.prepared.owner
+        pods = advanced.pods
+        observed = self._observe(owner, pods, advanced.history, directions=advanced.directions)
         planned = plan(observed)
         await self._sync_claim_owners(owner, pods)
         due, backoff_delay = self._backoff.take_due(owner, list(filter(is_refused, planned.delete)))
@@ -110,16 +90,13 @@ class StatefulSetReconciler:
         for pod in planned.delete:
             await self._delete(owner, pod)
         async with reporting_refusal(
-            lambda _error: self._writer.update_status(owner, status(observed, collisions))
+            lambda _error: self._writer.update_status(owner, status(observed, advanced.collisions))
         ):
-            await self._create(prepared, planned, history, directions=directions)
+            await self._create(advanced, planned)
         if not planned.has_changes:
-            await self._writer.update_status(owner, status(observed, collisions))
-            in_use = _revisions_in_use(observed) | templates.names(directions.revisions_in_use())
-            await self.revisions.truncate(owner, history, in_use)
-        return earliest(
-            planned.requeue_after, backoff_delay, directions.requeue_after, prepared.requeue_after
-        )
+            await self._writer.update_status(owner, status(observed, advanced.collisions))
+            await self.workloads.truncate(advanced, _revisions_in_use(observed))
+        return earliest(planned.requeue_after, backoff_delay, advanced.requeue_after)
 
     def _observe(
         self,
@@ -145,24 +122,19 @@ class StatefulSetReconciler:
             replaced=directions.rollout.status.replacements if directions.rollout else (),
         )
 
-    async def _create(
-        self,
-        prepared: Prepared[apps_v1.StatefulSet],
-        planned: Plan,
-        history: RevisionHistory,
-        *,
-        directions: Directions,
-    ) -> None:
-        owner = prepared.owner
+    async def _create(self, advanced: Advanced[apps_v1.StatefulSet], planned: Plan) -> None:
+        owner = advanced.prepared.owner
+        history = advanced.history
+        directions = advanced.directions
         revisions = {r.metadata.name: r for r in (history.current, *history.old)}
 
         def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
             ordinal, revision = request
             if directions.rollout and ordinal in updated_ordinals(owner):
-                pod = staged_pod(owner, ordinal, templates=RevisionTemplates(history), directions=directions)
+                pod = staged_pod(owner, ordinal, templates=advanced.templates, directions=directions)
             else:
                 pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
-            return self._create_one(owner, ordinal, prepared.pod(directions.pinned(pod)))
+            return self._create_one(owner, ordinal, advanced.with_contents(pod))
 
         try:
             await create_in_batches(planned.create, create, owner=owner, owners=self.sets)
@@ -257,7 +229,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     reconciler = StatefulSetReconciler(context)
     controller = Controller("statefulset", reconciler, workers=WORKERS)
     reconciler.pods.watch(controller, lambda owner: owner.spec.selector)
-    controller.watch(reconciler.revisions.reader, lambda revision: owner_keys(revision, KIND))
     controller.watch(reconciler.claims, reconciler.keys_of_claim)
-    reconciler.rollouts.watch(controller)
+    reconciler.workloads.watch(controller)
     return controller
