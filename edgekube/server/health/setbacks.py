@@ -18,6 +18,8 @@ from edgekube.lib.problems import Problem
 MIN_QUIET_SECONDS = 90.0
 """A problem ends after this time without a setback, or after twice the last interval if that is longer."""
 TIMESTAMP_SLACK_SECONDS = 2.0
+MANUAL_RESTART_SECONDS = 10.0
+"""The age from which the plain deletion of a pod is taken for a restart by hand."""
 _EXPECTED_ENDS = {"Terminated", "NodeShutdown", "NodeOffline", ROLLED_BACK}
 _REQUESTED_DISRUPTIONS = {"EvictionByEvictionAPI", "VolumeMoved"}
 
@@ -74,7 +76,7 @@ class Setback:
 def find_setback(
     old: core_v1.Pod, new: core_v1.Pod | None, *, node: core_v1.Node | None, now: float
 ) -> Setback | None:
-    """Return the setback in the change of a pod, unless a drain or an outage of its node explains it."""
+    """Return the setback in the change of a pod, unless the owner or an outage of its node explains it."""
     if node is None or node.spec.unschedulable or outage_of(node) or _is_gone(old):
         return None
     status = (new or old).status
@@ -83,6 +85,9 @@ def find_setback(
     began = old.metadata.creation_timestamp
     if new is None or _is_gone(new):
         rule, cause = _cause_of_end(status)
+        is_plain = rule is DELETED and not find_condition(status.conditions, "DisruptionTarget")
+        if is_plain and now - parse_time(began) >= MANUAL_RESTART_SECONDS:
+            return None
     elif (name := _newly_unready(old, new)) and (ready := find_condition(old.status.conditions, "Ready")):
         rule = UNREADY
         cause = f"Container {name} was ready, and then failed its readiness probe."

@@ -519,6 +519,7 @@ PREEMPTED = {
         (pod(state=running(1))["status"], 3, "", ["ProbeFailed"]),
         (pod(state=running(1), restartCount=1)["status"], 3, "", []),
         ({}, 5, "", ["PodsKeepEnding"]),
+        ({}, 5, "by hand", []),
         ({}, 5, "rollout", []),
         ({}, 5, "drain", []),
     ],
@@ -550,8 +551,9 @@ async def test_repeated_loss_of_pods_is_reported_while_a_replacement_is_ready(
     set_pod({})
     for _ in range(count):
         assert await find() == []
-        now += 30
-        set_pod(change)
+        now += 30 if change or situation == "by hand" else 5
+        if change:
+            set_pod(change)
         caches["Pod"].delete(Key("shop", "web-1"))
         set_pod({})
     assert await find() == expected
