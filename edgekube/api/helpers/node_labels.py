@@ -10,7 +10,7 @@ CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kube
 """The labels of a Node that runs on a server's machine. A node cannot set or remove them."""
 HOSTNAME = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
-"""The label that names a node's site."""
+"""The label that names a node's site. A node cannot set it, because it selects the Secrets of that site."""
 AGENT_LABELS = "edgekube.io/agent-labels"
 """The annotation that lists the labels that the agent has set.
 
@@ -41,14 +41,6 @@ def forbidden_labels(new: Mapping[str, str], old: Mapping[str, str]) -> list[str
     """Return the sorted keys of the added, changed or removed labels that a node may not modify."""
     changed = (label for label in {*new, *old} if new.get(label) != old.get(label))
     return sorted(label for label in changed if not _allowed(label))
-
-
-def may_choose_zone(labels: Mapping[str, str], annotations: Mapping[str, str]) -> bool:
-    """Return whether a node may set its zone, which it can only do in its first report.
-
-    The zone selects the Secrets of a site, so a stolen board must not be able to change it.
-    """
-    return ZONE not in labels and AGENT_LABELS not in annotations
 
 
 def _allowed(label: str) -> bool:

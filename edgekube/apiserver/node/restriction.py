@@ -20,7 +20,7 @@ from edgekube.api.edge.board_annotations import (
 )
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
-from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, forbidden_labels, may_choose_zone
+from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, forbidden_labels
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import core_v1
@@ -293,7 +293,7 @@ def _node(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" is not allowed to modify the annotations that identify its board'
         )
-    if after.get(ZONE) != before.get(ZONE) and not may_choose_zone(before, old_annotations):
+    if after.get(ZONE) != before.get(ZONE):
         raise attributes.forbid(f'node "{node}" is not allowed to modify labels: {ZONE}')
     if AGENT_LABELS in old_annotations and AGENT_LABELS not in annotations:
         raise attributes.forbid(f'node "{node}" is not allowed to remove the annotation {AGENT_LABELS}')

@@ -15,7 +15,7 @@ from edgekube.api.edge.node_conditions import (
     STOPPED_POSTING,
 )
 from edgekube.api.helpers.conditions import has_condition
-from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, may_choose_zone
+from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
@@ -243,8 +243,7 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
     labels.update({name: None for name in owned - set(report.labels) if name in current.labels})
     if HOSTNAME not in report.labels:
         labels.pop(HOSTNAME, None)
-    if not may_choose_zone(current.labels, current.annotations):
-        labels.pop(ZONE, None)
+    labels.pop(ZONE, None)
     names = ",".join(sorted(set(report.labels) | (owned & {HOSTNAME})))
     desired = {**report.annotations, AGENT_LABELS: names}
     annotations = {name: v for name, v in desired.items() if current.annotations.get(name) != v}

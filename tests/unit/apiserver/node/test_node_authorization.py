@@ -609,14 +609,15 @@ async def test_node_can_evict_its_own_pod(api, web_pod):
     assert "deletionTimestamp" in (await api.get(f"{CORE}/pods/web"))["metadata"]
 
 
-async def test_node_cannot_move_itself_to_another_site(api, web_pod):
+async def test_node_cannot_choose_its_site(api, web_pod):
     path = "/api/v1/nodes/one"
 
     def zone(name, agent_labels="room"):
         annotations = {"edgekube.io/agent-labels": agent_labels}
         return {"metadata": {"labels": {"topology.kubernetes.io/zone": name}, "annotations": annotations}}
 
-    await api.patch(path, zone("north"), user=NODE_ONE)
+    await api.patch(path, zone("north"), code=403, user=NODE_ONE)
+    await api.patch(path, zone("north"))
     for target in (path, f"{path}/status"):
         status = await api.patch(target, zone("south"), code=403, user=NODE_ONE)
         assert "topology.kubernetes.io/zone" in status["message"]

@@ -70,8 +70,8 @@ async def test_repeated_node_registration_does_not_accumulate_taints(cluster):
         assert len(node.spec.taints) < 2 * MAX_TAINTS
 
 
-def test_only_the_first_report_sets_the_zone():
+def test_no_report_sets_the_zone():
     report = meta_v1.ObjectMeta(labels={ZONE: "north", "room": "3"})
     registered = meta_v1.ObjectMeta(annotations={AGENT_LABELS: ""})
-    assert metadata_patch(meta_v1.ObjectMeta(), report)["labels"] == report.labels
+    assert metadata_patch(meta_v1.ObjectMeta(), report)["labels"] == {"room": "3"}
     assert metadata_patch(registered, report)["labels"] == {"room": "3"}
