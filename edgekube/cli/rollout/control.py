@@ -258,6 +258,12 @@ def run_pin(session: Session, options: argparse.Namespace) -> None:
         revision = _select_revision(options.revision, rollout.status.revisions)
     _patch(session, rollout, staged_rollouts.pin_patch(options.node, revision))
     print(f"Node {options.node} is pinned to revision {revision} of {target.name}.")
+    numbers = rollout.status.revisions
+    if numbers.get(revision, 0) < numbers.get(running.get(options.node, ""), 0):
+        print(
+            "That revision is older. A working pod that writes to a PersistentVolumeClaim is not downgraded, "
+            "and files in hostPath volumes are not restored."
+        )
 
 
 def run_unpin(session: Session, options: argparse.Namespace) -> None:

@@ -23,6 +23,9 @@ from edgekube.cli.terminal import escape_controls
 MAX_NAMES_PER_ROW = 3
 FAILED_PHASES = ("RolledBack", "Failed")
 FINAL_PHASES = ("Complete", *FAILED_PHASES)
+HALTED_PHASES = ("Blocked", "Paused")
+MAX_HALT_SECONDS = 120.0
+"""The time in which a blocked rollout may recover by itself, for example while a node reboots."""
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -47,7 +50,8 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The exit code is 1 if the rollout has failed or was rolled back. For a staged rollout, the command
-        also shows each wave and node.
+        also shows each wave and node. Without --timeout, it fails when the rollout has been blocked or
+        paused for two minutes.
         """,
         examples="""
         # Show the current state
@@ -65,7 +69,7 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         default=True,
         help="wait until the rollout ends",
     )
-    add_duration(parser, "--timeout", default=0.0, text="how long --watch waits, or 0 for no limit")
+    add_duration(parser, "--timeout", default=0.0, text="how long --watch waits, even for a blocked rollout")
     parser.add_argument(
         "--all-nodes", action="store_true", help="print one row for each node instead of grouping them"
     )
@@ -114,7 +118,12 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
     phase, message = state_of(target)
     deadline = deadline_after(options.timeout)
     printed = ""
+    progressed_at = time.monotonic()
     while options.watch and phase not in FINAL_PHASES and time.monotonic() < deadline:
+        if phase not in HALTED_PHASES:
+            progressed_at = time.monotonic()
+        elif not options.timeout and time.monotonic() - progressed_at >= MAX_HALT_SECONDS:
+            break
         if message != printed:
             print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
             printed = message
@@ -127,6 +136,10 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
         if target.rollout:
             _print_waves(target.rollout.status, all_nodes=options.all_nodes)
     if options.watch and phase not in FINAL_PHASES:
+        if not options.timeout:
+            raise UsageError(
+                f"the rollout is {phase.lower()}. Remove the cause, or keep waiting with --timeout"
+            )
         raise UsageError("timed out while waiting for the rollout, which continues")
     return int(phase in FAILED_PHASES)
 
