@@ -30,13 +30,14 @@ from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressRegistration,
 )
 from edgekube.apiserver.admission.size_limits import SizeLimits
-from edgekube.apiserver.admission.staged_workloads import StagedWorkloadWarning
+from edgekube.apiserver.admission.staged_workloads import SiteChangeWarning, StagedWorkloadWarning
 from edgekube.apiserver.admission.storage import (
     ClaimResize,
     DefaultIngressClass,
     DefaultStorageClass,
     StorageProtection,
 )
+from edgekube.apiserver.admission.undone_images import UndoneImageWarning
 from edgekube.apiserver.admission.webhook.plugin import MutatingWebhooks, Normalizer, ValidatingWebhooks
 from edgekube.apiserver.admission.webhook_client import WebhookClient
 from edgekube.apiserver.base.admission import AdmissionChain
@@ -101,6 +102,8 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             ClaimResize(storage),
             StrandedVolumesWarning(storage),
             StagedWorkloadWarning(),
+            SiteChangeWarning(storage),
+            UndoneImageWarning(storage),
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),
             pod_security,

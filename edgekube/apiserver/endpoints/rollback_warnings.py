@@ -29,7 +29,8 @@ async def watch_with_warning(context: RequestContext) -> Events:
     known = _rollback_message(entries[0].raw) if entries else ""
     if known:
         context.warnings.append(
-            f"{known} The rollout will not finish unless you change the workload or retry."
+            f"{known} The rollout will not finish unless you change the workload or retry. "
+            "In scripts, use `edgekube rollout status`, which exits with an error."
         )
     events = await list_watch.watch(context.target, context.query, expires=context.request.user.expires)
     return DerivedEvents(_until_rollback(events, known), events)
