@@ -61,6 +61,7 @@ async def test_standard_kubelet_flags_take_effect(harness, pod_factory):
     ("flag", "expected_error"),
     [
         ("--node-labels=node-role.kubernetes.io/worker=true", "kubectl label node"),
+        ("--node-labels=topology.kubernetes.io/zone=north", "kubectl label node"),
         ("--node-labels=a=b c", "name=value"),
         ("--register-with-taints=a=b", "NoSchedule"),
         ("--allowed-unsafe-sysctls=vm.*", "namespaced"),
