@@ -9,7 +9,7 @@ SUDO    := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/local/bin/edgekube
 
 # Every Python library comes from a lock file in requirements/.
-PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
+TEST_LOCKS := requirements/build.txt requirements/runtime.txt requirements/test.txt
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv \
                  slirp4netns haproxy nftables curl ca-certificates e2fsprogs docker-registry xdelta3 rsync restic rclone \
@@ -56,14 +56,19 @@ UNKNOWN     := $(filter-out $(KINDS),$(ONLY)) $(filter-out tests/unit% tests/int
 AS_ROOT := tools/as-root GOGC=1000 GOMAXPROCS=1
 # A single sudo surrounds all runs, so that Ctrl-C reaches each of them. This prefix returns to the calling user.
 AS_USER := $(if $(SUDO),$(if $(NEEDS_ROOT),setpriv --reuid $(shell id -u) --regid $(shell id -g) --init-groups --reset-env))
+# The workers that run as root mount their own tmpfs.
+IN_MEMORY := $(if $(AS_USER),tools/pytest-in-memory $(shell id -un))
+# The tests reach no public server, and loading the system's CAs takes 35 ms for each TLS context.
+# The unit tests keep these CAs, because they check that the cluster does not trust them.
+NO_CAS  := SSL_CERT_FILE=/dev/null SSL_CERT_DIR=/nonexistent
 PYTEST  := $(BIN)/pytest -m "not extended" $(FLAGS)
 
 # The unit tests rarely wait. The other tests often wait for a program, so they get two workers
 # per processor.
 RUN_LINT        := $(if $(filter lint,$(ONLY)),'$(AS_USER) $(MAKE) --no-print-directory lint')
-RUN_UNIT        := $(if $(UNIT),'$(AS_USER) $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal $(UNIT)')
-RUN_INTEGRATION := $(if $(INTEGRATION),'$(PYTEST) -n $$((2 * $(JOBS))) --dist worksteal $(INTEGRATION)')
-RUN_E2E         := $(if $(E2E),'$(PYTEST) -n $$((2 * $(JOBS))) --dist loadgroup --no-loadscope-reorder $(E2E)')
+RUN_UNIT        := $(if $(UNIT),'$(IN_MEMORY) $(AS_USER) $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal $(UNIT)')
+RUN_INTEGRATION := $(if $(INTEGRATION),'$(NO_CAS) $(PYTEST) -n $$((2 * $(JOBS))) --dist worksteal $(INTEGRATION)')
+RUN_E2E         := $(if $(E2E),'$(NO_CAS) $(PYTEST) -n $$((2 * $(JOBS))) --dist loadgroup --no-loadscope-reorder $(E2E)')
 RUNS_OF_TEST    := $(strip $(RUN_LINT) $(RUN_UNIT) $(RUN_INTEGRATION) $(RUN_E2E))
 
 ## Run the linters and the unit, integration, contract and end-to-end tests.
@@ -169,17 +174,11 @@ release: $(BUILD_VENV)/stamp
 clean:
 	rm -rf $(VENV) build dist
 
-$(VENV)/run.stamp: pyproject.toml requirements/build.txt requirements/runtime.txt tools/install-packages
-	tools/install-packages $(RUN_PACKAGES)
-	$(PYTHON) -m venv $(VENV)
-	$(PIP_INSTALL) -r requirements/build.txt -r requirements/runtime.txt
-	$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
-	touch $@
-
-$(VENV)/test.stamp: requirements/test.txt tools/downloads.py tools/install-packages $(VENV)/run.stamp
+$(VENV)/test.stamp: pyproject.toml $(TEST_LOCKS) tools/downloads.py tools/install-packages
 	tools/install-packages $(TEST_PACKAGES)
-	$(PIP_INSTALL) --no-compile -r requirements/test.txt
-	$(BIN)/python -m tools.downloads
+	$(PYTHON) -m venv $(VENV)
+	tools/side-by-side '$(BIN)/python -m tools.libraries $(TEST_LOCKS)' '$(BIN)/python -m tools.downloads'
+	$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
 	touch $@
 
 # Compile the modules that the tests import. Otherwise, each pytest worker would compile all of them.
