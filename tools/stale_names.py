@@ -99,6 +99,8 @@ def _docstrings(path: str, parent: ast.AST) -> Iterator[Prose]:
                     nodes = ast.walk(parent.args)
                     parameters = frozenset(node.arg for node in nodes if isinstance(node, ast.arg))
                 yield Prose(path=path, line=child.lineno, text=inspect.cleandoc(text), parameters=parameters)
+            case ast.Expr() | ast.Assign() | ast.AnnAssign() | ast.Assert() | ast.Return() | ast.ImportFrom():
+                pass  # Most statements are of these kinds, which cannot contain other statements.
             case ast.stmt() | ast.excepthandler() | ast.match_case():
                 yield from _docstrings(path, child)
 

@@ -194,12 +194,17 @@ async def kubelet(client, informers):
     Pending pods become Running, or Succeeded if their restart policy is Never. Terminating pods are deleted.
     """
     addresses = count(1)
+    pods = informers.of(core.PODS)
+    changed = asyncio.Event()
+    pods.subscribe(lambda _old, _new: changed.set())
     while True:
-        for pod in informers.of(core.PODS):
+        changed.clear()
+        for pod in pods:
             if pod.spec.node_name:
                 with contextlib.suppress(Conflict, NotFound):
                     await _sync_pod(client, pod, addresses)
                     await finish_download(client, pod)
+        await changed.wait()
         await asyncio.sleep(0.01)
 
 

@@ -28,17 +28,20 @@ def simulate(*arguments, program=("-m", "tests.support.simulation")):
     return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("first", [0, SEEDS_PER_TEST])
-def test_fixed_seeds_keep_the_promises(first):
-    result = simulate("search", first, SEEDS_PER_TEST)
+def search(first):
+    """Check that consecutive seeds violate no invariant, and return their fingerprints."""
+    result = simulate("search", first, SEEDS_PER_TEST, "--verbose")
     assert result.returncode == 0, result.stdout + result.stderr
+    return re.findall(r"fingerprint (\w+)", result.stdout)
 
 
-def test_replay_repeats_a_run_of_a_search_exactly():
-    searched = re.findall(r"fingerprint (\w+)", simulate("search", 100, 2, "--verbose").stdout)
-    replayed = re.findall(r"Fingerprint: (\w+)", simulate("replay", 101, 100).stdout)
-    assert len(set(searched)) == 2
-    assert replayed == searched[::-1]
+def test_fixed_seeds_keep_the_promises():
+    assert len(set(search(0))) == SEEDS_PER_TEST
+
+
+def test_further_seeds_keep_the_promises_and_a_replay_repeats_the_last_one_exactly():
+    *_, searched = search(SEEDS_PER_TEST)
+    assert f"Fingerprint: {searched}" in simulate("replay", 2 * SEEDS_PER_TEST - 1).stdout
 
 
 @pytest.mark.extended

@@ -61,7 +61,9 @@ def test_damaged_leaf_certificate_or_key_is_reissued(paths, damage, name):
     damaged = (paths.tls / name).read_bytes() if damage is not delete else None
     credentials.prepare(ServerOptions(), paths)
     assert (paths.tls / name).read_bytes() != damaged
-    ssl.create_default_context().load_cert_chain(paths.tls / "apiserver.crt", paths.tls / "apiserver.key")
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(
+        paths.tls / "apiserver.crt", paths.tls / "apiserver.key"
+    )
 
 
 @pytest.mark.parametrize(
