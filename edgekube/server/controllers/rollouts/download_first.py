@@ -19,7 +19,14 @@ from edgekube.lib.oci.reference import parse_reference
 from edgekube.server.controllers.deployment.rollout import delays_recreation, is_recreate
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step, cannot_start, node_message
-from edgekube.server.controllers.rollouts.workload import ENDING, Replica, Workload, replicas_of, update_id
+from edgekube.server.controllers.rollouts.workload import (
+    ENDING,
+    Replica,
+    Workload,
+    replicas_of,
+    update_id,
+    waiting_reasons,
+)
 
 
 class Plan(NamedTuple):
@@ -161,9 +168,7 @@ def _repositories(spec: core_v1.PodSpec) -> set[str]:
 
 def _is_crashing(pod: core_v1.Pod) -> bool:
     """Return whether a container waits for its restart. It may work again in a few seconds."""
-    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
-    waiting = (each.state.waiting for each in statuses if each.state and each.state.waiting)
-    return any(each.reason == "CrashLoopBackOff" for each in waiting)
+    return "CrashLoopBackOff" in waiting_reasons(pod)
 
 
 def _may_have_broken_downloads(pod: core_v1.Pod) -> bool:

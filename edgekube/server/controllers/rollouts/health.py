@@ -16,7 +16,12 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active, ready_since
-from edgekube.server.controllers.rollouts.workload import Workload, intended_node, trial_states
+from edgekube.server.controllers.rollouts.workload import (
+    Workload,
+    intended_node,
+    trial_states,
+    waiting_reasons,
+)
 
 NORMAL_UPTIME_SECONDS = 3600.0
 """A soak continues after a boot only if it has lasted this long. Otherwise, the pod may have caused it."""
@@ -76,7 +81,6 @@ def observe_health(
             continue
         node = nodes.get(intended_node(pod))
         statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
-        waiting = {each.state.waiting.reason for each in statuses if each.state and each.state.waiting}
         info = node.status.node_info if node and pod.spec.node_name else None
         boot_id = info.boot_id if info else ""
         # A pod that already has a status was there before the server started, perhaps after a power cut.
@@ -94,7 +98,7 @@ def observe_health(
             if before
             else now,
             trial=trials.get(uid, ""),
-            is_crash_looping="CrashLoopBackOff" in waiting,
+            is_crash_looping="CrashLoopBackOff" in waiting_reasons(pod),
         )
         found[uid] = _continued(before, current, soak_seconds=soak_seconds) if before else current
     return found

@@ -34,6 +34,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Trial,
     Workload,
+    waiting_reasons,
     without_successors,
 )
 
@@ -324,7 +325,8 @@ def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodePro
     if observed.is_overdue(pod) or (
         observed.is_down(pod) and not (before.proven or observed.shares_outage(pod))
     ):
-        return Obstacle("NotReady", f"Pod {name} was not ready for {observed.age(pod):.0f} seconds.")
+        cause = "".join(f" ({reason})" for reason in sorted(waiting_reasons(pod)))
+        return Obstacle("NotReady", f"Pod {name} was not ready for {observed.age(pod):.0f} seconds{cause}.")
     if observed.health[pod.metadata.uid].interruptions >= MAX_INTERRUPTIONS:
         return Obstacle("Unstable", f"Pod {name} restarted or lost its readiness {MAX_INTERRUPTIONS} times.")
     return None

@@ -24,6 +24,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Trial,
     Workload,
+    waiting_reasons,
 )
 
 MAX_MESSAGE_CHARACTERS = 300
@@ -182,13 +183,9 @@ def _decide_move(goal: Goal) -> Decision:
 
 def cannot_start(pod: core_v1.Pod) -> bool:
     """Return whether a pod is Pending for a reason that waiting is unlikely to resolve."""
-    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
     return pod.status.phase == "Pending" and (
         any(each.reason == "Unschedulable" for each in pod.status.conditions)
-        or any(
-            each.state and each.state.waiting and each.state.waiting.reason in _CANNOT_START
-            for each in statuses
-        )
+        or not _CANNOT_START.isdisjoint(waiting_reasons(pod))
     )
 
 

@@ -244,3 +244,9 @@ def _reported_trial(trial_id: str, condition: core_v1.PodCondition | None) -> Tr
         return Trial(trial_id, pod_rollouts.COMMITTED, condition.message)
     is_known = condition.reason in {pod_rollouts.TRIAL, pod_rollouts.POSTPONED, pod_rollouts.ROLLED_BACK}
     return Trial(trial_id, condition.reason if is_known else pod_rollouts.WAITING, condition.message)
+
+
+def waiting_reasons(pod: core_v1.Pod) -> set[str]:
+    """Return the reasons for which containers of a pod are waiting, such as CrashLoopBackOff."""
+    statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
+    return {each.state.waiting.reason for each in statuses if each.state and each.state.waiting}
