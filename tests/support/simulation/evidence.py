@@ -89,6 +89,11 @@ def has_failed_since(world, app, since):
     """Return whether anything may have happened to an app's pods that justifies a rollback."""
     if any(each.version.image.behavior.effect is Effect.MISSING for each in app.releases):
         return True
+    # No old pod covers the download after a scale-up from zero, so going back ends a real outage.
+    if app.revived_at > 0 and any(
+        node.last_fault("metered", "registry") > max(since, app.revived_at) for node in world.hosts(app)
+    ):
+        return True
     for run in app.runs:
         node = world.nodes[run.node]
         # A node does not measure persistent volumes, so a pod that has one may have filled the disk.

@@ -16,7 +16,7 @@ from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
 from tests.support.simulation.evidence import OUTAGES, REACTION_SECONDS, calm_since
 from tests.support.simulation.manifests import site_of
-from tests.support.simulation.nodes import DAMAGED, received_version
+from tests.support.simulation.nodes import DAMAGED, STOP_SECONDS, received_version
 from tests.support.simulation.versions import DISCONNECTING, Effect
 
 UNDO_SECONDS = 60
@@ -300,6 +300,9 @@ def failure_is_undone(world, app):
         limit = UNDO_SECONDS
         if behavior.effect is not Effect.CRASH:
             limit += max(app.policy.ready_timeout, 4 * behavior.after)
+        if node.booted_at > app.released_at.get(run.culprit, 0):
+            # After a boot, a pod may crash for a while because the services that it needs are still starting.
+            limit += BOOT_SECONDS
         if now() - max(run.failed_at, calm_since(node), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
@@ -439,7 +442,9 @@ def download_comes_before_the_stop(world, app):
         may_have_moved = app.moved_at > last.started_at - REACTION_SECONDS or (
             app.has("evictable") and calm_since(node) > last.started_at
         )
-        if not may_have_moved and last.seconds_worked(now()) > REACTION_SECONDS:
+        # Without a policy, a pod that is already stopping for one release is replaced with the next one.
+        is_overtaken = app.policy is None and last.ended_at - STOP_SECONDS < app.upgraded_at
+        if not (may_have_moved or is_overtaken) and last.seconds_worked(now()) > REACTION_SECONDS:
             yield f"{node.name} has stopped a working pod before it downloaded {download.name}."
 
 
