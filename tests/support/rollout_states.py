@@ -104,14 +104,14 @@ def announced(
     )
 
 
-def successor(predecessor, reason="Trial", *, name="", update_id="new-0", **fields):
+def successor(predecessor, reason="Trial", *, name="", revision="new", update_id="new-0", **fields):
     """Return the new pod of a trial whose state is `reason`."""
     replacement = encode(Replacement(name=predecessor, uid=predecessor, id=update_id, **TIMES))
     if reason == "RolledBack":
         fields["status"] = {"phase": "Failed", "reason": reason}
     return pod(
         name or f"{predecessor}-next",
-        "new",
+        revision,
         annotations={pod_rollouts.REPLACES_ANNOTATION: replacement},
         conditions=answer(pod_rollouts.SWITCHED, reason, update_id),
         **fields,

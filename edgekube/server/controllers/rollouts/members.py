@@ -177,6 +177,7 @@ def _member(
         or bool(trials)
         or any(replica.revision == status.revision for replica in replicas)
         or (absence is not None and is_testing and _had_switched(before, status.revision))
+        or (is_offline and is_testing and _has_equal_trial(workload, replicas))
     )
     doubt = None
     if is_testing and has_switched and failure is None:
@@ -264,6 +265,16 @@ def _had_switched(before: NodeProgress, revision: str) -> bool:
         (before.state == "Switching" and before.reason != "Canceling")
         or before.revision == revision
         or before.reason in {LOST.reason, _DISK_FULL.reason}
+    )
+
+
+def _has_equal_trial(workload: Workload, replicas: Sequence[Replica]) -> bool:
+    """Return whether a node may still try a superseded revision that is the same on it as the current one."""
+    return any(
+        workload.is_same_on(replica.node, workload.revision_of(pod), workload.revision)
+        for replica in replicas
+        if replica.is_on_trial
+        for pod in replica.successors
     )
 
 

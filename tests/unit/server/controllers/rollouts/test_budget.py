@@ -2,7 +2,17 @@
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import WaveStatus
 from edgekube.server.controllers.rollouts.plan import plan
-from tests.support.rollout_states import CANARY, OFFLINE, actions, announced, observe, pod, stored, successor
+from tests.support.rollout_states import (
+    CANARY,
+    OFFLINE,
+    TIME,
+    actions,
+    announced,
+    observe,
+    pod,
+    stored,
+    successor,
+)
 from tests.support.tables import cases
 
 SOAKED = stored("a", "Updated", wave="canary", soaked=True)
@@ -87,3 +97,15 @@ def test_outage_that_also_hits_the_stable_revision_only_makes_the_rollout_wait(o
     for uid, since in (("a", 0), ("b", old_lost_at)):
         observed.health[uid] = observed.health[uid]._replace(has_lost_readiness=True, since=since)
     assert plan(observed).status.phase == phase
+
+
+@cases(
+    "same_on, expected", {"edit for another node": ("a", {}), "change for this node": ("", {"b": "SWITCH"})}
+)
+def test_node_that_is_lost_in_a_superseded_trial_holds_its_place(same_on, expected):
+    def is_same_on(name, *revisions):
+        return name == same_on and set(revisions) == {"older", "new"}
+
+    canceled = successor("a", revision="older", update_id="older-0", deletionTimestamp=TIME)
+    observed = observe([pod("a"), canceled, announced("b")], nodes={"a": OFFLINE}, is_same_on=is_same_on)
+    assert actions(plan(observed)) == expected
