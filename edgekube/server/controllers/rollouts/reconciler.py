@@ -37,6 +37,7 @@ from edgekube.server.controllers.controller_refs import (
     is_controlled_by,
     owner_keys,
 )
+from edgekube.server.controllers.failed_pods import MAX_DELAY_SECONDS, ReplacementBackoff
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts import download_first, history
@@ -60,6 +61,7 @@ from edgekube.server.controllers.rollouts.recreation import (
 )
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step
 from edgekube.server.controllers.rollouts.workload import (
+    INTERRUPTED,
     Fit,
     Owner,
     Workload,
@@ -150,6 +152,8 @@ class _Memory:
     idle_since: float = 0.0
     health: Mapping[str, PodHealth] = field(default_factory=dict)
     download_failures: set[str] = field(default_factory=set)
+    interrupted: set[str] = field(default_factory=set)
+    """The UIDs of the pods whose last trial ended without a verdict, and has not been repeated yet."""
     next_status_write: float = 0.0
     refusal: str = ""
     retry_at: float = 0.0
@@ -180,6 +184,9 @@ class RolloutReconciler:
             NodePings, ping=context.options.ping, message_count=context.options.message_count
         )
         self._contents = ContentKeeper(context, kind)
+        self._backoff = ReplacementBackoff(
+            context.tick, lambda pod: pod.metadata.uid, limit=MAX_DELAY_SECONDS
+        )
         self._memories: dict[Key, _Memory] = {}
 
     def watch(self, controller: Controller[Key]) -> None:
@@ -357,7 +364,9 @@ class RolloutReconciler:
             and not step.goal.is_recovery
         ]
         waiting = await self._download_pods.sync(workload, recreations, writer=writer)
-        steps = [step for step in planned.steps if step.replica.pod.metadata.uid not in waiting]
+        delayed, backoff_delay = self._delayed_repeats(owner, planned.steps, memory=memory)
+        skipped = waiting | delayed
+        steps = [step for step in planned.steps if step.replica.pod.metadata.uid not in skipped]
         retry = await self._apply(workload, steps, writer=writer, memory=memory)
         images = RevisionImages(workload, status)
         for pod, pinned in islice(images.changes(), MAX_STEPS):
@@ -366,8 +375,29 @@ class RolloutReconciler:
             images=images,
             rollout=replace(rollout, status=status),
             revisions=planned.revisions,
-            requeue_after=_requeue_after(planned.requeue_after, ping_delay, status_delay, retry),
+            requeue_after=_requeue_after(
+                planned.requeue_after, ping_delay, status_delay, retry, backoff_delay
+            ),
         )
+
+    def _delayed_repeats(
+        self, owner: Owner, steps: Sequence[Step], *, memory: _Memory
+    ) -> tuple[set[str], float | None]:
+        """Return the UIDs of the pods whose trial must not be repeated yet, and the shortest delay.
+
+        A node with a full disk rejects each successor at once. The delay comes before the download, because a
+        pod that waits there does not count against `maxUnavailable`.
+        """
+        repeats = []
+        for action, replica, _ in steps:
+            if replica.trial is not None and replica.trial.state == INTERRUPTED:
+                memory.interrupted.add(replica.pod.metadata.uid)
+            elif action is Action.DOWNLOAD and replica.pod.metadata.uid in memory.interrupted:
+                repeats.append(replica.pod)
+        due, delay = self._backoff.take_due(owner, repeats)
+        memory.interrupted.difference_update(pod.metadata.uid for pod in due)
+        memory.interrupted.intersection_update(memory.health)
+        return memory.interrupted.intersection(pod.metadata.uid for pod in repeats), delay
 
     async def _without_old_requests(self, rollout: StagedRollout, revision: str) -> StagedRollout:
         """Remove the abort or promotion of another revision, because that one may be applied again later."""

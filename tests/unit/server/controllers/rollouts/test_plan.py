@@ -171,7 +171,11 @@ def test_new_revision_reaches_only_the_open_waves(state, updated):
         "updated": ([pod("a", "new")], {}, True),
         "on trial": ([pod("a"), successor("a")], {}, True),
         "one of two pods is updated": ([pod("a", "new"), pod("a2")], {}, True),
-        "trial of another update": ([pod("a"), successor("a", update_id="older-0")], {}, False),
+        "trial of another update": (
+            [pod("a"), successor("a", revision="older", update_id="older-0")],
+            {},
+            False,
+        ),
         "evicted while switching": ([], stored("a", "Switching"), True),
         "evicted while canceling": ([], stored("a", "Switching", reason="Canceling"), False),
         "evicted after the update": ([], stored("a", "Updated", revision="new"), True),

@@ -219,3 +219,18 @@ async def test_update_without_a_policy_that_fits_nowhere_is_reported_until_it_is
     assert rollout.concerns(fields["owner"], is_outdated=False)
     await rollout.reconcile(PODS, revision="old", **fields)
     assert not rollout.problems
+
+
+async def test_trial_that_a_node_keeps_rejecting_is_repeated_with_a_delay(rollout):
+    async def attempts():
+        rollout.apply.reset_mock()
+        directions = await rollout.reconcile([pod("a")])
+        return rollout.apply.call_count, directions.requeue_after
+
+    rejected = [announced("a"), successor("a", status={"phase": "Failed", "reason": "OutOfpods"})]
+    await rollout.reconcile(rejected)
+    assert (await attempts())[0] == 1
+    await rollout.reconcile(rejected)
+    assert await attempts() == (0, 1.0)
+    rollout.clock.return_value = 1.0
+    assert (await attempts())[0] == 1
