@@ -439,8 +439,9 @@ def download_comes_before_the_stop(world, app):
         last = max(runs, key=lambda run: run.ended_at, default=None)
         if not (last and last.was_stopped and last.version.is_good and 0 <= download.at - last.ended_at < 5):
             continue
-        may_have_moved = app.moved_at > last.started_at - REACTION_SECONDS or (
-            app.has("evictable") and calm_since(node) > last.started_at
+        pod_started_at = next(run.started_at for run in runs if run.pod_uid == last.pod_uid)
+        may_have_moved = app.moved_at > pod_started_at - REACTION_SECONDS or (
+            app.has("evictable") and calm_since(node) > pod_started_at
         )
         # Without a policy, a pod that is already stopping for one release is replaced with the next one.
         is_overtaken = app.policy is None and last.ended_at - STOP_SECONDS < app.upgraded_at

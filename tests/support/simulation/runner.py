@@ -176,7 +176,7 @@ async def _repair(world, app):
         if app.policy and app.policy.canary and world.nodes[app.policy.canary].is_removed:
             spec = manifests.policy_spec(replace(app.policy, canary=""))
             await client.patch(ROLLOUT_POLICIES, app.key, {"spec": spec})
-        if _is_done(world, app) and evidence.is_release_good(app):
+        if _is_done(world, app) and evidence.is_release_good(app) and not lacks_nodes:
             await app.publish()
             return
         pods = world.server.pods(app.name)
