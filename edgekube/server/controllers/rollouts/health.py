@@ -47,6 +47,8 @@ class PodHealth(NamedTuple):
     excused_until: float = 0.0
     trial: str = ""
     """The state of the trial in which the node switches to or from this pod, and judges it by itself."""
+    may_leave_trial: bool = False
+    """Whether the node may still restart the pod because a trial was canceled."""
     is_crash_looping: bool = False
     has_lost_readiness: bool = False
     """Whether the pod is not ready although it was ready before, and no boot explains that."""
@@ -114,6 +116,7 @@ def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:
     """Add what an earlier observation of a pod shows to the current one."""
     now = current.since
+    current = _with_canceled_trial(before, current)
     if (before.is_online, before.boot_id) != (current.is_online, current.boot_id):
         return _after_outage(before, current)
     if not current.is_online:
@@ -141,6 +144,16 @@ def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> P
         has_lost_readiness=has_worked and not current.is_ready,
         crashed_at=now if is_first_crash else before.crashed_at,
     )
+
+
+def _with_canceled_trial(before: PodHealth, current: PodHealth) -> PodHealth:
+    """Extend the excuse for a canceled trial during an outage, because the node acts only when it is back."""
+    now = current.since
+    is_pending = before.may_leave_trial and (not before.is_online or now < before.excused_until)
+    if before.trial == COMMITTED or not (before.trial or is_pending):
+        return current
+    excused_until = current.excused_until if before.is_online else now + EXCUSE_SECONDS
+    return current._replace(may_leave_trial=True, excused_until=excused_until)
 
 
 def _after_outage(before: PodHealth, current: PodHealth) -> PodHealth:

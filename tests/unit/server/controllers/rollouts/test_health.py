@@ -4,7 +4,7 @@ import math
 
 from edgekube.server.controllers.rollouts.health import observe_health
 from edgekube.server.controllers.rollouts.workload import preferring_node
-from tests.support.rollout_states import node, pod, workload
+from tests.support.rollout_states import in_place, node, pod, workload
 from tests.support.tables import cases
 
 READY = pod("a")
@@ -94,3 +94,22 @@ def test_time_in_which_a_pod_waits_for_a_node_with_a_full_disk_does_not_count(pr
     nodes = {"a": node("a", conditions=[{"type": "DiskPressure", "status": pressure}])}
     health = observe_health({}, workload([unbound]), nodes=nodes, soak_seconds=60, now=0)
     assert health["a"].is_online == counts
+
+
+@cases(
+    "first, crashed_at",
+    {"canceled trial": (in_place("a", "Trial"), None), "no trial": (pod("a"), 2001)},
+)
+def test_restart_is_expected_when_a_node_returns_to_a_canceled_trial(first, crashed_at):
+    history = [
+        (0, True, first),
+        (500, False, first),
+        (1000, False, pod("a")),
+        (2000, True, pod("a")),
+        (2001, True, pod("a", restarts=1)),
+    ]
+    health = {}
+    for now, is_online, state in history:
+        nodes = {"a": node("a", ready=is_online)}
+        health = observe_health(health, workload([state]), nodes=nodes, soak_seconds=60, now=now)
+    assert health["a"].crashed_at == crashed_at
