@@ -94,6 +94,12 @@ def has_failed_since(world, app, since):
         node.last_fault("metered", "registry") > max(since, app.revived_at) for node in world.hosts(app)
     ):
         return True
+    # A node cannot distinguish a disconnecting version from two outages that each begin during its trial.
+    undone = [
+        run.pod_uid for run in app.runs if run.was_stopped and run.ended_in_outage and run.ended_at > since
+    ]
+    if len(set(undone)) < len(undone):
+        return True
     for run in app.runs:
         node = world.nodes[run.node]
         # A node does not measure persistent volumes, so a pod that has one may have filled the disk.

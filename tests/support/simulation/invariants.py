@@ -213,8 +213,9 @@ def wave_waits_for_the_soak(world, app, run):
             continue
         reached = [each.node for each in evidence.switches(world, app, part)]
         soaked = evidence.soaked_nodes(app, part)
-        # Another node may take the place of a failure that the policy tolerates.
-        tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part)))
+        # Another node may take the place of a failed or lost one, as far as the policy tolerates those.
+        lost = {name for name in reached if name != run.node and not world.nodes[name].is_reachable}
+        tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part) | lost))
         finished_waves = len(soaked) + tolerated if soaked else 0
         if len(reached) > sum(sizes[: finished_waves + 1]) + tolerated:
             yield f"{part} has reached {reached} in waves of {sizes}, but only {sorted(soaked)} soaked it."

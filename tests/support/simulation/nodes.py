@@ -12,6 +12,7 @@ from edgekube.api.resource import Key
 from edgekube.testing.board import STATS
 from tests.support.simulated_cluster import Board
 from tests.support.simulation.determinism import now
+from tests.support.simulation.evidence import LASTING_OUTAGES
 from tests.support.simulation.images import NetworkImages
 from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Run, Version
 
@@ -168,6 +169,7 @@ class Node(Board):
             raise
         finally:
             run.ended_at = now()
+            run.ended_in_outage = self.last_fault(*LASTING_OUTAGES) == now()
             del self.containers_of[run]
         return 1
 

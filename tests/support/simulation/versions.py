@@ -98,6 +98,8 @@ class Run:
     """Whether the owner has repaired the network that the container broke."""
     was_stopped: bool = False
     """Whether the container exited because the agent stopped it."""
+    ended_in_outage: bool = False
+    """Whether an injected fault separated the node from the server when the container exited."""
 
     @property
     def is_running(self):
