@@ -27,8 +27,13 @@ def excess_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> 
     failed = _failures(members)
     if observed.policy is None or len(failed) <= _allowed(observed, members):
         return ""
-    name, failure = failed[0]
-    return f"Node {name} failed: {failure.message}"
+    return _describe(*failed[0])
+
+
+def total_failure(members: Mapping[str, Member]) -> str:
+    """Return a sentence about a failed node if all nodes have failed, or else ""."""
+    failed = _failures(members)
+    return _describe(*failed[0]) if failed and len(failed) == len(members) else ""
 
 
 def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
@@ -70,6 +75,10 @@ def _failures(members: Mapping[str, Member]) -> list[tuple[str, Obstacle]]:
         for name, member in members.items()
         if member.failure and not member.is_unaffected and name not in excused
     ]
+
+
+def _describe(name: str, failure: Obstacle) -> str:
+    return f"Node {name} failed: {failure.message}"
 
 
 def _allowed(observed: ObservedRollout, members: Mapping[str, Member]) -> int:

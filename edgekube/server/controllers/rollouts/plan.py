@@ -231,9 +231,10 @@ def _end_early(
 ) -> StagedRolloutStatus:
     """Roll back after an abort or too many failures, and complete a rollout that affects no node."""
     tested = status.tested_revision
-    if failure and status.phase == "Complete" and tested != status.revision and tested in status.revisions:
+    is_untested = status.phase == "Complete" and tested != status.revision and tested in status.revisions
+    if is_untested and (cause := failure or budget.total_failure(members)):
         # The revision became stable without waves, because no pod was running. It has never worked.
-        return summary.rolled_back(replace(status, stable_revision=tested), "TooManyFailures", cause=failure)
+        return summary.rolled_back(replace(status, stable_revision=tested), "TooManyFailures", cause=cause)
     if not is_in_progress(status):
         return status
     if observed.rollout.spec.aborted_revision == status.revision:

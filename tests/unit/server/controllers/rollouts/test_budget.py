@@ -109,3 +109,9 @@ def test_node_that_is_lost_in_a_superseded_trial_holds_its_place(same_on, expect
     canceled = successor("a", revision="older", update_id="older-0", deletionTimestamp=TIME)
     observed = observe([pod("a"), canceled, announced("b")], nodes={"a": OFFLINE}, is_same_on=is_same_on)
     assert actions(plan(observed)) == expected
+
+
+@cases("others, phase", {"only node": ([], "RolledBack"), "another works": ([pod("b", "new")], "Complete")})
+def test_revision_without_waves_is_rolled_back_if_it_fails_everywhere_within_the_budget(others, phase):
+    status = stored("a", "Failed") | {"phase": "Complete", "stable_revision": "new"}
+    assert plan(observe([*UPDATED, *others], policy={"max_failures": 1}, status=status)).status.phase == phase
