@@ -62,6 +62,12 @@ def _may_be_leftover(world, app, run, part):
     return was_delayed or run.started_at < app.attempt_at + REACTION_SECONDS
 
 
+def was_lost_before(app, node, part):
+    """Return whether a node is still offline from the rollout that `part` has superseded. It joins no wave."""
+    earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
+    return calm_since(node) > now() and any(not set(run.version) <= app.accepted for run in earlier)
+
+
 def soaked_nodes(app, part):
     """Return the nodes on which a part has worked for a whole soak, as far as a probe can show."""
     seconds = app.policy.soak - (REACTION_SECONDS if app.has("probe") else 2)

@@ -157,6 +157,7 @@ def complete_needs_a_success_in_each_wave(world, app, part):
         if app.bound_pods(node.name)
         and (part not in app.release.overrides.values() or part in app.release.version_on(node.name))
         and node.last_fault("restricted", "full-disk") < 0
+        and not (app.policy.max_failures and evidence.was_lost_before(app, node, part))
         and any(run.node == node.name and run.started_at < app.released_at[part] for run in app.runs)
     ]
     sizes = app.policy.wave_sizes(len(world.nodes))
@@ -304,7 +305,9 @@ def failure_is_undone(world, app):
         if node.booted_at > app.released_at.get(run.culprit, 0):
             # After a boot, a pod may crash for a while because the services that it needs are still starting.
             limit += BOOT_SECONDS
-        if now() - max(run.failed_at, calm_since(node), app.attempt_at, app.upgraded_at) > limit:
+        # With OrderedReady, a pod is not created again while one with a lower ordinal is offline.
+        needed = world.hosts(app) if app.spec.strategy == "ordered" else [node]
+        if now() - max(run.failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 
