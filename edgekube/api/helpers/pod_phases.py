@@ -1,5 +1,6 @@
 """The phases of a pod (`status.phase`)."""
 
+from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.types import core_v1
 
 TERMINAL_PHASES = ("Succeeded", "Failed")
@@ -10,7 +11,10 @@ NOT_THE_CAUSE = "The pod did not fill the disk. "
 
 def is_rejected(status: core_v1.PodStatus) -> bool:
     """Return whether a node has failed a pod without setting up its containers."""
-    return status.phase == "Failed" and bool(status.reason) and not status.container_statuses
+    # The pod of a failed trial is kept for its log, and has no containers after a boot.
+    return (
+        status.phase == "Failed" and status.reason not in {"", ROLLED_BACK} and not status.container_statuses
+    )
 
 
 def is_refused(pod: core_v1.Pod) -> bool:
