@@ -86,9 +86,9 @@ class ObservedRollout:
     def is_down(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod on an online node does not work, and is not just starting."""
         health = self.health[pod.metadata.uid]
-        is_broken = health.has_lost_readiness or (
-            health.is_crash_looping and self.now >= health.excused_until
-        )
+        # A canceled trial explains one restart, but no crash loop.
+        is_excused = self.now < health.excused_until and not health.may_leave_trial
+        is_broken = health.has_lost_readiness or (health.is_crash_looping and not is_excused)
         return self.is_overdue(pod) or (
             health.is_online and not health.is_ready and is_broken and self.age(pod) >= DOWN_SECONDS
         )

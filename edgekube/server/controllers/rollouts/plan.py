@@ -339,20 +339,21 @@ def _has_guest(member: Member, status: StagedRolloutStatus) -> bool:
     )
 
 
-def _is_preferred(observed: ObservedRollout, replica: Replica) -> bool:
-    """Return whether a pod should be updated before the others.
-
-    A broken pod of a StatefulSet uses up `maxUnavailable`, so no ready pod could test its fix. A pod whose
-    trial is being canceled has already been interrupted.
-    """
-    is_strict = isinstance(observed.workload.owner, apps_v1.StatefulSet)
-    return replica.is_on_trial or (is_strict and observed.is_failing(replica.pod))
-
-
 def _candidates(
     observed: ObservedRollout, members: Mapping[str, Member], *, early: Collection[str]
 ) -> list[Candidate]:
+    """Return the nodes to assign to waves, and prefer those whose pods are already disturbed.
+
+    The broken pods of a StatefulSet can use up `maxUnavailable`, so that no ready pod could test their fix.
+    """
+    workload = observed.workload
     excused = budget.excused_nodes(members)
+    broken = [
+        replica.node
+        for member in members.values()
+        for replica in member.replicas
+        if isinstance(workload.owner, apps_v1.StatefulSet) and observed.is_failing(replica.pod)
+    ]
     return [
         Candidate(
             name=name,
@@ -360,7 +361,8 @@ def _candidates(
             is_usable=member.outage is None,
             has_started=member.has_started and name not in early,
             wave=member.before.wave,
-            is_preferred=any(_is_preferred(observed, replica) for replica in member.replicas),
+            is_preferred=name in broken or any(replica.is_on_trial for replica in member.replicas),
+            blocks_others=name in broken and len(broken) >= workload.max_unavailable,
         )
         for name, member in members.items()
         if not (member.pin or member.is_unaffected or member.is_carried_over or name in excused)

@@ -24,6 +24,8 @@ class Candidate(NamedTuple):
     """The wave that the node was assigned to before, or ""."""
     is_preferred: bool = False
     """Whether the node gets a free place before other nodes do."""
+    blocks_others: bool = False
+    """Whether no working node can be updated before this one. It may then join a wave of any selector."""
 
 
 def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: int) -> dict[str, str]:
@@ -58,7 +60,7 @@ def _fill(wave: Wave, free: Sequence[Candidate], *, size: int) -> list[Candidate
     """Return the members of an unfinished wave, beginning with those that have started."""
     started = [node for node in free if node.has_started]
     others = sorted(
-        (node for node in free if not node.has_started and _is_selected(wave, node)),
+        (node for node in free if not node.has_started and (node.blocks_others or _is_selected(wave, node))),
         key=lambda node: (not node.is_usable, not node.is_preferred, node.wave != wave.name, node.name),
     )
     return started + others[: max(0, size - len(started))]

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import asdict
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
+from edgekube.api.types import meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from tests.support.rollout_states import (
@@ -627,3 +628,24 @@ def test_ordered_statefulset_waits_only_for_an_earlier_pod_that_is_offline(nodes
 def test_canary_is_a_node_that_is_already_disturbed(pods, state, canary):
     nodes = planned([pod("a"), *pods], policy={"waves": CANARY}, age=90, **state).status.nodes
     assert [node.name for node in nodes if node.wave == "canary"] == [canary]
+
+
+@pytest.mark.parametrize(("max_unavailable", "canary"), [(1, "b"), (2, "a")])
+def test_broken_pod_replaces_a_selected_canary_that_it_blocks(max_unavailable, canary):
+    selector = meta_v1.LabelSelector(match_labels={"canary": "yes"})
+    result = planned(
+        [pod("a"), pod("b", ready=False)],
+        policy={"waves": (Wave(name="canary", nodes=1, node_selector=selector),)},
+        nodes={"a": {"labels": {"canary": "yes"}}},
+        age=90,
+        max_unavailable=max_unavailable,
+        **PARALLEL,
+    )
+    assert [node.name for node in result.status.nodes if node.wave == "canary"] == [canary]
+
+
+@cases("may_leave_trial, phase", {"canceled trial": (True, "RolledBack"), "boot": (False, "Progressing")})
+def test_only_a_boot_excuses_a_crash_loop(may_leave_trial, phase):
+    observed = observe([pod("a", "new", waiting="CrashLoopBackOff"), pod("b")], age=30)
+    excused = observed.health["a"]._replace(excused_until=120, may_leave_trial=may_leave_trial)
+    assert plan(replace(observed, health=observed.health | {"a": excused})).status.phase == phase
