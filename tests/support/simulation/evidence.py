@@ -63,7 +63,7 @@ def _may_be_leftover(world, app, run, part):
 
 
 def was_lost_before(app, node, part):
-    """Return whether a node is still offline from the rollout that `part` has superseded. It joins no wave."""
+    """Return whether a node is still offline from a rollout before that of `part`. It joins no wave."""
     earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
     return calm_since(node) > now() and any(not set(run.version) <= app.accepted for run in earlier)
 

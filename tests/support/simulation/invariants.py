@@ -302,8 +302,9 @@ def failure_is_undone(world, app):
         limit = UNDO_SECONDS
         if behavior.effect is not Effect.CRASH:
             limit += max(app.policy.ready_timeout, 4 * behavior.after)
-        if node.booted_at > app.released_at.get(run.culprit, 0):
+        if max(node.booted_at, node.last_fault("server")) > app.released_at.get(run.culprit, 0):
             # After a boot, a pod may crash for a while because the services that it needs are still starting.
+            # A server that has restarted must assume that the node has booted too.
             limit += BOOT_SECONDS
         # With OrderedReady, a pod is not created again while one with a lower ordinal is offline.
         needed = world.hosts(app) if app.spec.strategy == "ordered" else [node]
