@@ -78,6 +78,12 @@ class ObservedRollout:
         """Return whether an active pod is ready."""
         return self.health[pod.metadata.uid].is_ready
 
+    def is_starting(self, pod: core_v1.Pod) -> bool:
+        """Return whether a boot or a canceled trial explains why a running pod is not ready."""
+        health = self.health[pod.metadata.uid]
+        is_broken = health.is_crash_looping or self.is_down(pod) or pod.status.phase != "Running"
+        return not (health.is_ready or is_broken) and self.now < health.excused_until
+
     def is_overdue(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod has not been ready for `readyTimeoutSeconds` while its node was online."""
         health = self.health[pod.metadata.uid]
@@ -133,7 +139,7 @@ class ObservedRollout:
             remaining = soak - health.earlier_ready_seconds
             ages += (remaining, remaining + PROOF_SECONDS)
         times = [health.since + age for age in ages]
-        if health.is_crash_looping:
+        if health.is_crash_looping or not health.is_ready:
             times.append(health.excused_until)
         if health.crashed_at is not None:
             times.append(health.crashed_at + CRASH_CONFIRMATION_SECONDS)

@@ -77,6 +77,16 @@ class PlacementChecks:
         )
         return dataclasses.replace(workload, fits={key: check.fit for key, check in self._checks.items()})
 
+    def reconsider(self, recovering: Collection[str]) -> None:
+        """Forget the refusals of nodes that have begun to recover, because fewer rules apply to them."""
+        for key, (step, fit, _) in list(self._checks.items()):
+            is_outdated = step.replica.node in recovering and not (
+                step.goal.is_recovery or step.goal.is_untested
+            )
+            if fit.is_refused and is_outdated:
+                del self._checks[key]
+                self._must_plan_again = True
+
     def due(self, now: float) -> list[Step]:
         """Return the refused steps that must be checked again."""
         return [each.step for each in self._refusals() if now - each.time >= RECHECK_SECONDS]

@@ -430,8 +430,8 @@ def _decisions(
 ) -> dict[str, Decision]:
     """Return a decision for each pod that has not reached its goal, by UID.
 
-    `busy` is the number of replicas that already count against `maxUnavailable`. Replacing a pod that is not
-    ready does not count. `kept` holds the UIDs of the pods that keep their revision in any case.
+    `busy` is the number of replicas that already count against `maxUnavailable`. Replacing a broken pod
+    does not count. `kept` holds the UIDs of the pods that keep their revision in any case.
     """
     workload = observed.workload
     # An OrderedReady StatefulSet does not create a pod again while one with a lower ordinal is offline.
@@ -447,7 +447,8 @@ def _decisions(
         decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
-        if decision.action in REPLACEMENTS and observed.is_ready(pod):
+        works = observed.is_ready(pod) or (observed.is_starting(pod) and not goals[replica.node].is_recovery)
+        if decision.action in REPLACEMENTS and works:
             if decision.action is Action.RECREATE and index < lowest_offline:
                 decision = _ORDERED
             elif busy >= workload.max_unavailable:

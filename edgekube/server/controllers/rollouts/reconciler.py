@@ -337,6 +337,7 @@ class RolloutReconciler:
             idle_seconds=now - memory.idle_since if memory.activity else 0.0,
         )
         planned = plan(observed)
+        memory.placements.reconsider(planned.recovering)
         pushed = self._pushed.of(owner.metadata.namespace)
         planned = dataclasses.replace(
             planned, status=with_blocked_download(planned.status, workload.pods, pushed=pushed)

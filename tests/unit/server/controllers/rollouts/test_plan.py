@@ -649,3 +649,10 @@ def test_only_a_boot_excuses_a_crash_loop(may_leave_trial, phase):
     observed = observe([pod("a", "new", waiting="CrashLoopBackOff"), pod("b")], age=30)
     excused = observed.health["a"]._replace(excused_until=120, may_leave_trial=may_leave_trial)
     assert plan(replace(observed, health=observed.health | {"a": excused})).status.phase == phase
+
+
+@cases("excused_until, count", {"starting after a boot": (120, 1), "not ready for no known reason": (0, 2)})
+def test_pods_that_are_only_starting_obey_max_unavailable(excused_until, count):
+    observed = observe([announced("a", ready=False), announced("b", ready=False)])
+    health = {uid: each._replace(excused_until=excused_until) for uid, each in observed.health.items()}
+    assert len(plan(replace(observed, health=health)).steps) == count

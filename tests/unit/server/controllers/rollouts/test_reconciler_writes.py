@@ -234,3 +234,17 @@ async def test_trial_that_a_node_keeps_rejecting_is_repeated_with_a_delay(rollou
     assert await attempts() == (0, 1.0)
     rollout.clock.return_value = 1.0
     assert (await attempts())[0] == 1
+
+
+async def test_refusal_of_a_tainted_node_ends_when_its_pod_must_go_back(rollout):
+    rollout.informers.of(core.NODES).set(node("c", taints=[{"key": "closed", "effect": "NoSchedule"}]))
+
+    async def updated_nodes(superseded):
+        for _ in range(3):
+            await rollout.reconcile([pod("a"), pod("b"), superseded])
+        return {call.args[0].replica.node for call in rollout.apply.mock_calls}
+
+    assert "c" not in await updated_nodes(pod("c", "older"))
+    assert "c" not in await updated_nodes(pod("c", "older", ready=False))
+    rollout.clock.return_value = 1000.0
+    assert "c" in await updated_nodes(pod("c", "older", ready=False))
