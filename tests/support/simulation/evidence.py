@@ -68,6 +68,14 @@ def was_lost_before(app, node, part):
     return calm_since(node) > now() and any(not set(run.version) <= app.accepted for run in earlier)
 
 
+def was_canceled(app, run):
+    """Return whether a further release has ended a trial before its verdict, which frees its place."""
+    runs = [each for each in app.runs if each.pod_uid == run.pod_uid]
+    successor = next((each for each in app.runs if each.previous is runs[-1]), None)
+    ended_at = successor.started_at if successor else runs[-1].ended_at
+    return any(run.started_at < at < ended_at < at + REACTION_SECONDS for at in app.released_at.values())
+
+
 def soaked_nodes(app, part):
     """Return the nodes on which a part has worked for a whole soak, as far as a probe can show."""
     seconds = app.policy.soak - (REACTION_SECONDS if app.has("probe") else 2)

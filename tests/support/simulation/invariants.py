@@ -200,7 +200,11 @@ def harm_stays_within_the_budget(world, app):
         # A pod that is created for another reason gets the stable version, even where that fails.
         if part in app.accepted and (app.has("evictable") or app.moved_at > 0):
             continue
-        harmed = [run.node for run in evidence.switches(world, app, part) if run.culprit == part]
+        harmed = [
+            run.node
+            for run in evidence.switches(world, app, part)
+            if run.culprit == part and not evidence.was_canceled(app, run)
+        ]
         if len(harmed) > limit:
             yield f"{part} ({part.behavior}) has harmed {harmed}, but the limit is {limit}."
 
