@@ -90,6 +90,8 @@ class _Memory:
     """The change that waits for `QUIET_SECONDS`."""
     first_changed_at: float = 0.0
     last_changed_at: float = 0.0
+    started_nodes: set[str] = field(default_factory=set)
+    """The nodes that have run a pod, including those whose pod is being replaced at the moment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -303,7 +305,8 @@ class ContentKeeper:
         self, owner: Owner, history: History, *, record: Record, in_use: Collection[str], stable: str
     ) -> Plan:
         template = owner.spec.template
-        copies = self._memory(owner).copies.known
+        memory = self._memory(owner)
+        copies = memory.copies.known
         revision = history.find(template)
         seen = record.seen or {}
         live = await self._capture(owner, template.spec, seen=seen)
@@ -318,7 +321,9 @@ class ContentKeeper:
             for entry, value in live.items()
             if not (value or stamp.is_config(entry))
         }
-        nodes = (self._nodes.get(Key("", name)) for name in _started_nodes(history))
+        names = memory.started_nodes.union(_started_nodes(history))
+        nodes = [node for name in names if (node := self._nodes.get(Key("", name)))]
+        memory.started_nodes = {node.metadata.name for node in nodes}
         observed = ObservedContents(
             stamp=contents_of(template),
             revision=revision,

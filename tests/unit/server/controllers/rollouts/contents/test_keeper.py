@@ -385,3 +385,16 @@ async def test_node_without_an_override_loses_its_old_secret_and_delays_no_other
     assert [len(board.link.cache.secrets) for board in shops.boards.values()] == [0, 1]
     await shops.override("login", "site", "spare", PASSWORD="spare")
     await shops.run("spare", "north", name="PASSWORD")
+
+
+async def test_bad_override_is_undone_although_the_pod_was_being_replaced(cluster):
+    shops = await start(cluster, boards=1)
+    board = shops.boards["pi000"]
+    board.cut_off()
+    for pod in list(cluster.informers.of(PODS)):
+        await cluster.client.delete(PODS, key_of(pod))
+    await shops.override("settings", "node", "pi000", RUN="exit")
+    await asyncio.sleep(5)
+    board.reconnect()
+    await shops.reach("RolledBack", 120)
+    await shops.run("true", name="RUN")
