@@ -11,6 +11,8 @@ from edgekube.lib.json_types import JsonObject
 
 POLICY_ANNOTATION = "edgekube.io/rollout-policy"
 """The annotation of a DaemonSet, Deployment or StatefulSet that names its RolloutPolicy."""
+PREVIOUS_NODE_ANNOTATION = "edgekube.io/previous-node"
+"""The node of the pod that a recreated pod replaces. The scheduler selects it if its filters allow that."""
 UNSCHEDULABLE = "Unschedulable"
 """The reason of a node that keeps its pod, because the scheduler's rules allow no new one."""
 STALLED = "Stalled"

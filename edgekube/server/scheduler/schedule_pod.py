@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from edgekube.api.edge.pod_readiness import outage_of
+from edgekube.api.edge.staged_rollouts import PREVIOUS_NODE_ANNOTATION
 from edgekube.server.scheduler.equivalence_cache import EquivalenceCache, Evaluation, NodeEvaluator
 from edgekube.server.scheduler.filters import (
     NodeFilter,
@@ -216,8 +217,8 @@ def _nominated_pods(pod: PodInfo, node: NodeInfo, snapshot: Snapshot) -> list[Po
 
 
 def _nominated_node(pod: PodInfo, snapshot: Snapshot, checks: NodeFilters) -> NodeInfo | None:
-    """Return the node nominated for the pod by an earlier preemption, if the pod fits now."""
-    name = pod.pod.status.nominated_node_name
+    """Return the node nominated for the pod by an earlier preemption or a rollout, if the pod fits now."""
+    name = pod.pod.status.nominated_node_name or pod.pod.metadata.annotations.get(PREVIOUS_NODE_ANNOTATION)
     if not name:
         return None
     node = next((node for node in snapshot.nodes if node.name == name), None)

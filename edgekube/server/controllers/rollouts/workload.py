@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.image_pins import ImagePin
-from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, PREVIOUS_NODE_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Object
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.server.controllers.daemonset.daemon_pods import NODE_NAME, target_node
+from edgekube.server.controllers.daemonset.daemon_pods import target_node
 from edgekube.server.controllers.pods import is_active
 
 Owner = apps_v1.DaemonSet | apps_v1.Deployment | apps_v1.StatefulSet
@@ -26,7 +26,6 @@ INTERRUPTED = "Interrupted"
 """The state of a trial whose successor has terminated without a verdict, for example in a node shutdown."""
 ENDING = "Ending"
 """The state of a trial whose successor is being deleted."""
-_PREFERENCE_WEIGHT = 100
 
 
 class Destination(Enum):
@@ -179,25 +178,13 @@ def trial_states(workload: Workload) -> dict[str, str]:
 
 def preferring_node(pod: core_v1.Pod, node: str) -> core_v1.Pod:
     """Return a copy of a new pod that the scheduler places on `node` if it can."""
-    requirement = core_v1.NodeSelectorRequirement(key=NODE_NAME, operator="In", values=(node,))
-    term = core_v1.PreferredSchedulingTerm(
-        weight=_PREFERENCE_WEIGHT, preference=core_v1.NodeSelectorTerm(match_fields=(requirement,))
-    )
-    affinity = pod.spec.affinity or core_v1.Affinity()
-    nodes = affinity.node_affinity or core_v1.NodeAffinity()
-    terms = (*nodes.preferred_during_scheduling_ignored_during_execution, term)
-    nodes = replace(nodes, preferred_during_scheduling_ignored_during_execution=terms)
-    return replace(pod, spec=replace(pod.spec, affinity=replace(affinity, node_affinity=nodes)))
+    annotations = {**pod.metadata.annotations, PREVIOUS_NODE_ANNOTATION: node}
+    return replace(pod, metadata=replace(pod.metadata, annotations=annotations))
 
 
 def intended_node(pod: core_v1.Pod) -> str:
     """Return the node that a pod is bound to, requires by name, or prefers because of `preferring_node`."""
-    if node := target_node(pod):
-        return node
-    nodes = pod.spec.affinity.node_affinity if pod.spec.affinity else None
-    terms = nodes.preferred_during_scheduling_ignored_during_execution if nodes else ()
-    fields = terms[-1].preference.match_fields if terms else ()
-    return fields[0].values[0] if fields and fields[0].operator == "In" and fields[0].values else ""
+    return target_node(pod) or pod.metadata.annotations.get(PREVIOUS_NODE_ANNOTATION, "")
 
 
 def _successors(pods: Sequence[core_v1.Pod]) -> Mapping[str, Sequence[core_v1.Pod]]:

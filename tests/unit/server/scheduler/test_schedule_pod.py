@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.server.controllers.rollouts.workload import preferring_node
 from edgekube.server.scheduler.node_info import pod_info, pod_requests
 from edgekube.server.scheduler.plugins import Plugins, installed_plugins
 from edgekube.server.scheduler.schedule_pod import ScheduleResult, Unschedulable, schedule_pod
@@ -379,3 +380,11 @@ def test_scheduler_cache_counts_pods_that_arrive_before_their_node(make):
     cache.remove_node("n1")
     cache.set_node(make.node("n1"))
     assert reasons(make.info(requests={"cpu": "2"}), cache) == "1 Insufficient cpu"
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True])
+def test_recreated_pod_returns_to_its_node_outside_the_sample_unless_a_filter_refuses(make, is_cordoned):
+    others = (make.node(f"n{number:03}") for number in range(200))
+    cache = make.cache(*others, make.node("z", unschedulable=is_cordoned))
+    chosen = schedule(pod_info(preferring_node(make.pod(), "z")), cache)
+    assert chosen.startswith("n" if is_cordoned else "z")

@@ -9,7 +9,7 @@ from edgekube.server.controllers.daemonset import rollout as daemonset
 from edgekube.server.controllers.deployment import staged as deployment
 from edgekube.server.controllers.deployment.plan import new_replica_set
 from edgekube.server.controllers.rollouts.reconciler import Directions
-from edgekube.server.controllers.rollouts.workload import intended_node, replicas_of
+from edgekube.server.controllers.rollouts.workload import intended_node, preferring_node, replicas_of
 from edgekube.server.controllers.statefulset import rollout as statefulset
 from tests.support.rollout_states import TIME, node, observe, owner, pod, stored, successor, workload
 from tests.support.tables import cases
@@ -129,11 +129,6 @@ def test_successor_counts_as_the_replica_once_its_predecessor_ends(deleted, expe
     assert replica.pod.metadata.name == expected
 
 
-@pytest.mark.parametrize(
-    ("operator", "values", "expected"), [("In", ["b"], "b"), ("NotIn", ["b"], ""), ("In", [], "")]
-)
-def test_unscheduled_pod_belongs_only_to_a_node_that_it_prefers(operator, values, expected):
-    field = {"key": "metadata.name", "operator": operator, "values": values}
-    terms = [{"weight": 1, "preference": {"matchFields": [field]}}]
-    affinity = {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
-    assert intended_node(pod("a", spec={"nodeName": "", "affinity": affinity})) == expected
+@pytest.mark.parametrize(("bound_to", "expected"), [("", "b"), ("a", "a")])
+def test_pod_belongs_to_its_preferred_node_until_it_is_bound(bound_to, expected):
+    assert intended_node(preferring_node(pod("a", spec={"nodeName": bound_to}), "b")) == expected
