@@ -6,6 +6,7 @@ its own monotonic clock. The measurements are only in memory, and start again wh
 The functions in this module do no I/O.
 """
 
+import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -50,6 +51,8 @@ class PodHealth(NamedTuple):
     may_leave_trial: bool = False
     """Whether the node may still restart the pod because a trial was canceled."""
     is_crash_looping: bool = False
+    crash_looped_at: float = -math.inf
+    """The last time at which the pod was in a crash loop that no boot explains."""
     has_lost_readiness: bool = False
     """Whether the pod is not ready although it was ready before, and no boot explains that."""
     crashed_at: float | None = None
@@ -136,11 +139,13 @@ def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> P
         interruptions = 1 if now - before.since >= soak_seconds else interruptions + 1
     has_worked = before.has_lost_readiness or (before.is_ready and now >= current.excused_until)
     is_first_crash = has_worked and has_restarted and before.crashed_at is None
+    was_looping = before.is_crash_looping and now >= current.excused_until
     return current._replace(
         since=since,
         interruptions=interruptions,
         earlier_ready_seconds=0.0 if has_worked and is_interrupted else before.earlier_ready_seconds,
         early_boots=before.early_boots,
+        crash_looped_at=now if was_looping else before.crash_looped_at,
         has_lost_readiness=has_worked and not current.is_ready,
         crashed_at=now if is_first_crash else before.crashed_at,
     )

@@ -102,8 +102,10 @@ class ObservedRollout:
     def is_failing(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod is down or keeps crashing, even if it is ready at this moment."""
         health = self.health[pod.metadata.uid]
-        keeps_crashing = health.is_crash_looping or (
-            health.interruptions >= MAX_INTERRUPTIONS and self.age(pod) < self.soak_seconds
+        keeps_crashing = (
+            health.is_crash_looping
+            or self.now < health.crash_looped_at + DOWN_SECONDS
+            or (health.interruptions >= MAX_INTERRUPTIONS and self.age(pod) < self.soak_seconds)
         )
         return self.is_down(pod) or (health.is_online and keeps_crashing and self.now >= health.excused_until)
 
@@ -141,6 +143,8 @@ class ObservedRollout:
         times = [health.since + age for age in ages]
         if health.is_crash_looping or not health.is_ready:
             times.append(health.excused_until)
+        if not health.is_crash_looping:
+            times.append(health.crash_looped_at + DOWN_SECONDS)
         if health.crashed_at is not None:
             times.append(health.crashed_at + CRASH_CONFIRMATION_SECONDS)
         return times

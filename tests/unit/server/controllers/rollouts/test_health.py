@@ -1,10 +1,11 @@
 """Tests how the server measures the time for which a pod has been ready."""
 
 import math
+from dataclasses import replace
 
 from edgekube.server.controllers.rollouts.health import observe_health
 from edgekube.server.controllers.rollouts.workload import preferring_node
-from tests.support.rollout_states import in_place, node, pod, workload
+from tests.support.rollout_states import in_place, node, observe, pod, workload
 from tests.support.tables import cases
 
 READY = pod("a")
@@ -113,3 +114,15 @@ def test_restart_is_expected_when_a_node_returns_to_a_canceled_trial(first, cras
         nodes = {"a": node("a", ready=is_online)}
         health = observe_health(health, workload([state]), nodes=nodes, soak_seconds=60, now=now)
     assert health["a"].crashed_at == crashed_at
+
+
+@cases("seconds, is_failing", {"between two crashes": (1, True), "recovered": (30, False)})
+def test_pod_is_failing_until_it_has_left_its_crash_loop_for_a_while(seconds, is_failing):
+    crashing = observe([pod("a", waiting="CrashLoopBackOff")])
+    running = pod("a", restarts=1)
+    health = observe_health(
+        crashing.health, workload([running]), nodes=crashing.nodes, soak_seconds=60, now=300
+    )
+    observed = replace(crashing, health=health, now=300 + seconds)
+    assert observed.is_failing(running) is is_failing
+    assert 330 in observed.deadlines(running)
