@@ -42,6 +42,7 @@ class App:
         revised_at: When the owner last changed something other than the build of a tag.
         was_held: Whether the owner has ever paused or aborted a rollout, or closed its window.
         window_closed: The start and the end of the last period without a maintenance window.
+        overtaken_pods: The UIDs of the pods that were already being deleted at the time of a release.
         moved_at: When something other than a rollout last had a reason to stop a pod.
     """
 
@@ -67,6 +68,7 @@ class App:
         self.accepted = self.stable.parts
         self.promoted = set()
         self.pins = {}
+        self.overtaken_pods = set()
         self.complete_at = 0.0
         self.revived_at = -math.inf
         self.aborted_at = -math.inf
@@ -184,6 +186,8 @@ class App:
         old = self.release
         self.releases.append(release)
         self.upgraded_at = now()
+        pods = self._server.pods(self.name)
+        self.overtaken_pods.update(pod.metadata.uid for pod in pods if pod.metadata.deletion_timestamp)
         # A new override is no reason to try the other parts again, unless it may repair a node that failed.
         may_repair = any(
             run.culprit in release.parts and release.version_on(run.node) != old.version_on(run.node)

@@ -16,7 +16,7 @@ from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
 from tests.support.simulation.evidence import OUTAGES, REACTION_SECONDS, calm_since
 from tests.support.simulation.manifests import site_of
-from tests.support.simulation.nodes import DAMAGED, STOP_SECONDS, received_version
+from tests.support.simulation.nodes import DAMAGED, received_version
 from tests.support.simulation.versions import DISCONNECTING, Effect
 
 UNDO_SECONDS = 60
@@ -453,7 +453,7 @@ def download_comes_before_the_stop(world, app):
             app.has("evictable") and calm_since(node) > pod_started_at
         )
         # Without a policy, a pod that is already stopping for one release is replaced with the next one.
-        is_overtaken = app.policy is None and last.ended_at - STOP_SECONDS < app.upgraded_at
+        is_overtaken = app.policy is None and last.pod_uid in app.overtaken_pods
         if not (may_have_moved or is_overtaken) and last.seconds_worked(now()) > REACTION_SECONDS:
             yield f"{node.name} has stopped a working pod before it downloaded {download.name}."
 

@@ -16,7 +16,6 @@ from tests.support.simulation.evidence import LASTING_OUTAGES
 from tests.support.simulation.images import NetworkImages
 from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Run, Version
 
-STOP_SECONDS = 1
 DAMAGED = Part("a-damaged-setting", Behavior(Effect.CRASH))
 """Stands for a setting that is missing, or whose content the owner never wrote."""
 
@@ -157,7 +156,7 @@ class Node(Board):
         self.containers_of[run] = container
         title = f"{self.name}: {app.name}/{run.pod_uid[:4]}"
         self._record(f"{title} starts {run.version}")
-        process.traps["SIGTERM"] = f"sleep {STOP_SECONDS}; exit 0"
+        process.traps["SIGTERM"] = "sleep 1; exit 0"
         try:
             await self._work(run)
             self._record(f"{title} {run.culprit.behavior.effect}")
