@@ -82,7 +82,9 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         not (old.replacements or workload.has_excluded_pods)
         and all(cannot_start(replica.pod) for replica in replicas)
     )
-    is_undone = stable == workload.revision and old.phase != "Complete"
+    # A node that has not caught up may keep its revision, even if a return to that one is called off.
+    is_fallback = any(node.fallback_revision == old.revision for node in old.nodes)
+    is_undone = stable == workload.revision and old.phase != "Complete" and not is_fallback
     withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
     known = {*workload.revisions, *(replica.revision for replica in replicas)}
     is_edit = not is_needless and old.attempt == rollout.spec.attempt

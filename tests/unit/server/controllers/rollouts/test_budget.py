@@ -115,3 +115,13 @@ def test_node_that_is_lost_in_a_superseded_trial_holds_its_place(same_on, expect
 def test_revision_without_waves_is_rolled_back_if_it_fails_everywhere_within_the_budget(others, phase):
     status = stored("a", "Failed") | {"phase": "Complete", "stable_revision": "new"}
     assert plan(observe([*UPDATED, *others], policy={"max_failures": 1}, status=status)).status.phase == phase
+
+
+@cases(
+    "fallback, expected", {"has worked there": ("older", {}), "was never stable": ("new", {"b": "DOWNLOAD"})}
+)
+def test_undo_of_an_undo_forces_no_node_onto_a_failing_revision(fallback, expected):
+    status = stored("b", "Pending", fallback_revision=fallback)
+    status |= {"revision": "older", "stable_revision": "new", "tested_revision": "new"}
+    pods = [pod("a", "new", waiting="CrashLoopBackOff"), pod("b", "older")]
+    assert actions(plan(observe(pods, status=status))) == expected
