@@ -204,7 +204,7 @@ def _member(
         fallback=fallback,
         must_go_back=must_go_back,
         is_unaffected=is_unaffected,
-        is_carried_over=before.carried_over and is_testing and bool(is_kept or failure or doubt),
+        is_carried_over=before.carried_over and is_testing and bool(is_kept or trials or failure or doubt),
         was_down=(
             before.was_down
             if has_switched or failure

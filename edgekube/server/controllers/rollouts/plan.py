@@ -88,6 +88,7 @@ def plan(observed: ObservedRollout) -> Plan:
     """Plan the next steps of a staged rollout."""
     replicas = replicas_of(observed.workload)
     status = start.current_status(observed, replicas)
+    replicas = start.with_continued_trials(observed.workload, replicas, status=status)
     owed = _owed_replacements(observed, replicas, status=status)
     members = members_of(observed, replicas, status=status, owed=owed)
     if any(member.fallback == status.stable_revision for member in members.values()):

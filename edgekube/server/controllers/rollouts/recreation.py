@@ -16,6 +16,7 @@ from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.daemonset.daemon_pods import pin_to_node
+from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import attempt_id
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step, needs_scheduler
 from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of
@@ -49,13 +50,19 @@ def _data_revisions(
         step.replica.pod.metadata.uid: step.goal.revision for step in steps if step.action in REPLACEMENTS
     }
     rollout_id = attempt_id(status, status.revision)
+    lost = {node.name: node for node in status.nodes if node.reason == LOST.reason}
+    # A revision that disconnects its node would otherwise follow its data through the whole fleet.
+    is_spreading = len(lost) > 1 and any(not node.revision for node in lost.values())
     users = defaultdict(list)
     for replica in replicas_of(workload):
-        trial = replica.trial
+        # A node that loses its connection during a trial goes back, so a replacement does the same.
+        trial = None if replica.node in lost else replica.trial
         is_on_trial = trial is not None and trial.id == rollout_id and trial.state != ROLLED_BACK
         revision = starting.get(
             replica.pod.metadata.uid, status.revision if is_on_trial else replica.revision
         )
+        if is_spreading and replica.node in lost:
+            revision = status.stable_revision
         for key, is_ephemeral in pod_claims(replica.pod):
             if not is_ephemeral and offline_reason(replica.pod) != REPLACEABLE:
                 users[key.name].append(revision)

@@ -4,6 +4,7 @@ Any change makes a new revision, even an edit for a single node or a renewed Sec
 is known about the rest of the revision. The functions in this module do no I/O.
 """
 
+import dataclasses
 from collections import Counter
 from collections.abc import Sequence
 
@@ -13,15 +14,39 @@ from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
 from edgekube.server.controllers.rollouts import summary
 from edgekube.server.controllers.rollouts.members import LOST
-from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_in_progress
-from edgekube.server.controllers.rollouts.steps import cannot_start
-from edgekube.server.controllers.rollouts.workload import Replica, Workload, policy_name
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
+from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
+from edgekube.server.controllers.rollouts.workload import Replica, Trial, Workload, policy_name
 
 
 def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
     """Return the stored status with the workload's current data, or the status of a new rollout."""
     status = _status_of_revision(observed, replicas)
     return _with_deferred_waves(observed, replicas, status=status) if status.waves_deferred else status
+
+
+def with_continued_trials(
+    workload: Workload, replicas: Sequence[Replica], *, status: StagedRolloutStatus
+) -> list[Replica]:
+    """Return the replicas, and count a trial toward the current revision if that is the same on its node.
+
+    Canceling such a trial would lose its verdict, and give its place in the budget to another node.
+    """
+    carried_over = {node.name for node in status.nodes if node.carried_over}
+
+    def continued(replica: Replica) -> Replica:
+        trial = replica.trial
+        if trial is None or replica.node not in carried_over:
+            return replica
+        for revision in map(workload.revision_of, replica.successors):
+            is_same = workload.is_same_on(replica.node, revision, status.revision)
+            if is_same and trial.id == attempt_id(status, revision):
+                message = node_message(trial.message, trial.id)
+                current = Trial(attempt_id(status, status.revision), trial.state, message)
+                return dataclasses.replace(replica, trial=current)
+        return replica
+
+    return [continued(replica) for replica in replicas]
 
 
 def _with_deferred_waves(
@@ -90,7 +115,12 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     is_edit = not is_needless and old.attempt == rollout.spec.attempt
     keeps_images = is_edit and _has_images(workload, old.revision, images=old.images)
     # The stored progress of the nodes can be a few seconds old.
-    updated = {replica.node for replica in replicas if replica.revision == old.revision}
+    updated = {
+        replica.node
+        for replica in replicas
+        if replica.revision == old.revision
+        or (replica.trial and replica.trial.id == attempt_id(old, old.revision))
+    }
     status = replace(
         status,
         repeats=old.repeats + (workload.revision in old.revisions and workload.revision != stable),

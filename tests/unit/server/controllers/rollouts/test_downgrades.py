@@ -6,7 +6,17 @@ from msgspec.structs import asdict, replace
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.reconciler import Directions
 from edgekube.server.controllers.rollouts.recreation import with_inheritance
-from tests.support.rollout_states import CANARY, actions, announced, observe, owner, pod, stored
+from tests.support.rollout_states import (
+    CANARY,
+    OFFLINE,
+    actions,
+    announced,
+    observe,
+    owner,
+    pod,
+    stored,
+    successor,
+)
 from tests.support.tables import cases
 
 CLAIM = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
@@ -81,3 +91,17 @@ def test_old_pod_that_a_failover_has_left_behind_does_not_decide_the_revision_of
     assert directions(pods, {"nodes": {"a": {"ready": False}}}).rollout.status.data_revisions == {
         "data": "new"
     }
+
+
+@cases("nodes, expected", {"online": ({}, {"data": "new"}), "lost": ({"a": OFFLINE}, {})})
+def test_replacement_goes_back_like_the_node_that_was_lost_in_its_trial(nodes, expected):
+    pods = [pod("a", spec=CLAIM), successor("a", spec=CLAIM)]
+    state = {"nodes": nodes, "status": {"data_revisions": {"data": "new"}}}
+    assert directions(pods, state).rollout.status.data_revisions == expected
+
+
+@cases("lost, expected", {"one node": ("a", {"data": "new"}), "two nodes in turn": ("ab", {})})
+def test_moving_pod_does_not_take_its_revision_to_one_node_after_another(lost, expected):
+    status = stored("a", "Offline", reason="OfflineAfterSwitch")
+    state = {"nodes": dict.fromkeys(lost, OFFLINE), "status": status}
+    assert directions([pod("b", "new", spec=CLAIM)], state).rollout.status.data_revisions == expected

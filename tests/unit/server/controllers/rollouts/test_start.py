@@ -94,3 +94,27 @@ def test_deferred_waves_are_skipped_if_the_previous_revision_no_longer_starts(wa
     for _ in range(2):
         status = asdict(planned([pod("a", waiting=waiting), pod("b", waiting=waiting)], status).status)
         assert status["stable_revision"] == stable
+
+
+@cases(
+    "state, phase, expected",
+    {
+        "running": ("Trial", "Progressing", {}),
+        "passed": ("Committed", "Progressing", {"b": "COMMIT"}),
+        "postponed": ("Postponed", "Blocked", {}),
+        "failed": ("RolledBack", "RolledBack", {}),
+    },
+)
+def test_edit_for_another_node_lets_a_trial_reach_its_verdict(state, phase, expected):
+    pods = [pod("a"), pod("b"), successor("b", state, revision="older", update_id="older-0")]
+    status = stored("b", "Switching", revision="old")
+    for _ in range(2):
+        result = planned(pods, status, **ONLY_C_DIFFERS)
+        assert (result.status.phase, actions(result)) == (phase, expected)
+        status = asdict(result.status)
+
+
+def test_edit_for_a_node_cancels_its_own_trial():
+    pods = [pod("c"), successor("c", revision="older", update_id="older-0")]
+    status = stored("c", "Switching", revision="old")
+    assert actions(planned(pods, status, **ONLY_C_DIFFERS)) == {"c": "CANCEL"}
