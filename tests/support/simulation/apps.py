@@ -40,6 +40,7 @@ class App:
         attempt_at: When the owner last did something that justifies a new first wave.
         released_at: When the owner first applied each part.
         revised_at: When the owner last changed something other than the build of a tag.
+        is_published: Whether the tag, the ConfigMap and the Secrets match the last release.
         was_held: Whether the owner has ever paused or aborted a rollout, or closed its window.
         window_closed: The start and the end of the last period without a maintenance window.
         overtaken_pods: The UIDs of the pods that were already being deleted at the time of a release.
@@ -78,6 +79,7 @@ class App:
         self.moved_at = -math.inf
         self.paused_at = math.inf
         self.is_aborted = False
+        self.is_published = False
         self.was_held = False
         self.revised_at = 0.0
         self.window_closed = (-math.inf, -math.inf)
@@ -179,6 +181,7 @@ class App:
         """Return to a release by changing nothing but the pod template."""
         self._record(release)
         self.revised_at = now()
+        self.is_published = False
         patch = [{"op": "replace", "path": "/spec/template", "value": msgspec.to_builtins(template)}]
         await self._server.client.patch(self.resource, self.key, patch, kind="application/json-patch+json")
 
@@ -204,6 +207,7 @@ class App:
         """Make the tag, the ConfigMap and the Secrets match the last release."""
         release = self.release
         version = release.version
+        self.is_published = True
         apply = self._server.apply
         if version.image.behavior.effect is not Effect.MISSING:
             await self._push(release.image_name, version.image)

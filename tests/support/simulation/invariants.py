@@ -128,6 +128,9 @@ def good_update_raises_no_problem(world, app):
     is_held = app.was_held or app.moved_at > 0 or any(node.has_had_fault for node in world.nodes.values())
     if not is_held and not evidence.has_bad_release(world):
         problems = [each for each in world.server.problems() if app.name in each.subject.name]
+        if not app.is_published:
+            # After an undo, the pods really differ from the owner's tag or settings.
+            problems = [each for each in problems if each.reason != "ConfigDiffers"]
         if world.duration(("alarm", app.name), problems) > REACTION_SECONDS:
             yield f"Nothing has gone wrong, but the list has {problems[0].reason}: {problems[0].message}"
 
@@ -173,7 +176,8 @@ def complete_needs_a_success_in_each_wave(world, app, part):
 @invariant(When.ROLLOUT_COMPLETED, needs_policy=True)
 def complete_respects_the_failure_budget(world, app, part):
     failed = []
-    for node in world.hosts(app):
+    # With OrderedReady, an offline pod delays the scale-down. The remaining pods are no longer updated.
+    for node in world.hosts(app) if app.replicas else ():
         run = evidence.ongoing_failure(app, node.name)
         if run and run.culprit == part and app.bound_pods(node.name):
             # A node that has passed its soak can fail unnoticed while it is offline.
@@ -487,7 +491,8 @@ def rollback_has_a_cause(world, app):
     """Neither an outage nor the result of an earlier rollout fails a version."""
     if app.rollout and app.rollout.status.phase == "RolledBack":
         is_restored = any(node.last_fault("restore") > 0 for node in world.nodes.values())
-        since = 0 if is_restored else min(app.complete_at, app.upgraded_at)
+        # The server waits for a few seconds before it counts a crash.
+        since = 0 if is_restored else min(app.complete_at - REACTION_SECONDS, app.upgraded_at)
         # Other nodes cannot get the build that the canary has tested once its tag has moved in a registry.
         has_moved = "the tag has moved" in app.rollout.status.message and any(
             len(set(world.registry.builds_of(each.image_name))) > 1 for each in app.releases
