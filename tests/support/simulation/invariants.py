@@ -226,7 +226,9 @@ def wave_waits_for_the_soak(world, app, run):
         lost = {name for name in reached if name != run.node and not world.nodes[name].is_reachable}
         tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part) | lost))
         finished_waves = len(soaked) + tolerated if soaked else 0
-        if len(reached) > sum(sizes[: finished_waves + 1]) + tolerated:
+        # A revision follows its data away from one lost node, because an older one could damage that data.
+        followed = app.has("volume") and bool(lost)
+        if len(reached) > sum(sizes[: finished_waves + 1]) + tolerated + followed:
             yield f"{part} has reached {reached} in waves of {sizes}, but only {sorted(soaked)} soaked it."
 
 
