@@ -126,6 +126,8 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """Whether it has stayed ready for another hour. The node's outage then no longer delays the rollout."""
     carried_over: bool = False
     """Whether the node keeps its result from the previous rollout. It then belongs to no wave."""
+    has_run: bool = False
+    """Whether a pod has ever run on this node. A new override for it then goes through the waves."""
     was_down: bool = False
     """Whether the node's pod was already failing before its update."""
     fallback_revision: str = ""

@@ -71,6 +71,7 @@ def node_progress(
         soaked=has_soaked and not member.failure and not member.pin,
         proven=is_proven and not member.failure and not member.pin,
         carried_over=member.is_carried_over and is_in_progress(status),
+        has_run=member.before.has_run or any(pod.status.phase == "Running" for pod in pods),
         was_down=member.was_down,
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),

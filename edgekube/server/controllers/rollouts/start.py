@@ -181,7 +181,11 @@ def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
     """Return the part of a node's progress that outlasts a rollout."""
     fallback = old.stable_revision if node.soaked and old.phase == "Complete" else node.fallback_revision
     return NodeProgress(
-        name=node.name, state="Pending", fallback_revision=fallback, fallback_failed=node.fallback_failed
+        name=node.name,
+        state="Pending",
+        has_run=node.has_run,
+        fallback_revision=fallback,
+        fallback_failed=node.fallback_failed,
     )
 
 

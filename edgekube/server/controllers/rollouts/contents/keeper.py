@@ -22,7 +22,7 @@ from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_te
 from edgekube.api.helpers.pod_references import config_uses, pod_configs
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollout, StagedRolloutStatus
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import AnyResource, Key, key_of
 from edgekube.api.types import apps_v1, core_v1
@@ -91,7 +91,7 @@ class _Memory:
     first_changed_at: float = 0.0
     last_changed_at: float = 0.0
     started_nodes: set[str] = field(default_factory=set)
-    """The nodes that have run a pod, including those whose pod is being replaced at the moment."""
+    """The nodes that have run a pod, including those that the stored status does not list at the moment."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,9 +164,7 @@ class ContentKeeper:
             await copies.rotate(self._originals, current=owner.spec.template.spec, in_use=specs)
             await copies.repair()
             record = await self._supplemented(owner, history, record=record, in_use=in_use)
-            planned = await self._plan(
-                owner, history, record=record, in_use=in_use, stable=rollout.status.stable_revision
-            )
+            planned = await self._plan(owner, history, record=record, in_use=in_use, status=rollout.status)
             outcome = self._judge(owner, history, planned=planned)
             if outcome.wait_seconds is None:
                 owner = await self._stamp(owner, planned.stamp)
@@ -302,7 +300,13 @@ class ContentKeeper:
         return replace(record, supplements=supplements)
 
     async def _plan(
-        self, owner: Owner, history: History, *, record: Record, in_use: Collection[str], stable: str
+        self,
+        owner: Owner,
+        history: History,
+        *,
+        record: Record,
+        in_use: Collection[str],
+        status: StagedRolloutStatus,
     ) -> Plan:
         template = owner.spec.template
         memory = self._memory(owner)
@@ -321,14 +325,15 @@ class ContentKeeper:
             for entry, value in live.items()
             if not (value or stamp.is_config(entry))
         }
-        names = memory.started_nodes.union(_started_nodes(history))
+        stored = (node.name for node in status.nodes if node.has_run)
+        names = memory.started_nodes.union(stored, _started_nodes(history))
         nodes = [node for name in names if (node := self._nodes.get(Key("", name)))]
         memory.started_nodes = {node.metadata.name for node in nodes}
         observed = ObservedContents(
             stamp=contents_of(template),
             revision=revision,
             unstamped_revision=history.find(stamp.stamped(template, {})),
-            stable_revision=stable,
+            stable_revision=status.stable_revision,
             revisions_in_use=in_use,
             live=live,
             record=record,

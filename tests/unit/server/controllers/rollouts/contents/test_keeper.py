@@ -12,7 +12,7 @@ from edgekube.api.kinds.core_v1 import CONFIG_MAPS, NODES, PODS, RESOURCE_QUOTAS
 from edgekube.api.resource import Key, key_of
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from tests.support.rollouts import APP, GOOD, KINDS, OLD, Fleet, until
-from tests.support.simulated_cluster import template
+from tests.support.simulated_cluster import end, template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -387,12 +387,17 @@ async def test_node_without_an_override_loses_its_old_secret_and_delays_no_other
     await shops.run("spare", "north", name="PASSWORD")
 
 
-async def test_bad_override_is_undone_although_the_pod_was_being_replaced(cluster):
+@pytest.mark.parametrize("restarts_server", [False, True])
+async def test_bad_override_is_undone_although_the_pod_was_being_replaced(cluster, restarts_server):
     shops = await start(cluster, boards=1)
     board = shops.boards["pi000"]
     board.cut_off()
     for pod in list(cluster.informers.of(PODS)):
         await cluster.client.delete(PODS, key_of(pod))
+    if restarts_server:
+        await asyncio.sleep(10)
+        await end(cluster.tasks)
+        cluster.start()
     await shops.override("settings", "node", "pi000", RUN="exit")
     await asyncio.sleep(5)
     board.reconnect()
