@@ -76,6 +76,13 @@ def _has_data(workload: Workload) -> bool:
     return writes_to_claim(spec) or writes_to_host(spec)
 
 
+def _is_recreating(workload: Workload) -> bool:
+    """Return whether a running pod is being deleted, although the workload still needs it."""
+    return bool(workload.missing > 0 or workload.daemon_nodes) and any(
+        pod.metadata.deletion_timestamp and pod.status.phase == "Running" for pod in workload.pods
+    )
+
+
 def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
     workload = observed.workload
     rollout = observed.rollout
@@ -104,7 +111,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
     # earlier revision has worked, the nodes count as catching up, so they can still go back.
     is_needless = stable == workload.revision or (
-        not (old.replacements or workload.has_excluded_pods)
+        not (old.replacements or workload.has_excluded_pods or _is_recreating(workload))
         and all(cannot_start(replica.pod) for replica in replicas)
     )
     # A node that has not caught up may keep its revision, even if a return to that one is called off.

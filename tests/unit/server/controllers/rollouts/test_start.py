@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import asdict
 
 from edgekube.server.controllers.rollouts.plan import plan
-from tests.support.rollout_states import CANARY, OFFLINE, actions, observe, pod, stored, successor
+from tests.support.rollout_states import CANARY, OFFLINE, TIME, actions, observe, pod, stored, successor
 from tests.support.tables import cases
 
 ONLY_C_DIFFERS = {
@@ -118,3 +118,17 @@ def test_edit_for_a_node_cancels_its_own_trial():
     pods = [pod("c"), successor("c", revision="older", update_id="older-0")]
     status = stored("c", "Switching", revision="old")
     assert actions(planned(pods, status, **ONLY_C_DIFFERS)) == {"c": "CANCEL"}
+
+
+@cases(
+    "state, phase",
+    {
+        "replicas are being recreated": ({"missing": 2}, "Blocked"),
+        "daemons are being recreated": ({"daemon_nodes": frozenset("ab")}, "Progressing"),
+        "scaled to zero": ({}, "Complete"),
+    },
+)
+def test_release_with_data_keeps_its_waves_while_all_pods_are_terminating(state, phase):
+    data = {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}]}
+    pods = [pod(name, deletionTimestamp=TIME) for name in "ab"]
+    assert planned(pods, {}, new_spec=data, **state).status.phase == phase
