@@ -145,7 +145,11 @@ def _needs_owner(world, app):
 
 
 def _lacks_nodes(world, app):
-    return len(world.hosts(app)) < evidence.desired_count(world, app)
+    needed = evidence.desired_count(world, app)
+    if app.spec.strategy == "ordered" and app.has("host-port"):
+        # As in Kubernetes, a surplus pod keeps its port until the pods with lower ordinals are ready.
+        needed = max(needed, len(world.server.pods(app.name)))
+    return len(world.hosts(app)) < needed
 
 
 async def _release_good_versions(world, oracle):
