@@ -133,7 +133,7 @@ def are_claims_bound(pod: PodInfo, storage: Storage) -> bool:
 
 
 def volume_restrictions(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
-    """Reject nodes where another pod uses one of this pod's ReadWriteOncePod claims.
+    """Reject all nodes while another pod uses one of this pod's ReadWriteOncePod claims.
 
     This is kube-scheduler's VolumeRestrictions plugin.
     """
@@ -145,7 +145,20 @@ def volume_restrictions(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
     }
     if not keys:
         return None
-    return lambda node: (EXCLUSIVE,) if _uses(node, keys) else FITS
+    users = {
+        node.name
+        for node in snapshot.nodes
+        for key in keys
+        if _uses(node, {key}) and _can_reach(node, storage.claims[key], storage=storage)
+    }
+    # The node itself is checked again, because a preemption may have removed its pod.
+    return lambda node: (EXCLUSIVE,) if users - {node.name} or _uses(node, keys) else FITS
+
+
+def _can_reach(node: NodeInfo, claim: rules.Claim, *, storage: Storage) -> bool:
+    """Return whether a node can use a claim's volume. A failover can leave a pod on a node that cannot."""
+    volume = storage.volumes.get(claim.spec.volume_name)
+    return volume is None or rules.is_usable_on_node(volume, node.name, node.labels)
 
 
 def volume_zone(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:

@@ -207,6 +207,23 @@ def test_read_write_once_pod_claim_in_use_blocks_second_pod(make):
     assert schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins()) == ScheduleResult("n1", 1)
 
 
+@pytest.mark.parametrize(
+    ("mode", "is_shared", "fits"),
+    [("ReadWriteOncePod", True, False), ("ReadWriteMany", True, True), ("ReadWriteOncePod", False, True)],
+    ids=["exclusive network volume", "shared network volume", "local volume after a failover"],
+)
+def test_read_write_once_pod_claim_is_exclusive_across_nodes(make, mode, is_shared, fits):
+    data = volume("v", "n2")
+    if is_shared:
+        data = msgspec.structs.replace(data, spec=core_v1.PersistentVolumeSpec())
+    first = make.pod("first", node_name="n1", volumes=pod_with_claims(make).pod.spec.volumes)
+    claims = [claim(bound_to="v", modes=(mode,))]
+    cache = build_cache(make, claims=claims, volumes=[data], pods=[first], nodes=("n1", "n2"))
+    found = schedule_pod(pod_with_claims(make), cache.snapshot(), Plugins())
+    assert isinstance(found, ScheduleResult) is fits
+    assert fits or "2 node has pod using PersistentVolumeClaim" in found.message
+
+
 def test_volume_zone_label_restricts_pod_to_nodes_in_that_zone(make):
     zoned = msgspec.structs.replace(
         volume("v"),
