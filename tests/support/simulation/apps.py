@@ -237,7 +237,8 @@ class App:
             self._registry.push(name, image)
 
     async def _create_volume(self):
-        common = {"accessModes": ["ReadWriteOncePod"], "storageClassName": "manual"}
+        mode = "ReadWriteMany" if self.has("evictable") else "ReadWriteOncePod"
+        common = {"accessModes": [mode], "storageClassName": "manual"}
         size = {"storage": "1Gi"}
         folder = self._server.folder / f"{self.name}-data"
         folder.mkdir()

@@ -46,7 +46,9 @@ def switches(world, app, part):
         node = world.nodes[run.node]
         was_down = run.previous is not None and run.previous.culprit is not None
         is_leftover = run.started_at < app.attempt_at or _may_be_leftover(world, app, run, part)
-        has_moved = app.has("evictable") and node.last_fault(*OUTAGES) > run.started_at
+        # A stand-in is deleted when the node of the original pod returns.
+        was_stand_in = run.was_stopped and not (run.culprit or app.bound_pods(run.node))
+        has_moved = app.has("evictable") and (was_stand_in or node.last_fault(*OUTAGES) > run.started_at)
         tests_override = app.released_at.get(run.version.local, 0) > max(
             app.attempt_at, app.released_at.get(part, 0)
         )

@@ -24,7 +24,7 @@ TRAITS = {
     "host-port": 0.5,
     "evictable": 0.25,  # The pods leave a node that has been offline for a minute.
     "avoids-first-node": 0.15,
-    "volume": 0.15,  # The only replica has a ReadWriteOncePod volume.
+    "volume": 0.15,  # The only replica has a volume, which is ReadWriteOncePod unless the pod is evictable.
 }
 """The probability of each optional property of an app."""
 EFFECTS = (

@@ -95,11 +95,13 @@ def _forbidden_since(app, node):
 
 
 @invariant(When.CONTAINER_STARTED)
-def exclusive_volume_has_one_user(_world, app, run):
-    if app.has("volume"):
+def exclusive_volume_has_one_user(world, app, run):
+    if app.has("volume") and not app.has("evictable"):
+        # A restored server does not know the pods that are newer than its snapshot.
+        nodes = [run.node] if world.nodes[run.node].last_fault("restore") > 0 else world.nodes
         for other in app.runs:
-            if other.started_at < run.started_at < other.ended_at and other.node == run.node:
-                yield f"Two pods on {run.node} use a ReadWriteOncePod volume."
+            if other.started_at < run.started_at < other.ended_at and other.node in nodes:
+                yield f"Pods on {other.node} and {run.node} use a ReadWriteOncePod volume."
 
 
 # "Everything is all right" is true.

@@ -125,11 +125,13 @@ def _has_settled(world, app):
         return True
     is_reported = evidence.is_reported(world, app)
     if _is_rolled_back(world, app):
-        is_stable = all(set(run.version) <= app.accepted for run in app.working())
+        # A node that a version has disconnected until its next boot cannot receive the rollback.
+        runs = [run for run in app.working() if world.nodes[run.node].is_reachable]
+        is_stable = all(set(run.version) <= app.accepted for run in runs)
         # A pod with data keeps a superseded revision that works, unless the owner aborts the rollout.
         is_stable |= (
             app.has("volume")
-            and all(run.version != app.release.version_on(run.node) for run in app.working())
+            and all(run.version != app.release.version_on(run.node) for run in runs)
             and not app.is_aborted
         )
         return is_stable and (is_reported or app.is_aborted)
