@@ -17,6 +17,7 @@ from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
 from edgekube.server.controllers.rollouts.workload import Replica, Trial, Workload, policy_name
+from edgekube.server.controllers.template_hash import HASH_LABEL
 
 
 def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
@@ -66,7 +67,7 @@ def _with_deferred_waves(
         )
     if any(each.revision != tested or each.pod.status.phase == "Running" for each in replicas):
         return replace(status, waves_deferred=False)
-    if size == 0 or (replicas and all(cannot_start(replica.pod) for replica in replicas)):
+    if size == 0 or (replicas and _needs_new_revision(workload, replicas, status=status)):
         return replace(status, phase="Complete", stable_revision=status.revision, waves_deferred=size == 0)
     return status
 
@@ -80,6 +81,36 @@ def _is_recreating(workload: Workload) -> bool:
     """Return whether a running pod is being deleted, although the workload still needs it."""
     return bool(workload.missing > 0 or workload.daemon_nodes) and any(
         pod.metadata.deletion_timestamp and pod.status.phase == "Running" for pod in workload.pods
+    )
+
+
+def _needs_new_revision(
+    workload: Workload, replicas: Sequence[Replica], *, status: StagedRolloutStatus
+) -> bool:
+    """Return whether no pod can start, unless one only waits for a node, for example during a drain."""
+
+    def waits_for_node(replica: Replica) -> bool:
+        if (
+            replica.pod.spec.node_name
+            or not status.tested_revision
+            or replica.revision not in workload.revisions
+        ):
+            return False
+        return _placement(workload, replica.revision) == _placement(workload, workload.revision)
+
+    return all(cannot_start(replica.pod) and not waits_for_node(replica) for replica in replicas)
+
+
+def _placement(workload: Workload, revision: str) -> object:
+    """Return the parts of a revision that may determine which nodes can run it."""
+    template = workload.template_of(revision)
+    spec = template.spec
+    labels = template.metadata.labels if template.metadata else {}
+    return (
+        {key: value for key, value in labels.items() if key != HASH_LABEL},
+        [(each.resources, each.ports) for each in (*spec.init_containers, *spec.containers)],
+        [each for each in spec.volumes if not (each.config_map or each.secret or each.projected)],
+        replace(spec, containers=(), init_containers=(), volumes=()),
     )
 
 
@@ -112,7 +143,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     # earlier revision has worked, the nodes count as catching up, so they can still go back.
     is_needless = stable == workload.revision or (
         not (old.replacements or workload.has_excluded_pods or _is_recreating(workload))
-        and all(cannot_start(replica.pod) for replica in replicas)
+        and _needs_new_revision(workload, replicas, status=old)
     )
     # A node that has not caught up may keep its revision, even if a return to that one is called off.
     is_fallback = any(node.fallback_revision == old.revision for node in old.nodes)

@@ -132,3 +132,21 @@ def test_release_with_data_keeps_its_waves_while_all_pods_are_terminating(state,
     data = {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}]}
     pods = [pod(name, deletionTimestamp=TIME) for name in "ab"]
     assert planned(pods, {}, new_spec=data, **state).status.phase == phase
+
+
+@cases(
+    "new_spec, tested, phase",
+    {
+        "new image": ({}, "old", "Blocked"),
+        "new ConfigMap": ({"volumes": [{"name": "files", "configMap": {"name": "new"}}]}, "old", "Blocked"),
+        "new node selector": ({"nodeSelector": {"room": "attic"}}, "old", "Complete"),
+        "nothing has ever worked": ({}, "", "Complete"),
+    },
+)
+def test_release_skips_its_waves_only_if_it_may_help_the_unschedulable_pods(new_spec, tested, phase):
+    status = {
+        "phase": "Pending",
+        "conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}],
+    }
+    pods = [pod(name, spec={"nodeName": ""}, status=status) for name in "ab"]
+    assert planned(pods, {"tested_revision": tested}, new_spec=new_spec).status.phase == phase
