@@ -226,7 +226,9 @@ def wave_waits_for_the_soak(world, app, run):
         soaked = evidence.soaked_nodes(app, part)
         # Another node may take the place of a failed or lost one, as far as the policy tolerates those.
         lost = {name for name in reached if name != run.node and not world.nodes[name].is_reachable}
-        tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part) | lost))
+        # A node that was lost just after its release switches when it returns.
+        returned = {name for name in reached if calm_since(world.nodes[name]) > now()}
+        tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part) | lost | returned))
         finished_waves = len(soaked) + tolerated if soaked else 0
         # A revision follows its data away from one lost node, because an older one could damage that data.
         followed = app.has("volume") and bool(lost)
