@@ -320,9 +320,16 @@ def failure_is_undone(world, app):
             # After a boot, a pod may crash for a while because the services that it needs are still starting.
             # A server that has restarted must assume that the node has booted too.
             limit += BOOT_SECONDS
+        failed_at = run.failed_at
+        if node.last_fault("full-disk") > run.started_at:
+            # As in Kubernetes, an evicted pod is replaced only after a growing delay.
+            pods = app.bound_pods(node.name)
+            failed_at = next(
+                (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), now()
+            )
         # With OrderedReady, a pod is not created again while one with a lower ordinal is offline.
         needed = world.hosts(app) if app.spec.strategy == "ordered" else [node]
-        if now() - max(run.failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
+        if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 
