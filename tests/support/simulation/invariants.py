@@ -19,6 +19,7 @@ from tests.support.simulation.manifests import site_of
 from tests.support.simulation.nodes import DAMAGED, received_version
 from tests.support.simulation.versions import DISCONNECTING, Effect
 
+CHECK_SECONDS = 2
 UNDO_SECONDS = 60
 REPORT_SECONDS = 120
 BOOT_SECONDS = 40
@@ -181,7 +182,12 @@ def complete_respects_the_failure_budget(world, app, part):
     # With OrderedReady, an offline pod delays the scale-down. The remaining pods are no longer updated.
     for node in world.hosts(app) if app.replicas else ():
         run = evidence.ongoing_failure(app, node.name)
-        if run and run.culprit == part and app.bound_pods(node.name):
+        pods = app.bound_pods(node.name)
+        # A pod that had to wait for a node may have been created after the completion.
+        is_new = app.moved_at > 0 and not any(
+            each.pod_uid in pods and each.started_at < now() - CHECK_SECONDS for each in app.runs
+        )
+        if run and run.culprit == part and pods and not is_new:
             # A node that has passed its soak can fail unnoticed while it is offline.
             is_visible = max(run.failed_at, calm_since(node)) < now() - REACTION_SECONDS
             if is_visible or not part.behavior.after:

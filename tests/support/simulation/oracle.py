@@ -5,9 +5,7 @@ import logging
 from dataclasses import replace
 
 from tests.support.simulation.determinism import now
-from tests.support.simulation.invariants import INVARIANTS, When
-
-CHECK_SECONDS = 2
+from tests.support.simulation.invariants import CHECK_SECONDS, INVARIANTS, When
 
 
 class Oracle(logging.Handler):

@@ -24,7 +24,8 @@ from tests.support.simulation import evidence, manifests
 from tests.support.simulation.actions import ACTIONS, set_replicas, set_window
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import FAULTS
-from tests.support.simulation.oracle import CHECK_SECONDS, Oracle
+from tests.support.simulation.invariants import CHECK_SECONDS
+from tests.support.simulation.oracle import Oracle
 from tests.support.simulation.scenario import NotApplicable
 from tests.support.simulation.world import World
 
