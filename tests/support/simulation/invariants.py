@@ -476,7 +476,9 @@ def download_comes_before_the_stop(world, app):
             app.has("evictable") and calm_since(node) > pod_started_at
         )
         # Without a policy, a pod that is already stopping for one release is replaced with the next one.
-        is_overtaken = app.policy is None and last.pod_uid in app.overtaken_pods
+        is_overtaken = app.policy is None and (
+            last.pod_uid in app.overtaken_pods or last.ended_at < app.upgraded_at
+        )
         if not (may_have_moved or is_overtaken) and last.seconds_worked(now()) > REACTION_SECONDS:
             yield f"{node.name} has stopped a working pod before it downloaded {download.name}."
 
