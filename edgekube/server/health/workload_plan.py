@@ -25,7 +25,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
 from edgekube.client.control.events import COMBINED
 from edgekube.client.control.object_cache import Lister
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.problems.catalog import CATALOG
 from edgekube.server.health.container_failures import (
@@ -56,6 +56,8 @@ FAILED_ATTEMPTS = 3
 """A Job is reported after this many failed pods in a row, because its backoffLimit can take ten minutes."""
 INTERRUPTED = 130
 """The exit code after Ctrl+C."""
+MAX_UNREPORTED_SECONDS = 100.0
+"""The longest outage without a problem. Otherwise, each new pod would extend it by its own grace period."""
 MAX_NODES = 100
 MAX_MESSAGE = 600
 """The maximum length of a message, in characters. It can hold the errors of several attempts."""
@@ -71,6 +73,7 @@ class ObservedWorkload(ObservedCluster):
         replica_sets: The ReplicaSets of a Deployment.
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
         setbacks: The recent streaks of lost pods since the last change of the workload's spec.
+        unreported_since: The previous result of `unreported_since`.
     """
 
     key: Subject
@@ -82,6 +85,7 @@ class ObservedWorkload(ObservedCluster):
     services: Iterable[core_v1.Service] = ()
     rollout: StagedRollout | None = None
     setbacks: Sequence[Setback] = ()
+    unreported_since: float | None = None
 
     @property
     def active_pods(self) -> list[core_v1.Pod]:
@@ -140,6 +144,30 @@ def plan_problems(workload: ObservedWorkload) -> list[Problem]:
     return of_cron_job(cron_job, problems) if cron_job else problems
 
 
+def unreported_since(workload: ObservedWorkload, problems: Sequence[Problem]) -> float | None:
+    """Return the Unix time since which no pod has been ready without a known cause, or else None."""
+    has_cause = any(each.severity != "Info" and each.reason != "PodNotReady" for each in problems)
+    return (workload.unreported_since or workload.now) if _is_down(workload) and not has_cause else None
+
+
+def _is_down(workload: ObservedWorkload) -> bool:
+    ready, desired = workload.counts()
+    return not isinstance(workload.owner, batch_v1.Job | None) and ready == 0 < desired
+
+
+def _long_outage(workload: ObservedWorkload) -> Problem | None:
+    since = workload.unreported_since
+    pod = next(iter(workload.reachable_pods), None)
+    if not (since and pod and _is_down(workload)) or workload.now - since < MAX_UNREPORTED_SECONDS:
+        return None
+    return Problem(
+        reason="PodNotReady",
+        message=f"No pod has become ready, and pod {pod.metadata.name} is still starting.",
+        since=format_time(since),
+        values={"pod": pod.metadata.name},
+    )
+
+
 def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
     owner = workload.owner
     if owner is not None and owner.metadata.deletion_timestamp:
@@ -159,7 +187,7 @@ def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
     if failures := [each for each in found if each and each.severity != "Info"]:
         yield from failures
     else:
-        yield _stalled_rollout(workload) or next(filter(None, found), None)
+        yield _stalled_rollout(workload) or next(filter(None, found), None) or _long_outage(workload)
 
 
 def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]:

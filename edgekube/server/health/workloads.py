@@ -34,7 +34,7 @@ from edgekube.server.health.cron_failures import first_open_run, run_failures
 from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.health.setbacks import UNREADY, Rule, Setback, find_setback
-from edgekube.server.health.workload_plan import ObservedWorkload, Workload, plan_problems
+from edgekube.server.health.workload_plan import ObservedWorkload, Workload, plan_problems, unreported_since
 
 BATCH_SECONDS = 1.0
 """All changes to a workload within this time are combined into one diagnosis."""
@@ -76,6 +76,7 @@ class WorkloadController:
         """The workloads that existed at the start and have not been diagnosed yet."""
         self._open_runs: dict[Subject, str] = {}
         self._setbacks: dict[Subject, dict[Rule, Setback]] = {}
+        self._unreported_since: dict[Subject, float] = {}
         self._is_loaded = False
         self._clock = clock
         self._owners: Mapping[str, Lister[Any]] = {
@@ -163,6 +164,7 @@ class WorkloadController:
             services=self._services,
             replica_sets=self._sets_of.of(key),
             setbacks=self._recent_setbacks(key),
+            unreported_since=self._unreported_since.pop(key, None),
             warnings=self._warnings,
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
@@ -173,6 +175,8 @@ class WorkloadController:
         finally:
             self._unchecked.discard(key)
             self._record(key, problems)
+        if since := unreported_since(workload, problems):
+            self._unreported_since[key] = since
         return RECHECK_SECONDS if problems or not workload.is_settled() else None
 
     def _owner_of(self, key: Subject) -> Workload | None:

@@ -503,6 +503,32 @@ def controller_with_caches(clock):
     return workloads.WorkloadController(informers, clock=clock), caches
 
 
+@pytest.mark.parametrize(("was_ready", "expected"), [(False, ["PodNotReady"]), (True, [])])
+async def test_new_pod_does_not_extend_an_unreported_outage(was_ready, expected):
+    clock = SimpleNamespace(now=NOW)
+    controller, caches = controller_with_caches(lambda: clock.now)
+    caches["StatefulSet"].set(workload(apps_v1.StatefulSet))
+    owner = {
+        "apiVersion": "apps/v1",
+        "kind": "StatefulSet",
+        "name": "web",
+        "uid": "owner",
+        "controller": True,
+    }
+    for seconds, ready, reasons in (
+        (0, False, []),
+        (55, was_ready, []),
+        (110, False, expected),
+        (115, True, []),
+    ):
+        clock.now = NOW + seconds
+        tree = pod(ago=-seconds, ready=ready, state=running(-seconds))
+        tree["metadata"]["ownerReferences"] = [owner]
+        caches["Pod"].set(msgspec.convert(tree, core_v1.Pod))
+        await controller.reconcile(Subject("StatefulSet", "shop", "web"))
+        assert [each.reason for each in controller.check().find()] == reasons
+
+
 PREEMPTED = {
     "conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]
 }
