@@ -144,6 +144,10 @@ def _has_settled(world, app):
 
 
 def _needs_owner(world, app):
+    is_renamed = len({(each.config_name, each.secret_name) for each in app.releases}) > 1
+    if is_renamed and any(each.reason == "UpdateBlockedByPod" for each in world.server.problems()):
+        # As in Kubernetes, a StatefulSet without a policy waits for a pod whose settings were deleted.
+        return True
     return evidence.has_bad_release(world) or evidence.has_evicted(world) or _lacks_nodes(world, app)
 
 
