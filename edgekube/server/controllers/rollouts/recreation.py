@@ -53,15 +53,26 @@ def _data_revisions(
     lost = {node.name: node for node in status.nodes if node.reason == LOST.reason}
     # A revision that disconnects its node would otherwise follow its data through the whole fleet.
     is_spreading = len(lost) > 1 and any(not node.revision for node in lost.values())
+    replicas = replicas_of(workload)
+    # A Deployment's pod stays on its lost node while a stand-in uses its claims.
+    moved_claims = {
+        claim
+        for replica in replicas
+        if replica.node in lost and offline_reason(replica.pod) == REPLACEABLE
+        for claim in pod_claims(replica.pod)
+    }
     users = defaultdict(list)
-    for replica in replicas_of(workload):
+    for replica in replicas:
         # A node that loses its connection during a trial goes back, so a replacement does the same.
         trial = None if replica.node in lost else replica.trial
         is_on_trial = trial is not None and trial.id == rollout_id and trial.state != ROLLED_BACK
         revision = starting.get(
             replica.pod.metadata.uid, status.revision if is_on_trial else replica.revision
         )
-        if is_spreading and replica.node in lost:
+        is_stand_in = offline_reason(replica.pod) != REPLACEABLE and not moved_claims.isdisjoint(
+            pod_claims(replica.pod)
+        )
+        if replica.node in lost and (is_spreading or is_stand_in):
             revision = status.stable_revision
         for key, is_ephemeral in pod_claims(replica.pod):
             if not is_ephemeral and offline_reason(replica.pod) != REPLACEABLE:

@@ -105,3 +105,19 @@ def test_moving_pod_does_not_take_its_revision_to_one_node_after_another(lost, e
     status = stored("a", "Offline", reason="OfflineAfterSwitch")
     state = {"nodes": dict.fromkeys(lost, OFFLINE), "status": status}
     assert directions([pod("b", "new", spec=CLAIM)], state).rollout.status.data_revisions == expected
+
+
+@cases(
+    "reason, claim, expected",
+    {
+        "stand-in is lost too": ("Replaceable", "data", None),
+        "pod of another volume was replaced": ("Replaceable", "other", "new"),
+        "no pod has moved": ("Pinned", "other", "new"),
+    },
+)
+def test_pod_that_is_left_on_a_lost_node_counts_as_a_move_of_its_volume(reason, claim, expected):
+    offline = {"type": "edgekube.io/NodeOffline", "status": "True", "reason": reason}
+    spec = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]}
+    pods = [pod("a", "new", spec=spec, conditions=[offline]), pod("b", "new", spec=CLAIM)]
+    status = directions(pods, {"nodes": dict.fromkeys("ab", OFFLINE)}).rollout.status
+    assert status.data_revisions.get("data") == expected

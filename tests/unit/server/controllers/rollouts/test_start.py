@@ -150,3 +150,16 @@ def test_release_skips_its_waves_only_if_it_may_help_the_unschedulable_pods(new_
     }
     pods = [pod(name, spec={"nodeName": ""}, status=status) for name in "ab"]
     assert planned(pods, {"tested_revision": tested}, new_spec=new_spec).status.phase == phase
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+def test_new_rollout_remembers_whether_a_node_without_a_pod_has_run_one(has_run):
+    result = planned([pod("b")], stored("a", "Pending", has_run=has_run), daemon_nodes=frozenset("ab"))
+    assert result.status.nodes[0].has_run is has_run
+
+
+@pytest.mark.parametrize(("update_id", "action"), [("older-0", "COMMIT"), ("older-1", "CANCEL")])
+def test_trial_of_another_attempt_is_not_continued(update_id, action):
+    pods = [pod("b"), successor("b", "Committed", revision="older", update_id=update_id)]
+    status = stored("b", "Switching", carried_over=True)
+    assert actions(planned(pods, status, **ONLY_C_DIFFERS)) == {"b": action}
