@@ -77,7 +77,7 @@ class ControllerOptions:
     ping: Callable[[str], None] = field(default=lambda _node: None)
     """Makes a node send a message, if its connection works."""
     message_count: Callable[[str], int] = field(default=lambda _node: 0)
-    """Returns the number of messages that a node has sent."""
+    """Returns the number of a node's messages that show that its last reports are still current."""
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
     """Returns the seconds since a node last renewed the lease of any pod with `when-offline: stop`."""
     placement: Callable[[], Awaitable[Placement]] = field(default=no_scheduler)

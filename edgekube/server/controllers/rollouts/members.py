@@ -129,9 +129,7 @@ def members_of(
             status=status,
             before=before.get(name) or NodeProgress(name=name, state="Pending"),
             termination=terminated.get(name),
-            is_recreating=name in owed_nodes
-            and name in before
-            and before[name].state not in {"Pending", "Reverting"},
+            is_recreating=name in owed_nodes and name in before and _was_due(before[name]),
         )
         if name in hosts or member.failure or member.doubt:
             members[name] = member
@@ -258,6 +256,13 @@ def _is_abandoned(observed: ObservedRollout, replica: Replica, *, status: Staged
     return is_superseded and (
         is_returning or observed.is_down(replica.pod) or observed.has_crashed(replica.pod)
     )
+
+
+def _was_due(before: NodeProgress) -> bool:
+    """Return whether the previous plan has given the new revision to a node."""
+    if before.state == "Offline":
+        return before.soaked or before.reason in {LOST.reason, _DISK_FULL.reason}
+    return before.state not in {"Pending", "Reverting", "Pinned"}
 
 
 def _had_switched(before: NodeProgress, revision: str) -> bool:

@@ -28,6 +28,8 @@ PROOF_SECONDS = 3600.0
 """The time after the soak from which an outage or a single crash is no longer attributed to the update."""
 WITNESS_SECONDS = 60.0
 """The time for which a soaked node must be ready again before it counts as a success of its wave."""
+_ROUNDING_SECONDS = 1e-6
+"""Without this margin, a pod could be too young at its deadline, and no further plan would be scheduled."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +74,7 @@ class ObservedRollout:
 
     def age(self, pod: core_v1.Pod) -> float:
         """Return the seconds for which a pod has been in its current state of health."""
-        return self.now - self.health[pod.metadata.uid].since
+        return self.now - self.health[pod.metadata.uid].since + _ROUNDING_SECONDS
 
     def is_ready(self, pod: core_v1.Pod) -> bool:
         """Return whether an active pod is ready."""
@@ -129,7 +131,7 @@ class ObservedRollout:
     def has_crashed(self, pod: core_v1.Pod) -> bool:
         """Return whether a container has restarted after its pod was ready, and not because of a boot."""
         crashed_at = self.health[pod.metadata.uid].crashed_at
-        return crashed_at is not None and self.now - crashed_at >= CRASH_CONFIRMATION_SECONDS
+        return crashed_at is not None and self.now >= crashed_at + CRASH_CONFIRMATION_SECONDS
 
     def deadlines(self, pod: core_v1.Pod) -> list[float]:
         """Return the monotonic times at which the judgment of a pod changes if its state stays the same."""

@@ -87,7 +87,7 @@ def _is_recreating(workload: Workload) -> bool:
 def _needs_new_revision(
     workload: Workload, replicas: Sequence[Replica], *, status: StagedRolloutStatus
 ) -> bool:
-    """Return whether no pod can start, unless one only waits for a node, for example during a drain."""
+    """Return whether no pod can start, even after a drain has ended or with the stable revision."""
 
     def waits_for_node(replica: Replica) -> bool:
         if (
@@ -98,7 +98,13 @@ def _needs_new_revision(
             return False
         return _placement(workload, replica.revision) == _placement(workload, workload.revision)
 
-    return all(cannot_start(replica.pod) and not waits_for_node(replica) for replica in replicas)
+    def can_go_back(replica: Replica) -> bool:
+        is_tested = status.tested_revision == status.stable_revision != ""
+        return is_tested and bool(replica.pod.spec.node_name) and replica.revision != status.stable_revision
+
+    return all(
+        cannot_start(each.pod) and not (waits_for_node(each) or can_go_back(each)) for each in replicas
+    )
 
 
 def _placement(workload: Workload, revision: str) -> object:

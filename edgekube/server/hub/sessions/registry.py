@@ -102,7 +102,9 @@ class NodeSession:
     has_reported: bool = False
     """Whether the node has sent a message since the hub last connected to the broker."""
     message_count: int = 0
-    """The number of messages that the node has sent to this hub."""
+    """The number of messages that the node has sent, apart from those before `settled_at`."""
+    settled_at: float = -math.inf
+    """The monotonic time by which the node has reported what happened while it was last away."""
     lost_at: float = -math.inf
     """The monotonic time at which the broker last reported that the node's connection was lost."""
     sync: NodeSync = field(default_factory=NodeSync)
@@ -169,7 +171,7 @@ class NodeSessions:
         return session is not None and session.connectivity is NodeConnectivity.CONNECTED
 
     def message_count(self, node: str) -> int:
-        """Return the number of messages that a node has sent to this hub."""
+        """Return the number of a node's messages that show that its last reports are still current."""
         session = self._sessions.get(node)
         return session.message_count if session else 0
 

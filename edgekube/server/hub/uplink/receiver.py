@@ -32,6 +32,8 @@ BURST_KIB = 16 << 10
 """The amount of data that one node can send in a burst."""
 RESYNC_KIB = 128
 """The extra cost of a RESYNC message, because its few bytes can request all objects."""
+SETTLE_SECONDS = 8.0
+"""The time that a returning node gets to report a boot or a crash. Its first messages prove nothing."""
 MessageHandler = Callable[[str, Envelope, Any], None]
 """A function that handles a message. It receives the node name, the envelope and the decoded body."""
 
@@ -89,9 +91,11 @@ class Uplink:
             self.malformed += 1
             return
         session = self.sessions.get_or_create(node)
+        now = asyncio.get_running_loop().time()
+        has_restarted = session.receiver.epoch != envelope.epoch
         if session.receiver.receive(envelope) is ReceiveResult.DUPLICATE:
             return
-        if session.agents.observe(envelope.epoch, asyncio.get_running_loop().time()):
+        if session.agents.observe(envelope.epoch, now):
             notice = (MessageKind.DUPLICATE_AGENT, DuplicateAgent(session.agents.duplicate))
             if all(kind is not MessageKind.DUPLICATE_AGENT for kind, _ in session.pending_replies):
                 session.pending_replies.append(notice)
@@ -104,7 +108,10 @@ class Uplink:
             )
             session.connectivity = NodeConnectivity.CONNECTED
             session.has_reported = True
-            session.message_count += 1
+            if has_reconnected or has_restarted:
+                session.settled_at = now + SETTLE_SECONDS
+            if now >= session.settled_at:
+                session.message_count += 1
             if has_reconnected:
                 self.node_connected(node)
         self._call_handler(node, envelope, body=body)

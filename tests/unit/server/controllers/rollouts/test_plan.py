@@ -656,3 +656,17 @@ def test_pods_that_are_only_starting_obey_max_unavailable(excused_until, count):
     observed = observe([announced("a", ready=False), announced("b", ready=False)])
     health = {uid: each._replace(excused_until=excused_until) for uid, each in observed.health.items()}
     assert len(plan(replace(observed, health=health)).steps) == count
+
+
+@pytest.mark.parametrize(("reason", "revision"), [("NodeOffline", "old"), ("OfflineAfterSwitch", "new")])
+def test_outage_does_not_change_the_revision_that_a_deleted_pod_gets(reason, revision):
+    status = stored("b", "Offline", reason=reason) | {"replacements": {"b": "b"}}
+    result = planned([pod("a", "new")], policy={"waves": CANARY}, status=status, missing=1)
+    assert result.revisions["b"] == revision
+
+
+def test_deadline_is_not_lost_to_rounding():
+    observed = observe([pod("a", "new")], age=10.1 + 60)
+    observed = replace(observed, health={"a": observed.health["a"]._replace(since=10.1)})
+    assert observed.now - 10.1 < 60
+    assert plan(observed).status.nodes[0].soaked

@@ -163,3 +163,8 @@ def test_trial_of_another_attempt_is_not_continued(update_id, action):
     pods = [pod("b"), successor("b", "Committed", revision="older", update_id=update_id)]
     status = stored("b", "Switching", carried_over=True)
     assert actions(planned(pods, status, **ONLY_C_DIFFERS)) == {"b": action}
+
+
+@pytest.mark.parametrize(("revision", "phase"), [("old", "Complete"), ("older", "Progressing")])
+def test_fix_for_a_mistyped_tag_keeps_its_waves_if_the_stable_revision_can_start(revision, phase):
+    assert planned([pod("a", revision, waiting="ErrImagePull")], {}).status.phase == phase
