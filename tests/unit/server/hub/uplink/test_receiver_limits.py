@@ -1,4 +1,4 @@
-"""Tests of the messages that the hub drops before any handler receives them."""
+"""Tests of the messages that the hub drops, or does not count as evidence."""
 
 import asyncio
 from unittest.mock import Mock
@@ -8,7 +8,7 @@ import pytest
 from edgekube.protocol.base import Message
 from edgekube.protocol.sequence import encode
 from edgekube.protocol.wire import Bundle, Envelope, MessageKind
-from edgekube.server.hub.sessions.registry import NodeSessions
+from edgekube.server.hub.sessions.registry import NodeConnectivity, NodeSessions
 from edgekube.server.hub.uplink.receiver import Uplink
 
 KIND = MessageKind.CLAIM_EXPANSION
@@ -53,3 +53,19 @@ async def test_second_agent_with_the_same_key_is_notified_once_and_ignored():
             await asyncio.sleep(60)
     assert [each.args[1].epoch for each in handler.call_args_list] == ["original"]
     assert [kind for kind, _ in sessions.get("pi").pending_replies] == [MessageKind.DUPLICATE_AGENT]
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("epoch", "is_lost", "count"), [("e", False, 1), ("e", True, 0), ("boot", False, 0)])
+async def test_first_messages_after_an_outage_do_not_confirm_older_reports(epoch, is_lost, count):
+    sessions = NodeSessions("hub")
+    uplink = Uplink(sessions, Mock())
+    uplink.receive(Message("ek/home/n/pi/up", encode("e", 1, KIND)))
+    await asyncio.sleep(60)
+    if is_lost:
+        sessions.get("pi").disconnect(NodeConnectivity.LOST)
+    uplink.receive(Message("ek/home/n/pi/up", encode(epoch, 2, KIND)))
+    assert sessions.message_count("pi") == count
+    await asyncio.sleep(10)
+    uplink.receive(Message("ek/home/n/pi/up", encode(epoch, 3, KIND)))
+    assert sessions.message_count("pi") == count + 1
