@@ -34,6 +34,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Trial,
     Workload,
+    lacks_node,
     waiting_reasons,
     without_successors,
 )
@@ -162,7 +163,8 @@ def _member(
     failures = [Obstacle(before.reason, before.message) if before.state == "Failed" else None]
     failures += [_reported_failure(replica, rollout_id) for replica in replicas]
     if is_testing:
-        failures += [termination, *(_pod_failure(observed, pod, before=before) for pod in updated)]
+        judged = [pod for pod in updated if not lacks_node(workload, pod, even_with=fallback)]
+        failures += [termination, *(_pod_failure(observed, pod, before=before) for pod in judged)]
     failure = None if pin else next(filter(None, failures), None)
 
     is_offline = _is_offline(observed.nodes[name], replicas)

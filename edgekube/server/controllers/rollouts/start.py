@@ -16,8 +16,7 @@ from edgekube.server.controllers.rollouts import summary
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
-from edgekube.server.controllers.rollouts.workload import Replica, Trial, Workload, policy_name
-from edgekube.server.controllers.template_hash import HASH_LABEL
+from edgekube.server.controllers.rollouts.workload import Replica, Trial, Workload, lacks_node, policy_name
 
 
 def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
@@ -90,13 +89,7 @@ def _needs_new_revision(
     """Return whether no pod can start, even after a drain has ended or with the stable revision."""
 
     def waits_for_node(replica: Replica) -> bool:
-        if (
-            replica.pod.spec.node_name
-            or not status.tested_revision
-            or replica.revision not in workload.revisions
-        ):
-            return False
-        return _placement(workload, replica.revision) == _placement(workload, workload.revision)
+        return bool(status.tested_revision) and lacks_node(workload, replica.pod, even_with=workload.revision)
 
     def can_go_back(replica: Replica) -> bool:
         is_tested = status.tested_revision == status.stable_revision != ""
@@ -104,19 +97,6 @@ def _needs_new_revision(
 
     return all(
         cannot_start(each.pod) and not (waits_for_node(each) or can_go_back(each)) for each in replicas
-    )
-
-
-def _placement(workload: Workload, revision: str) -> object:
-    """Return the parts of a revision that may determine which nodes can run it."""
-    template = workload.template_of(revision)
-    spec = template.spec
-    labels = template.metadata.labels if template.metadata else {}
-    return (
-        {key: value for key, value in labels.items() if key != HASH_LABEL},
-        [(each.resources, each.ports) for each in (*spec.init_containers, *spec.containers)],
-        [each for each in spec.volumes if not (each.config_map or each.secret or each.projected)],
-        replace(spec, containers=(), init_containers=(), volumes=()),
     )
 
 

@@ -20,6 +20,7 @@ from edgekube.api.resource import Object
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.daemonset.daemon_pods import target_node
 from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.template_hash import HASH_LABEL
 
 Owner = apps_v1.DaemonSet | apps_v1.Deployment | apps_v1.StatefulSet
 INTERRUPTED = "Interrupted"
@@ -185,6 +186,27 @@ def preferring_node(pod: core_v1.Pod, node: str) -> core_v1.Pod:
 def intended_node(pod: core_v1.Pod) -> str:
     """Return the node that a pod is bound to, requires by name, or prefers because of `preferring_node`."""
     return target_node(pod) or pod.metadata.annotations.get(PREVIOUS_NODE_ANNOTATION, "")
+
+
+def lacks_node(workload: Workload, pod: core_v1.Pod, *, even_with: str) -> bool:
+    """Return whether a pod has no node, and would have none with the revision `even_with` either."""
+    revision = workload.revision_of(pod)
+    if pod.spec.node_name or not {revision, even_with} <= workload.revisions.keys():
+        return False
+    return _placement(workload, revision) == _placement(workload, even_with)
+
+
+def _placement(workload: Workload, revision: str) -> object:
+    """Return the parts of a revision that may determine which nodes can run it."""
+    template = workload.template_of(revision)
+    spec = template.spec
+    labels = template.metadata.labels if template.metadata else {}
+    return (
+        {key: value for key, value in labels.items() if key != HASH_LABEL},
+        [(each.resources, each.ports) for each in (*spec.init_containers, *spec.containers)],
+        [each for each in spec.volumes if not (each.config_map or each.secret or each.projected)],
+        replace(spec, containers=(), init_containers=(), volumes=()),
+    )
 
 
 def _successors(pods: Sequence[core_v1.Pod]) -> Mapping[str, Sequence[core_v1.Pod]]:

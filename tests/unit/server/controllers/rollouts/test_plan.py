@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
 from edgekube.api.types import meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
-from edgekube.server.controllers.rollouts.workload import Destination, Fit
+from edgekube.server.controllers.rollouts.workload import Destination, Fit, preferring_node
 from tests.support.rollout_states import (
     CANARY,
     NO_TRIALS,
@@ -670,3 +670,11 @@ def test_deadline_is_not_lost_to_rounding():
     observed = replace(observed, health={"a": observed.health["a"]._replace(since=10.1)})
     assert observed.now - 10.1 < 60
     assert plan(observed).status.nodes[0].soaked
+
+
+@pytest.mark.parametrize(
+    ("new_spec", "phase"), [({}, "Progressing"), ({"nodeSelector": {"a": "b"}}, "RolledBack")]
+)
+def test_pod_without_a_node_fails_its_revision_only_if_that_changes_the_placement(new_spec, phase):
+    waiting = pod("a", "new", ready=False, spec={"nodeName": ""}, status={"phase": "Pending"})
+    assert planned([preferring_node(waiting, "a")], age=100, new_spec=new_spec).status.phase == phase
