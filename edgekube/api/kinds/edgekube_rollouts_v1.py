@@ -128,6 +128,8 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """Whether the node keeps its result from the previous rollout. It then belongs to no wave."""
     has_run: bool = False
     """Whether a pod has ever run on this node. A new override for it then goes through the waves."""
+    settled_boot: str = ""
+    """The ID of a boot of the node that no longer explains a crash. It is set only during an update."""
     was_down: bool = False
     """Whether the node's pod was already failing before its update."""
     fallback_revision: str = ""

@@ -134,6 +134,7 @@ def plan_scaling(
         if name not in terminating or node in offline
     ]
     create += [directions.replacement("", build)] * (planned.create - len(owed))
+    create = list(filter(directions.may_create, create))
     deleted = {pod.metadata.uid for pod in planned.delete}
     counts = Counter(
         _owner_uid(pod) for pod in (*_counted(replicas), *create) if pod.metadata.uid not in deleted

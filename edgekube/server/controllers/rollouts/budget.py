@@ -7,6 +7,7 @@ I/O.
 from collections.abc import Mapping
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
+from edgekube.api.edge.staged_rollouts import writes_to_claim
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member, Obstacle
@@ -46,13 +47,25 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not is_expected:
+            has_claim = doubt == LOST and any(
+                writes_to_claim(each.pod.spec) for each in members[name].replicas
+            )
+            failover = (
+                "Its updated pods do not move to another node with their volumes. " if has_claim else ""
+            )
             message = (
                 f"No further node is updated, because the revision may have harmed node {name}. "
-                f"{doubt.message} To continue without that node, pin it or raise maxFailures."
+                f"{doubt.message} {failover}To continue without that node, pin it or raise maxFailures."
             )
             return Halt("Blocked", "NodeLost", message)
     name, doubt = next(iter(doubts.items()))
     return Halt("Progressing", "WaitingForNodes", f"The rollout waits for node {name}. {doubt.message}")
+
+
+def excess_losses(members: Mapping[str, Member], halt: Halt | None) -> frozenset[str]:
+    """Return the offline nodes because of which `hold` has blocked the rollout with `halt`."""
+    is_blocked = halt is not None and halt.phase == "Blocked"
+    return frozenset(name for name, member in members.items() if is_blocked and member.doubt == LOST)
 
 
 def is_intermittent(node: core_v1.Node) -> bool:

@@ -7,11 +7,13 @@ The functions in this module do no I/O.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.pod_readiness import is_marked_not_ready, is_suspended
 from edgekube.api.edge.pod_rollouts import COMMITTED
+from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
@@ -28,6 +30,9 @@ NORMAL_UPTIME_SECONDS = 3600.0
 """A soak continues after a boot only if it has lasted this long. Otherwise, the pod may have caused it."""
 EXCUSE_SECONDS = 120.0
 """The time after a node's boot, or after a canceled trial, in which a pod is expected to restart."""
+_DELAYED_PULLS = frozenset(
+    {"RegistryUnreachable", "RegistryRateLimited", "ImagePullDeferred", "ImageDiskFull"}
+)
 
 
 class PodHealth(NamedTuple):
@@ -66,6 +71,7 @@ def observe_health(
     nodes: Mapping[str, core_v1.Node],
     soak_seconds: int,
     now: float,
+    settled_boots: Collection[tuple[str, str]] = (),
 ) -> dict[str, PodHealth]:
     """Return the health of a workload's pods, by UID.
 
@@ -76,6 +82,7 @@ def observe_health(
         nodes: All nodes, by name.
         soak_seconds: How long a pod must stay ready until its earlier interruptions are forgotten.
         now: The monotonic time.
+        settled_boots: The node name and the ID of each boot that is too long ago to explain a restart.
     """
     found = {}
     trials = trial_states(workload)
@@ -89,7 +96,8 @@ def observe_health(
         info = node.status.node_info if node and pod.spec.node_name else None
         boot_id = info.boot_id if info else ""
         # A pod that already has a status was there before the server started, perhaps after a power cut.
-        may_have_booted = before.boot_id not in {"", boot_id} if before else bool(statuses)
+        is_unknown_boot = bool(statuses) and (pod.spec.node_name, boot_id) not in settled_boots
+        may_have_booted = before.boot_id not in {"", boot_id} if before else is_unknown_boot
         current = PodHealth(
             revision=workload.revision_of(pod),
             is_online=node is not None and _can_run(pod, node),
@@ -113,7 +121,17 @@ def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
     """Return whether a pod's state is evidence about its revision, and not about its node."""
     is_closed = node.spec.unschedulable or has_condition(node.status.conditions, "DiskPressure")
     is_drained = is_closed and not pod.spec.node_name
-    return is_node_ready(node) and not (is_drained or is_marked_not_ready(pod) or is_suspended(pod))
+    is_hindered = is_drained or is_marked_not_ready(pod) or is_suspended(pod) or _must_await_image(pod)
+    return is_node_ready(node) and not is_hindered
+
+
+def _must_await_image(pod: core_v1.Pod) -> bool:
+    """Return whether a pull may still succeed, and giving up would start an older version on newer data."""
+    is_delayed = any(
+        each.reason in _DELAYED_PULLS and each.type.startswith(CONTAINER_CAUSE_PREFIX)
+        for each in pod.status.conditions
+    )
+    return is_delayed and (writes_to_claim(pod.spec) or writes_to_host(pod.spec))
 
 
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:

@@ -64,7 +64,7 @@ _NO_CAPACITY = Decision(
 _ORDERED = Decision(
     "Waiting",
     "OrderedReady",
-    "The pod cannot be recreated while an earlier pod has no online node, because the StatefulSet's "
+    "The pod is not recreated while an earlier pod has no online node, because the StatefulSet's "
     "podManagementPolicy is OrderedReady.",
 )
 
@@ -79,6 +79,8 @@ class Plan:
     """The revision that each node must run. Other nodes must run the stable revision."""
     recovering: frozenset[str]
     """The nodes that leave a revision that does not work."""
+    lost: frozenset[str]
+    """The nodes that the revision may have disconnected, if it must not risk a further one."""
     pings: frozenset[str]
     """The nodes that must respond before their last reports count as evidence."""
     requeue_after: float | None
@@ -165,6 +167,7 @@ def plan(observed: ObservedRollout) -> Plan:
         steps=[*steps, *_unplaced_steps(replicas, status)],
         revisions={name: goal.revision for name, goal in goals.items()},
         recovering=frozenset(name for name, goal in goals.items() if goal.is_recovery),
+        lost=budget.excess_losses(members, hold),
         pings=frozenset(pings),
         requeue_after=_next_deadline(observed, replicas, nodes=nodes),
     )
@@ -435,7 +438,7 @@ def _decisions(
     does not count. `kept` holds the UIDs of the pods that keep their revision in any case.
     """
     workload = observed.workload
-    # An OrderedReady StatefulSet does not create a pod again while one with a lower ordinal is offline.
+    # An OrderedReady StatefulSet keeps a working pod while one with a lower ordinal is offline.
     offline = (
         index for index, each in enumerate(replicas) if not observed.health[each.pod.metadata.uid].is_online
     )

@@ -72,6 +72,9 @@ def node_progress(
         proven=is_proven and not member.failure and not member.pin,
         carried_over=member.is_carried_over and is_in_progress(status),
         has_run=member.before.has_run or any(pod.status.phase == "Running" for pod in pods),
+        settled_boot=""
+        if {goal.revision, *revisions} == {member.fallback}
+        else _settled_boot(observed, member),
         was_down=member.was_down,
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),
@@ -81,6 +84,13 @@ def node_progress(
 def is_soak_over(observed: ObservedRollout, member: Member) -> bool:
     """Return whether a node passes its soak as soon as it has responded to a ping."""
     return member.is_testing and member.is_ready_for(observed.soak_seconds)
+
+
+def _settled_boot(observed: ObservedRollout, member: Member) -> str:
+    """Return the ID by which a restarted server recognizes that the node has not just booted too."""
+    states = (observed.health[replica.pod.metadata.uid] for replica in member.replicas)
+    settled = (each.boot_id for each in states if each.boot_id and observed.now >= each.excused_until)
+    return next(settled, member.before.settled_boot)
 
 
 def _pinned(member: Member, decision: Decision | None, *, is_known: bool) -> Decision:

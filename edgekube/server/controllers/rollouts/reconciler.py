@@ -13,6 +13,7 @@ from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     ROLLOUT_POLICIES,
@@ -57,6 +58,7 @@ from edgekube.server.controllers.rollouts.recreation import (
     data_revision,
     host_revision,
     returning_to,
+    stranded_claims,
     with_inheritance,
 )
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step
@@ -93,7 +95,12 @@ class Directions:
     """The staged rollout, if there is one. The controller must then not update pods itself."""
     images: RevisionImages | None = None
     revisions: Mapping[str, str] = field(default_factory=dict)
+    stranded_claims: frozenset[str] = frozenset()
     requeue_after: float | None = None
+
+    def may_create(self, pod: core_v1.Pod) -> bool:
+        """Return whether a new pod may be created now, as `recreation.stranded_claims` explains."""
+        return self.stranded_claims.isdisjoint(key.name for key, _ in pod_claims(pod))
 
     def pinned(self, pod: core_v1.Pod) -> core_v1.Pod:
         """Give a new pod the image digests of its revision, if the workload has a staged rollout."""
@@ -320,7 +327,14 @@ class RolloutReconciler:
             memory.retry_at = 0.0
         soak_seconds = policy.spec.soak_seconds if policy else 0
         memory.health = observe_health(
-            memory.health, workload, nodes=nodes, soak_seconds=soak_seconds, now=now
+            memory.health,
+            workload,
+            nodes=nodes,
+            soak_seconds=soak_seconds,
+            now=now,
+            settled_boots={
+                (node.name, node.settled_boot) for node in rollout.status.nodes if node.settled_boot
+            },
         )
         known = replace(rollout.status, image_digests=learn_digests(workload, rollout))
         workload = RevisionImages(workload, known).describe()
@@ -376,6 +390,7 @@ class RolloutReconciler:
             images=images,
             rollout=replace(rollout, status=status),
             revisions=planned.revisions,
+            stranded_claims=stranded_claims(status, workload, lost=planned.lost),
             requeue_after=_requeue_after(
                 planned.requeue_after, ping_delay, status_delay, retry, backoff_delay
             ),

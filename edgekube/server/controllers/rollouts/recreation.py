@@ -4,7 +4,7 @@ The functions in this module do no I/O.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -50,30 +50,15 @@ def _data_revisions(
         step.replica.pod.metadata.uid: step.goal.revision for step in steps if step.action in REPLACEMENTS
     }
     rollout_id = attempt_id(status, status.revision)
-    lost = {node.name: node for node in status.nodes if node.reason == LOST.reason}
-    # A revision that disconnects its node would otherwise follow its data through the whole fleet.
-    is_spreading = len(lost) > 1 and any(not node.revision for node in lost.values())
-    replicas = replicas_of(workload)
-    # A Deployment's pod stays on its lost node while a stand-in uses its claims.
-    moved_claims = {
-        claim
-        for replica in replicas
-        if replica.node in lost and offline_reason(replica.pod) == REPLACEABLE
-        for claim in pod_claims(replica.pod)
-    }
+    lost = {node.name for node in status.nodes if node.reason == LOST.reason}
     users = defaultdict(list)
-    for replica in replicas:
+    for replica in replicas_of(workload):
         # A node that loses its connection during a trial goes back, so a replacement does the same.
         trial = None if replica.node in lost else replica.trial
         is_on_trial = trial is not None and trial.id == rollout_id and trial.state != ROLLED_BACK
         revision = starting.get(
             replica.pod.metadata.uid, status.revision if is_on_trial else replica.revision
         )
-        is_stand_in = offline_reason(replica.pod) != REPLACEABLE and not moved_claims.isdisjoint(
-            pod_claims(replica.pod)
-        )
-        if replica.node in lost and (is_spreading or is_stand_in):
-            revision = status.stable_revision
         for key, is_ephemeral in pod_claims(replica.pod):
             if not is_ephemeral and offline_reason(replica.pod) != REPLACEABLE:
                 users[key.name].append(revision)
@@ -93,6 +78,21 @@ def _data_revisions(
         # The waves already give the current revision to such a node, and each entry costs a write.
         and not (claim.startswith(_HOST_PREFIX) and revision == status.revision)
     }
+
+
+def stranded_claims(
+    status: StagedRolloutStatus, workload: Workload, *, lost: Collection[str]
+) -> frozenset[str]:
+    """Return the claims that get no new pod until the `lost` nodes return, or the owner decides.
+
+    The revision that has written their data may disconnect the next node too, and an older one may damage
+    that data.
+    """
+    left = [pod for pod in workload.pods if pod.spec.node_name in lost]
+    if set(lost) - {pod.spec.node_name for pod in left}:
+        # A pod has been removed by force, so its claims are unknown.
+        return frozenset(status.data_revisions)
+    return frozenset(status.data_revisions.keys() & {key.name for pod in left for key, _ in pod_claims(pod)})
 
 
 def host_revision(status: StagedRolloutStatus, node: str) -> str:

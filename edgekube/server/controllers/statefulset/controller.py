@@ -84,6 +84,9 @@ class StatefulSetReconciler:
         pods = advanced.pods
         observed = self._observe(owner, pods, advanced.history, directions=advanced.directions)
         planned = plan(observed)
+        if advanced.directions.stranded_claims:
+            may_create = advanced.directions.may_create
+            planned.create = [each for each in planned.create if may_create(_build_pod(advanced, each))]
         await self._sync_claim_owners(owner, pods)
         due, backoff_delay = self._backoff.take_due(owner, list(filter(is_refused, planned.delete)))
         planned.delete = [*due, *(pod for pod in planned.delete if not is_refused(pod))]
@@ -124,17 +127,9 @@ class StatefulSetReconciler:
 
     async def _create(self, advanced: Advanced[apps_v1.StatefulSet], planned: Plan) -> None:
         owner = advanced.prepared.owner
-        history = advanced.history
-        directions = advanced.directions
-        revisions = {r.metadata.name: r for r in (history.current, *history.old)}
 
         def create(request: tuple[int, str]) -> Coroutine[Any, Any, None]:
-            ordinal, revision = request
-            if directions.rollout and ordinal in updated_ordinals(owner):
-                pod = staged_pod(owner, ordinal, templates=advanced.templates, directions=directions)
-            else:
-                pod = new_pod(owner, ordinal, revision, revision_template(revisions[revision]))
-            return self._create_one(owner, ordinal, advanced.with_contents(pod))
+            return self._create_one(owner, request[0], advanced.with_contents(_build_pod(advanced, request)))
 
         try:
             await create_in_batches(planned.create, create, owner=owner, owners=self.sets)
@@ -217,6 +212,16 @@ class StatefulSetReconciler:
 def _check_not_deleted(claim: core_v1.PersistentVolumeClaim) -> None:
     if claim.metadata.deletion_timestamp:
         raise Conflict(f"persistentvolumeclaim {claim.metadata.name} is being deleted")
+
+
+def _build_pod(advanced: Advanced[apps_v1.StatefulSet], request: tuple[int, str]) -> core_v1.Pod:
+    """Build the pod for an entry of `Plan.create`."""
+    ordinal, name = request
+    owner = advanced.prepared.owner
+    if advanced.directions.rollout and ordinal in updated_ordinals(owner):
+        return staged_pod(owner, ordinal, templates=advanced.templates, directions=advanced.directions)
+    revisions = {each.metadata.name: each for each in (advanced.history.current, *advanced.history.old)}
+    return new_pod(owner, ordinal, name, revision_template(revisions[name]))
 
 
 def _revisions_in_use(observed: ObservedStatefulSet) -> set[str]:

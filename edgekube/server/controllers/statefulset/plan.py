@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
+from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
@@ -28,6 +29,7 @@ from edgekube.server.controllers.pods import (
     seconds_until_next_available,
 )
 from edgekube.server.controllers.rollouts.outcome import NO_ROLLOUT, Outcome, with_failure
+from edgekube.server.controllers.rollouts.steps import cannot_start
 from edgekube.server.controllers.statefulset.pods import pods_by_ordinal, start_ordinal
 
 PARALLEL = "Parallel"
@@ -140,7 +142,7 @@ def _create_next(
 
     A missing pod is added to `planned` for creation. A terminated pod is added for deletion, so that it can
     be recreated. For any other unhealthy pod, the StatefulSet waits. Only the pods that a staged rollout has
-    deleted do not wait for a pod of an older revision, because its repair may be in a later wave.
+    deleted do not wait indefinitely, because a rollback must reach them.
 
     Returns:
         True if all pods are healthy.
@@ -153,10 +155,16 @@ def _create_next(
             planned.delete.append(pod)
         elif is_healthy(observed, pod):
             continue
-        elif revision_of(pod) != observed.update_revision and not pod.metadata.deletion_timestamp:
+        elif _may_stay_unhealthy(observed, pod):
             _create_replaced(observed, planned, replicas=replicas, by_ordinal=by_ordinal)
         return False
     return True
+
+
+def _may_stay_unhealthy(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
+    """Return whether a pod is offline, cannot start, or may be repaired only in a later wave."""
+    is_outdated = revision_of(pod) != observed.update_revision and not pod.metadata.deletion_timestamp
+    return is_outdated or is_marked_not_ready(pod) or cannot_start(pod)
 
 
 def _create_replaced(

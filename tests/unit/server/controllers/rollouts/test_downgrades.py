@@ -5,7 +5,7 @@ from msgspec.structs import asdict, replace
 
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.reconciler import Directions
-from edgekube.server.controllers.rollouts.recreation import with_inheritance
+from edgekube.server.controllers.rollouts.recreation import stranded_claims, with_inheritance
 from tests.support.rollout_states import (
     CANARY,
     OFFLINE,
@@ -40,7 +40,11 @@ def directions(pods, state):
     observed = observe(pods, **state)
     planned = plan(observed)
     status = with_inheritance(planned.status, observed.workload, steps=planned.steps)
-    return Directions(rollout=replace(observed.rollout, status=status), revisions=planned.revisions)
+    return Directions(
+        rollout=replace(observed.rollout, status=status),
+        revisions=planned.revisions,
+        stranded_claims=stranded_claims(status, observed.workload, lost=planned.lost),
+    )
 
 
 def goes_back(subject, state):
@@ -100,24 +104,37 @@ def test_replacement_goes_back_like_the_node_that_was_lost_in_its_trial(nodes, e
     assert directions(pods, state).rollout.status.data_revisions == expected
 
 
-@cases("lost, expected", {"one node": ("a", {"data": "new"}), "two nodes in turn": ("ab", {})})
-def test_moving_pod_does_not_take_its_revision_to_one_node_after_another(lost, expected):
-    status = stored("a", "Offline", reason="OfflineAfterSwitch")
-    state = {"nodes": dict.fromkeys(lost, OFFLINE), "status": status}
-    assert directions([pod("b", "new", spec=CLAIM)], state).rollout.status.data_revisions == expected
+@cases(
+    "state, may_move",
+    {
+        "budget is exceeded": ({}, False),
+        "rollout is also paused": ({"spec": {"paused": True}}, False),
+        "policy tolerates the loss": (TOLERANT, True),
+        "owner has pinned the node": (PINNED, True),
+        "owner has aborted": ({"spec": {"aborted_revision": "new"}}, True),
+    },
+)
+@pytest.mark.parametrize("left", [[], [pod("b", "new", spec=CLAIM)]], ids=["removed", "left"])
+def test_revision_follows_its_volume_from_a_lost_node_only_within_the_budget(left, state, may_move):
+    status = stored("b", "Updated", revision="new") | {"data_revisions": {"data": "new"}}
+    result = directions(left, {"nodes": {"b": OFFLINE}, "status": status} | state)
+    assert result.may_create(pod("c", spec=CLAIM)) is may_move
+
+
+def test_lost_node_does_not_hold_the_volume_of_another_node():
+    result = directions([pod("a", "new", spec=CLAIM), pod("b", "new")], {"nodes": {"b": OFFLINE}})
+    assert result.may_create(pod("c", spec=CLAIM))
 
 
 @cases(
-    "reason, claim, expected",
+    "cause, volume, phase",
     {
-        "stand-in is lost too": ("Replaceable", "data", None),
-        "pod of another volume was replaced": ("Replaceable", "other", "new"),
-        "no pod has moved": ("Pinned", "other", "new"),
+        "outage": ("RegistryUnreachable", CLAIM, "Progressing"),
+        "mistyped tag": ("ImageNotFound", CLAIM, "RolledBack"),
+        "no data": ("RegistryUnreachable", DEVICE, "RolledBack"),
     },
 )
-def test_pod_that_is_left_on_a_lost_node_counts_as_a_move_of_its_volume(reason, claim, expected):
-    offline = {"type": "edgekube.io/NodeOffline", "status": "True", "reason": reason}
-    spec = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]}
-    pods = [pod("a", "new", spec=spec, conditions=[offline]), pod("b", "new", spec=CLAIM)]
-    status = directions(pods, {"nodes": dict.fromkeys("ab", OFFLINE)}).rollout.status
-    assert status.data_revisions.get("data") == expected
+def test_outage_of_a_registry_does_not_start_the_old_version_on_newer_data(cause, volume, phase):
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
+    subject = pod("a", "new", waiting="ImagePullBackOff", spec=volume, conditions=[condition])
+    assert plan(observe([subject], age=100)).status.phase == phase
