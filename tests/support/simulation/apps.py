@@ -33,6 +33,7 @@ class App:
         stable: The release of the last rollout that the server has reported as complete.
         completed: The release and the stored pod template of each such revision, oldest first.
         accepted: The parts of those releases. Their failures only need to be reported.
+        rolled_back: The release of each revision that the server has rolled back and not tried again.
         promoted: The parts for which the owner has skipped the waves.
         pins: The time of each node's pin, and the release that it names.
         revived_at: When the owner last scaled the app up from zero replicas.
@@ -66,6 +67,7 @@ class App:
         )
         self.released_at = dict.fromkeys(self.stable.parts, 0.0)
         self.completed = {}
+        self.rolled_back = {}
         self.accepted = self.stable.parts
         self.promoted = set()
         self.pins = {}
@@ -237,7 +239,7 @@ class App:
             self._registry.push(name, image)
 
     async def _create_volume(self):
-        mode = "ReadWriteMany" if self.has("evictable") else "ReadWriteOncePod"
+        mode = "ReadWriteMany" if self.has("shared-volume") else "ReadWriteOncePod"
         common = {"accessModes": [mode], "storageClassName": "manual"}
         size = {"storage": "1Gi"}
         folder = self._server.folder / f"{self.name}-data"

@@ -47,7 +47,10 @@ def switches(world, app, part):
         was_down = run.previous is not None and run.previous.culprit is not None
         is_leftover = run.started_at < app.attempt_at or _may_be_leftover(world, app, run, part)
         # A stand-in is deleted when the node of the original pod returns.
-        was_stand_in = run.was_stopped and not (run.culprit or app.bound_pods(run.node))
+        had_outage = any(
+            calm_since(each) > run.started_at for each in world.nodes.values() if each is not node
+        )
+        was_stand_in = had_outage and run.was_stopped and not (run.culprit or app.bound_pods(run.node))
         has_moved = app.has("evictable") and (was_stand_in or node.last_fault(*OUTAGES) > run.started_at)
         tests_override = app.released_at.get(run.version.local, 0) > max(
             app.attempt_at, app.released_at.get(part, 0)
@@ -67,7 +70,9 @@ def _may_be_leftover(world, app, run, part):
 def was_lost_before(app, node, part):
     """Return whether a node is still offline from a rollout before that of `part`. It joins no wave."""
     earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
-    return calm_since(node) > now() and any(not set(run.version) <= app.accepted for run in earlier)
+    return node.reachable_at < app.released_at[part] + RECONNECT_SECONDS and any(
+        not set(run.version) <= app.accepted for run in earlier
+    )
 
 
 def was_canceled(app, run):
@@ -75,7 +80,9 @@ def was_canceled(app, run):
     runs = [each for each in app.runs if each.pod_uid == run.pod_uid]
     successor = next((each for each in app.runs if each.previous is runs[-1]), None)
     ended_at = successor.started_at if successor else runs[-1].ended_at
-    return any(run.started_at < at < ended_at < at + REACTION_SECONDS for at in app.released_at.values())
+    parts = {part for release in app.releases for part in release.version_on(run.node)}
+    times = (app.released_at[part] for part in parts)
+    return any(run.started_at < at < ended_at < at + REACTION_SECONDS for at in times)
 
 
 def soaked_nodes(app, part):
@@ -106,8 +113,12 @@ def has_failed_since(world, app, since):
     if any(each.version.image.behavior.effect is Effect.MISSING for each in app.releases):
         return True
     # No old pod covers the download after a scale-up from zero, so going back ends a real outage.
-    if app.revived_at > 0 and any(
-        node.last_fault("metered", "registry") > max(since, app.revived_at) for node in world.hosts(app)
+    if (
+        app.revived_at > 0
+        and not app.has("volume")
+        and any(
+            node.last_fault("metered", "registry") > max(since, app.revived_at) for node in world.hosts(app)
+        )
     ):
         return True
     # A node cannot distinguish a disconnecting version from two outages that each begin during its trial.

@@ -24,7 +24,7 @@ TRAITS = {
     "host-port": 0.5,
     "evictable": 0.25,  # The pods leave a node that has been offline for a minute.
     "avoids-first-node": 0.15,
-    "volume": 0.15,  # The only replica has a volume, which is ReadWriteOncePod unless the pod is evictable.
+    "volume": 0.15,  # The only replica has a volume, which is ReadWriteOncePod unless it is shared.
 }
 """The probability of each optional property of an app."""
 EFFECTS = (
@@ -61,12 +61,15 @@ def _app(random, name, nodes):
     kind = random.choice(("DaemonSet", "DaemonSet", "Deployment", "Deployment", "StatefulSet"))
     strategy = random.choice(STRATEGIES[kind])
     policy = _policy(random, nodes) if random.random() < 0.85 else None
-    traits = {trait for trait, probability in TRAITS.items() if random.random() < probability}
+    draws = {trait: random.random() for trait in TRAITS}
+    traits = {trait for trait, probability in TRAITS.items() if draws[trait] < probability}
     if kind == "DaemonSet":
         traits -= {"volume", "evictable"}
     if strategy == "surge" and policy is None:
         # As in Kubernetes, the additional pod would wait forever.
         traits -= {"volume", "host-port"}
+    if {"volume", "evictable"} <= traits and draws["volume"] < TRAITS["volume"] / 2:
+        traits.add("shared-volume")
     room = len(nodes) - ("avoids-first-node" in traits)
     return AppSpec(
         name=name,

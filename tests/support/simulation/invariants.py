@@ -97,7 +97,7 @@ def _forbidden_since(app, node):
 
 @invariant(When.CONTAINER_STARTED)
 def exclusive_volume_has_one_user(world, app, run):
-    if app.has("volume") and not app.has("evictable"):
+    if app.has("volume") and not app.has("shared-volume"):
         # A restored server does not know the pods that are newer than its snapshot.
         nodes = [run.node] if world.nodes[run.node].last_fault("restore") > 0 else world.nodes
         for other in app.runs:
@@ -148,7 +148,9 @@ def kubectl_reports_success_after_the_soak(_world, app):
     if status.observed_generation == workload.metadata.generation and len(counts) == 1:
         for part in app.release.parts - app.accepted - app.promoted:
             is_tested = evidence.soaked_nodes(app, part) or evidence.harmed_nodes(app, part)
-            if not is_tested and any(part in run.version for run in app.working()):
+            # A cluster cannot notice a push to a registry, so the first pod defines the stable revision.
+            is_first_build = not app.has("pushed") and app.revised_at < app.released_at[part] < app.revived_at
+            if not (is_tested or is_first_build) and any(part in run.version for run in app.working()):
                 yield f"`kubectl rollout status` would report success, but no node has soaked {part}."
 
 
@@ -180,7 +182,7 @@ def complete_needs_a_success_in_each_wave(world, app, part):
 def complete_respects_the_failure_budget(world, app, part):
     failed = []
     # With OrderedReady, an offline pod delays the scale-down. The remaining pods are no longer updated.
-    for node in world.hosts(app) if app.replicas else ():
+    for node in world.hosts(app) if app.replicas or app.spec.strategy != "ordered" else ():
         run = evidence.ongoing_failure(app, node.name)
         pods = app.bound_pods(node.name)
         # A pod that had to wait for a node may have been created after the completion.
@@ -235,10 +237,7 @@ def wave_waits_for_the_soak(world, app, run):
         # A node that was lost just after its release switches when it returns.
         returned = {name for name in reached if calm_since(world.nodes[name]) > now()}
         tolerated = min(app.policy.max_failures, len(evidence.harmed_nodes(app, part) | lost | returned))
-        finished_waves = len(soaked) + tolerated if soaked else 0
-        # A revision follows its data away from one lost node, because an older one could damage that data.
-        followed = app.has("volume") and bool(lost)
-        if len(reached) > sum(sizes[: finished_waves + 1]) + tolerated + followed:
+        if len(reached) > sum(sizes[: len(soaked) + 1]) + tolerated:
             yield f"{part} has reached {reached} in waves of {sizes}, but only {sorted(soaked)} soaked it."
 
 
@@ -322,20 +321,19 @@ def failure_is_undone(world, app):
         limit = UNDO_SECONDS
         if behavior.effect is not Effect.CRASH:
             limit += max(app.policy.ready_timeout, 4 * behavior.after)
-        if max(node.booted_at, node.last_fault("server")) > app.released_at.get(run.culprit, 0):
+        if max(node.booted_at, node.last_fault("restore")) > app.released_at.get(run.culprit, 0):
             # After a boot, a pod may crash for a while because the services that it needs are still starting.
-            # A server that has restarted must assume that the node has booted too.
+            # A server that was restored must assume that the node has booted too.
             limit += BOOT_SECONDS
         failed_at = run.failed_at
         if node.last_fault("full-disk") > run.started_at:
             # As in Kubernetes, an evicted pod is replaced only after a growing delay.
             pods = app.bound_pods(node.name)
+            bound_at = now() - world.duration(("bound", *sorted(pods)), pods)
             failed_at = next(
-                (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), now()
+                (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), bound_at
             )
-        # With OrderedReady, a pod is not created again while one with a lower ordinal is offline.
-        needed = world.hosts(app) if app.spec.strategy == "ordered" else [node]
-        if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
+        if now() - max(failed_at, calm_since(node), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 
@@ -413,13 +411,16 @@ def moved_tag_waits_for_a_rollout(world, app, run):
 
 
 @invariant(When.CONTAINER_STARTED, needs_policy=True)
-def restart_keeps_the_version(_world, app, run):
+def restart_keeps_the_version(world, app, run):
     earlier = [each for each in app.runs if each.pod_uid == run.pod_uid and each.started_at < run.started_at]
     if not earlier or any(each.version == run.version for each in earlier):
         return
     # A StatefulSet's pod is updated in place. The invariants of the waves check when that happens.
     is_update = earlier[-1].was_stopped or earlier[-1].culprit
-    is_released = any(each.version_on(run.node) == run.version for each in app.releases)
+    released_at = max(app.released_at.get(part, 0) for part in run.version)
+    is_released = world.nodes[run.node].reachable_at >= released_at and any(
+        each.version_on(run.node) == run.version for each in app.releases
+    )
     if not (app.spec.kind == "StatefulSet" and (is_update or is_released)):
         yield f"A pod on {run.node} ran {earlier[-1].version}, and has restarted with {run.version}."
 
@@ -497,10 +498,8 @@ def override_restarts_no_other_node(world, app, run):
     if not (old and old.was_stopped and app.attempt_at + REACTION_SECONDS < old.started_at < app.upgraded_at):
         return
     is_unchanged = old.version == app.release.version_on(run.node) and old.ended_at > app.upgraded_at
-    # Every new revision cancels the unfinished trials, and an outage prolongs them.
-    trial_end = max(old.started_at, calm_since(world.nodes[run.node])) + app.policy.min_ready
     may_roll_back = app.is_aborted or evidence.has_failed_since(world, app, app.complete_at)
-    if is_unchanged and trial_end < app.upgraded_at + 1 and not may_roll_back:
+    if is_unchanged and not may_roll_back:
         yield f"{run.node} has stopped {old.version} because of an override for another node."
 
 

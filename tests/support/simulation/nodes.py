@@ -55,6 +55,7 @@ class Node(Board):
         self.is_removed = False
         self._fault_ended_at = {}
         self._broken_parts = set()
+        self._blocked_at = math.inf
         self._apps = apps
         self._registry = registry
         self._record = record
@@ -77,6 +78,11 @@ class Node(Board):
     @property
     def is_reachable(self):
         return self.has_network and not self.faults["server-link"] and self.cluster.is_up
+
+    @property
+    def reachable_at(self):
+        """The last time at which the node may have been connected to the server."""
+        return min(now(), self._blocked_at)
 
     @property
     def has_had_fault(self):
@@ -108,8 +114,10 @@ class Node(Board):
     def apply_faults(self):
         if self.has_network and not self.faults["server-link"]:
             self.cluster.broker.unblock(self.name)
+            self._blocked_at = math.inf
         else:
             self.cluster.broker.block(self.name)
+            self._blocked_at = self.reachable_at
         free = 0.1 if self.faults["low-disk"] else 0.6
         free = 0.01 if self.faults["full-disk"] else free
         self.hardware.set_stats(disk_available=int(STATS.disk_capacity * free))

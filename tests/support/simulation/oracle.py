@@ -75,6 +75,10 @@ class Oracle(logging.Handler):
         is_current = now() - app.upgraded_at >= 5
         if is_current and status.revision not in {"", app.completed_revision}:
             self._revisions[app.name, status.revision] = (_running_release(app), app.workload.spec.template)
+        if status.phase != "RolledBack":
+            app.rolled_back = {key: each for key, each in app.rolled_back.items() if each != app.release}
+        elif is_current:
+            app.rolled_back[status.revision] = app.release
         stable = self._revisions.get((app.name, status.stable_revision))
         if stable is None or status.stable_revision == app.completed_revision:
             return

@@ -132,7 +132,11 @@ def _has_settled(world, app):
         # A pod with data keeps a superseded revision that works, unless the owner aborts the rollout.
         is_stable |= (
             app.has("volume")
-            and all(run.version != app.release.version_on(run.node) for run in runs)
+            and all(
+                run.version != each.version_on(run.node)
+                for run in runs
+                for each in (app.release, *app.rolled_back.values())
+            )
             and not app.is_aborted
         )
         return is_stable and (is_reported or app.is_aborted)
@@ -145,7 +149,8 @@ def _has_settled(world, app):
 
 def _needs_owner(world, app):
     is_renamed = len({(each.config_name, each.secret_name) for each in app.releases}) > 1
-    if is_renamed and any(each.reason == "UpdateBlockedByPod" for each in world.server.problems()):
+    reasons = {each.reason for each in world.server.problems() if each.subject.name == app.name}
+    if is_renamed and app.policy is None and "UpdateBlockedByPod" in reasons:
         # As in Kubernetes, a StatefulSet without a policy waits for a pod whose settings were deleted.
         return True
     return evidence.has_bad_release(world) or evidence.has_evicted(world) or _lacks_nodes(world, app)
