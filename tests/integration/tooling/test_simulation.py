@@ -44,6 +44,12 @@ def test_further_seeds_keep_the_promises_and_a_replay_repeats_the_last_one_exact
     assert f"Fingerprint: {searched}" in simulate("replay", 2 * SEEDS_PER_TEST - 1).stdout
 
 
+def test_seed_in_which_a_version_disconnects_its_canary_keeps_the_promises():
+    result = simulate("replay", 330)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "may have harmed node" in result.stdout
+
+
 @pytest.mark.extended
 def test_search_reports_a_rollout_that_skips_its_waves():
     result = simulate("search", 1, 2, "--shrink", program=("-c", WITHOUT_WAVES))

@@ -453,7 +453,11 @@ def _decisions(
             continue
         works = observed.is_ready(pod) or (observed.is_starting(pod) and not goals[replica.node].is_recovery)
         if decision.action in REPLACEMENTS and works:
-            if decision.action is Action.RECREATE and index < lowest_offline:
+            if (
+                decision.action is Action.RECREATE
+                and index < lowest_offline
+                and not goals[replica.node].is_recovery
+            ):
                 decision = _ORDERED
             elif busy >= workload.max_unavailable:
                 decision = _NO_CAPACITY

@@ -95,6 +95,7 @@ class Directions:
     """The staged rollout, if there is one. The controller must then not update pods itself."""
     images: RevisionImages | None = None
     revisions: Mapping[str, str] = field(default_factory=dict)
+    offline_nodes: frozenset[str] = frozenset()
     stranded_claims: frozenset[str] = frozenset()
     requeue_after: float | None = None
 
@@ -255,7 +256,8 @@ class RolloutReconciler:
         )
         if policy_name(workload.owner):
             self._report(key_of(workload.owner), ())
-            return await self._stage(workload, nodes, memory=memory)
+            directions = await self._stage(workload, nodes, memory=memory)
+            return dataclasses.replace(directions, offline_nodes=frozenset(offline))
         return await self._download_first(workload, nodes, memory=memory)
 
     def _report(self, key: Key, obstacles: Sequence[str]) -> None:

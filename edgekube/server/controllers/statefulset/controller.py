@@ -120,6 +120,7 @@ class StatefulSetReconciler:
             now=self._clock(),
             parse=self._times.parse,
             held=directions.held,
+            offline_nodes=directions.offline_nodes,
             outcome=outcome_of(directions.rollout, owner),
             is_staged=directions.rollout is not None,
             replaced=directions.rollout.status.replacements if directions.rollout else (),

@@ -15,7 +15,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
 
-from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
@@ -58,6 +57,7 @@ class ObservedStatefulSet:
     """Whether a staged rollout replaces the pods instead of the rolling update."""
     replaced: Collection[str] = ()
     """The names of the pods that a staged rollout is replacing."""
+    offline_nodes: Collection[str] = ()
 
 
 @dataclass(slots=True)
@@ -164,7 +164,7 @@ def _create_next(
 def _may_stay_unhealthy(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
     """Return whether a pod is offline, cannot start, or may be repaired only in a later wave."""
     is_outdated = revision_of(pod) != observed.update_revision and not pod.metadata.deletion_timestamp
-    return is_outdated or is_marked_not_ready(pod) or cannot_start(pod)
+    return is_outdated or pod.spec.node_name in observed.offline_nodes or cannot_start(pod)
 
 
 def _create_replaced(

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.api.edge.staged_rollouts import abort_patch
+from edgekube.api.edge.staged_rollouts import abort_patch, pin_patch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.resource import Key, key_of
@@ -180,3 +180,18 @@ async def test_release_at_zero_replicas_reaches_only_the_canary(cluster, kind):
     await fleet.reach("RolledBack", 100)
     assert len(fleet.pulled(CRASHING)) == 1
     await fleet.settle({OLD: 2}, 60)
+
+
+@pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
+async def test_volume_of_a_lost_canary_gets_a_new_pod_only_after_the_owner_decides(cluster, kind):
+    fleet = await start_app(await fleet_with_volume(cluster, kind, boards=2), **VOLUME)
+    (first,) = cluster.ready("app")
+    await fleet.change(NEW)
+    await until(lambda: fleet.node(first).reason == "Soaking" and len(cluster.pods("app")) == 1)
+    await fleet.disconnect([first])
+    await cluster.client.delete(core.PODS, key_of(cluster.pods("app")[0]), grace=0)
+    await asyncio.sleep(10)
+    assert (cluster.pods("app"), fleet.status.reason) == ([], "NodeLost")
+    await fleet.control(pin_patch(first, fleet.status.stable_revision))
+    await until(lambda: cluster.ready("app"), 30)
+    assert [pod.spec.containers[0].image for pod in cluster.pods("app")] == [GOOD]

@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.api.edge.staged_rollouts import abort_patch, resume_patch
 from tests.support.rollouts import GOOD, OLD, start_fleet, until
+from tests.support.simulated_cluster import end
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -77,3 +78,27 @@ async def test_pod_that_its_own_node_has_stopped_is_no_failure(cluster, seconds)
     await asyncio.sleep(seconds)
     worker.resume("volume")
     await fleet.reach("Complete", 60)
+
+
+async def test_restart_of_the_server_does_not_excuse_a_crash(cluster):
+    fleet = await start_fleet(cluster, "DaemonSet", boards=1, policy={"soakSeconds": 100})
+    await fleet.update(image=GOOD)
+    await until(lambda: fleet.node("pi000").reason == "Soaking")
+    await end(cluster.tasks)
+    cluster.start()
+    await asyncio.sleep(10)
+    crash(fleet.boards["pi000"])
+    await fleet.settle({OLD: 1}, 60)
+
+
+async def test_rollback_of_an_ordered_stateful_set_does_not_wait_for_an_offline_pod(cluster):
+    policy = {"waves": [], "soakSeconds": 100}
+    fleet = await start_fleet(
+        cluster, "StatefulSet", boards=2, policy=policy, podManagementPolicy="OrderedReady"
+    )
+    await fleet.update(image=GOOD, env=[{"name": "A", "value": "1"}])
+    await until(lambda: all(node.reason == "Soaking" for node in fleet.status.nodes))
+    nodes = {pod.metadata.name: pod.spec.node_name for pod in cluster.pods("app")}
+    await fleet.disconnect([nodes["app-0"]])
+    crash(fleet.boards[nodes["app-1"]])
+    await until(lambda: fleet.images()[nodes["app-1"]] == OLD, 60)
