@@ -81,8 +81,17 @@ def was_canceled(app, run):
     successor = next((each for each in app.runs if each.previous is runs[-1]), None)
     ended_at = successor.started_at if successor else runs[-1].ended_at
     parts = {part for release in app.releases for part in release.version_on(run.node)}
-    times = (app.released_at[part] for part in parts)
-    return any(run.started_at < at < ended_at < at + REACTION_SECONDS for at in times)
+    times = (app.released_at[part] for part in parts - set(run.version))
+    # The server waits for a few seconds before it acts on a change.
+    return any(run.started_at - 5 < at < ended_at < at + REACTION_SECONDS for at in times)
+
+
+def has_surplus_pod(world, app, node):
+    """Return whether a node has a pod of an OrderedReady StatefulSet that awaits its scale-down."""
+    return app.spec.strategy == "ordered" and any(
+        pod.spec.node_name == node.name and int(pod.metadata.name.rpartition("-")[2]) >= app.replicas
+        for pod in world.server.pods(app.name)
+    )
 
 
 def soaked_nodes(app, part):

@@ -148,9 +148,7 @@ def kubectl_reports_success_after_the_soak(_world, app):
     if status.observed_generation == workload.metadata.generation and len(counts) == 1:
         for part in app.release.parts - app.accepted - app.promoted:
             is_tested = evidence.soaked_nodes(app, part) or evidence.harmed_nodes(app, part)
-            # A cluster cannot notice a push to a registry, so the first pod defines the stable revision.
-            is_first_build = not app.has("pushed") and app.revised_at < app.released_at[part] < app.revived_at
-            if not (is_tested or is_first_build) and any(part in run.version for run in app.working()):
+            if not is_tested and any(part in run.version for run in app.working()):
                 yield f"`kubectl rollout status` would report success, but no node has soaked {part}."
 
 
@@ -230,7 +228,8 @@ def wave_waits_for_the_soak(world, app, run):
         if part == run.version.local and part != app.release.version.local:
             # An override does not concern the nodes of the earlier waves.
             continue
-        reached = [each.node for each in evidence.switches(world, app, part)]
+        switches = evidence.switches(world, app, part)
+        reached = [each.node for each in switches if not evidence.was_canceled(app, each)]
         soaked = evidence.soaked_nodes(app, part)
         # Another node may take the place of a failed or lost one, as far as the policy tolerates those.
         lost = {name for name in reached if name != run.node and not world.nodes[name].is_reachable}
@@ -333,7 +332,9 @@ def failure_is_undone(world, app):
             failed_at = next(
                 (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), bound_at
             )
-        if now() - max(failed_at, calm_since(node), app.attempt_at, app.upgraded_at) > limit:
+        # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
+        needed = world.hosts(app) if evidence.has_surplus_pod(world, app, node) else [node]
+        if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 

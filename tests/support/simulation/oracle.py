@@ -48,6 +48,7 @@ class Oracle(logging.Handler):
             if server.is_up and app.rollout:
                 self._follow_rollout(app)
             for run in app.runs[self._checked_runs[app.name] :]:
+                _accept_first_build(app, run)
                 self._call(When.CONTAINER_STARTED, app, run)
             self._checked_runs[app.name] = len(app.runs)
             self._call(When.PERIODICALLY, app)
@@ -100,6 +101,17 @@ class Oracle(logging.Handler):
         if self._claims.get(subject) != text:
             self._claims[subject] = text
             self._world.record(f"{subject}: {text}")
+
+
+def _accept_first_build(app, run):
+    """A revision that became stable without pods gets the build that its tag names at the first pull."""
+    stable = app.stable
+    version = stable.version._replace(image=run.version.image)
+    is_stable = (run.image_name, run.version) == (stable.image_name, version)
+    has_run = any(each.version == stable.version for each in app.runs)
+    if is_stable and not (has_run or app.has("pushed")):
+        app.stable = replace(stable, version=version)
+        app.accepted.add(version.image)
 
 
 def _running_release(app):
