@@ -46,18 +46,26 @@ def switches(world, app, part):
         node = world.nodes[run.node]
         was_down = run.previous is not None and run.previous.culprit is not None
         is_leftover = run.started_at < app.attempt_at or _may_be_leftover(world, app, run, part)
-        # A stand-in is deleted when the node of the original pod returns.
-        had_outage = any(
-            calm_since(each) > run.started_at for each in world.nodes.values() if each is not node
+        has_moved = app.has("evictable") and (
+            _was_stand_in(world, app, run) or node.last_fault(*OUTAGES) > run.started_at
         )
-        was_stand_in = had_outage and run.was_stopped and not (run.culprit or app.bound_pods(run.node))
-        has_moved = app.has("evictable") and (was_stand_in or node.last_fault(*OUTAGES) > run.started_at)
         tests_override = app.released_at.get(run.version.local, 0) > max(
             app.attempt_at, app.released_at.get(part, 0)
         )
         if not (was_down or is_leftover or has_moved or tests_override):
             found.append(run)
     return found
+
+
+def _was_stand_in(world, app, run):
+    """Return whether a pod was deleted before its verdict, because the node of the original pod returned."""
+    others = (node for node in world.nodes.values() if node.name != run.node)
+    had_outage = any(calm_since(node) > run.started_at for node in others)
+    is_undecided = run.culprit is None or (
+        run.culprit.behavior.effect is Effect.UNREADY
+        and run.ended_at - run.failed_at < app.policy.ready_timeout
+    )
+    return had_outage and is_undecided and run.was_stopped and not app.bound_pods(run.node)
 
 
 def _may_be_leftover(world, app, run, part):
