@@ -51,7 +51,7 @@ def pods_of(make, owner, text):
     return pods
 
 
-def decide(make, owner, text, *, current="new", replaced=()):
+def decide(make, owner, text, *, current="new", **fields):
     """Plan a StatefulSet with the described pods, and return the actions as text.
 
     `+N` creates pod N, `+N*` creates it at the old revision, and `-N` deletes it.
@@ -62,7 +62,7 @@ def decide(make, owner, text, *, current="new", replaced=()):
         current_revision=current,
         update_revision="new",
         now=NOW,
-        replaced=replaced,
+        **fields,
     )
     result = plan(observed)
     created = [f"+{ordinal}{'*' if name == 'old' else ''}" for ordinal, name in result.create]

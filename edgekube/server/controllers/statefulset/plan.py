@@ -243,7 +243,9 @@ def _scale_down(
                 return False
             continue
         may_recover = not is_available(observed, pod) and not _is_terminated(pod)
-        if is_ordered and may_recover and pod is not first_unhealthy:
+        # A staged rollout neither repairs a surplus pod nor rolls it back, so waiting could last forever.
+        is_abandoned = observed.is_staged and pod.spec.node_name not in observed.offline_nodes
+        if is_ordered and may_recover and not is_abandoned and pod is not first_unhealthy:
             return False
         planned.delete.append(pod)
         if is_ordered:

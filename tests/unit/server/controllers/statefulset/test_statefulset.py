@@ -65,6 +65,16 @@ def test_pod_that_a_rollout_has_deleted_does_not_wait_for_a_broken_old_pod(make,
     assert decide(make, stateful(make), pods, replaced={"db-2", "db-3"}) == expected
 
 
+@pytest.mark.parametrize(
+    ("pods", "is_offline", "expected"),
+    [("0:r 1:u 2:u", False, "-2"), ("0:r 1:u 2:u", True, ""), ("0:u 1:u 2:u", False, "")],
+)
+def test_staged_scale_down_does_not_wait_for_broken_surplus_pods(make, pods, is_offline, expected):
+    owner = stateful(make, replicas=1)
+    offline = {pod.spec.node_name for pod in pods_of(make, owner, pods) if is_offline}
+    assert decide(make, owner, pods, is_staged=True, offline_nodes=offline) == expected
+
+
 def test_stateful_set_waits_for_min_ready_seconds_before_creating_the_next_pod(make):
     owner = stateful(make, min_ready_seconds=30)
     pod = make.pod("db-0", owner=owner, ready=NOW - 10, labels={"app": "web", REVISION_LABEL: "new"})
