@@ -127,11 +127,15 @@ def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
 
 def _must_await_image(pod: core_v1.Pod) -> bool:
     """Return whether a pull may still succeed, and giving up would start an older version on newer data."""
-    is_delayed = any(
+    return is_pull_delayed(pod) and (writes_to_claim(pod.spec) or writes_to_host(pod.spec))
+
+
+def is_pull_delayed(pod: core_v1.Pod) -> bool:
+    """Return whether a pod lacks an image for a reason that is no fault of its revision."""
+    return any(
         each.reason in _DELAYED_PULLS and each.type.startswith(CONTAINER_CAUSE_PREFIX)
         for each in pod.status.conditions
     )
-    return is_delayed and (writes_to_claim(pod.spec) or writes_to_host(pod.spec))
 
 
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:

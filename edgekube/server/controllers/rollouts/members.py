@@ -19,6 +19,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
+from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.observed import (
     MAX_INTERRUPTIONS,
     ObservedRollout,
@@ -58,6 +59,7 @@ class Obstacle(NamedTuple):
 
 UNHEALTHY = "Unhealthy"
 LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
+NOT_DOWNLOADED = Obstacle("NotDownloaded", "The pod is created again with its previous version.")
 _DISK_FULL = Obstacle("DiskFullAfterSwitch", "The node's disk became full after it began to switch.")
 """The revision may have filled the disk in a way that the node cannot measure."""
 
@@ -92,11 +94,8 @@ class Member:
     """Whether the node runs the new revision, is switching to it, or has failed to."""
     ready_seconds: float | None
     """The time for which all pods of the node have been ready with the new revision, or else None."""
-
-    @property
-    def has_lost_old_pod(self) -> bool:
-        """Whether the pod was deleted or evicted before its switch, so the node may lack the new images."""
-        return not self.replicas and self.before.state in {"Downloading", "Waiting"}
+    lacks_images: bool
+    """Whether the node needs a new pod before it has downloaded the new images."""
 
     def is_ready_for(self, seconds: float) -> bool:
         """Return whether the new revision works on the node, and has done so for at least `seconds`."""
@@ -159,11 +158,19 @@ def _member(
     trials = [each.trial for each in replicas if each.trial and each.trial.id == rollout_id]
     updated = [each.pod for each in replicas if each.revision == status.revision and not each.is_on_trial]
 
+    # A pod that has moved to this node was not preceded by a download.
+    is_pull_overdue = is_in_progress(status) and any(
+        is_pull_delayed(pod) and observed.is_overdue(pod) for pod in updated
+    )
+    has_lost_old_pod = not replicas and before.state in {"Downloading", "Waiting"}
+    is_replacing = is_recreating and before.reason == NOT_DOWNLOADED.reason
+
     # A failure stays until the next attempt.
     failures = [Obstacle(before.reason, before.message) if before.state == "Failed" else None]
     failures += [_reported_failure(replica, rollout_id) for replica in replicas]
     if is_testing:
         judged = [pod for pod in updated if not lacks_node(workload, pod, even_with=fallback)]
+        judged = [pod for pod in judged if not (is_pull_overdue and is_pull_delayed(pod))]
         failures += [termination, *(_pod_failure(observed, pod, before=before) for pod in judged)]
     failure = None if pin else next(filter(None, failures), None)
 
@@ -216,6 +223,7 @@ def _member(
         outage=doubt
         if doubt in {LOST, _DISK_FULL}
         else _outage(workload, observed.nodes[name], replicas=replicas, may_wait=may_wait),
+        lacks_images=has_lost_old_pod or is_pull_overdue or is_replacing,
         has_started=has_switched or failure is not None,
         ready_seconds=(
             min(map(observed.soaked_seconds, updated), default=None)

@@ -123,7 +123,9 @@ def plan(observed: ObservedRollout) -> Plan:
     usable = {name for name, member in members.items() if member.outage is None}
     busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
     guests = {
-        each.pod.metadata.uid for each in replicas if each.node in early and each.revision == status.revision
+        each.pod.metadata.uid
+        for each in replicas
+        if each.node in early and each.revision == status.revision and not members[each.node].lacks_images
     }
     protected = {
         uid
@@ -396,7 +398,7 @@ def _goal(
     elif member.pin:
         known = (replica.revision for replica in member.replicas if replica.revision in revisions)
         revision = next(known, status.stable_revision)
-    elif status.phase == "RolledBack" or member.failure or member.has_lost_old_pod:
+    elif status.phase == "RolledBack" or member.failure or member.lacks_images:
         revision = fallback
     elif member.is_carried_over:
         revision = status.revision

@@ -12,7 +12,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeState,
     StagedRolloutStatus,
 )
-from edgekube.server.controllers.rollouts.members import Member
+from edgekube.server.controllers.rollouts.members import NOT_DOWNLOADED, Member
 from edgekube.server.controllers.rollouts.observed import PROOF_SECONDS, ObservedRollout, is_in_progress
 from edgekube.server.controllers.rollouts.steps import (
     Decision,
@@ -53,8 +53,8 @@ def node_progress(
         decision = _pinned(member, decision, is_known=member.pin in status.revisions)
     elif member.outage:
         decision = Decision("Offline", *member.outage)
-    elif member.has_lost_old_pod:
-        decision = Decision("Waiting", "PodNotRunning", "The pod is created again with its previous version.")
+    elif member.lacks_images:
+        decision = Decision("Waiting", *NOT_DOWNLOADED)
     elif decision and (goal.revision != status.revision or decision.state == "Failed"):
         decision = decision._replace(state="Reverting")
     elif decision is None:

@@ -49,6 +49,7 @@ from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.download_pods import DownloadPods
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
+from edgekube.server.controllers.rollouts.members import NOT_DOWNLOADED
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, is_newer
 from edgekube.server.controllers.rollouts.pings import NodePings
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
@@ -576,4 +577,11 @@ def _decisions(status: StagedRolloutStatus) -> object:
     recreating = {node.name for node in status.nodes if node.state == "Switching"} & set(
         status.replacements.values()
     )
-    return replace(status, message="", waves=(), nodes=()), finished, recreating, _failed_nodes(status)
+    going_back = {node.name for node in status.nodes if node.reason == NOT_DOWNLOADED.reason}
+    return (
+        replace(status, message="", waves=(), nodes=()),
+        finished,
+        recreating,
+        going_back,
+        _failed_nodes(status),
+    )

@@ -127,14 +127,28 @@ def test_lost_node_does_not_hold_the_volume_of_another_node():
 
 
 @cases(
-    "cause, volume, phase",
+    "cause, volume, phase, steps",
     {
-        "outage": ("RegistryUnreachable", CLAIM, "Progressing"),
-        "mistyped tag": ("ImageNotFound", CLAIM, "RolledBack"),
-        "no data": ("RegistryUnreachable", DEVICE, "RolledBack"),
+        "outage": ("RegistryUnreachable", CLAIM, "Progressing", {}),
+        "mistyped tag": ("ImageNotFound", CLAIM, "RolledBack", {"a": "RECREATE"}),
+        "no data": ("RegistryUnreachable", DEVICE, "Progressing", {"a": "RECREATE"}),
     },
 )
-def test_outage_of_a_registry_does_not_start_the_old_version_on_newer_data(cause, volume, phase):
+def test_outage_of_a_registry_does_not_start_the_old_version_on_newer_data(cause, volume, phase, steps):
     condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
     subject = pod("a", "new", waiting="ImagePullBackOff", spec=volume, conditions=[condition])
-    assert plan(observe([subject], age=100)).status.phase == phase
+    result = plan(observe([subject], age=100))
+    assert (result.status.phase, actions(result)) == (phase, steps)
+
+
+@pytest.mark.parametrize("others", [[], [pod("b2")]], ids=["alone", "guest"])
+@pytest.mark.parametrize("waves", [(), CANARY], ids=["open wave", "later wave"])
+def test_moved_pod_that_cannot_pull_its_image_returns_to_the_previous_version(others, waves):
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": "RegistryUnreachable"}
+    moved = pod("b", "new", waiting="ImagePullBackOff", conditions=[condition])
+    pods = [pod("a"), *others]
+    state = {"policy": {"waves": waves}, "age": 100}
+    first = plan(observe([*pods, moved], status=stored("b", "Pending", wave="rest"), **state))
+    assert actions(first)["b"] == "RECREATE"
+    second = plan(observe(pods, status=asdict(first.status), missing=1, **state))
+    assert (second.status.phase, second.revisions["b"]) == ("Progressing", "old")
