@@ -10,7 +10,6 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.pod_readiness import is_marked_not_ready, is_suspended
 from edgekube.api.edge.pod_rollouts import COMMITTED
 from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
@@ -21,6 +20,7 @@ from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active, ready_since
 from edgekube.server.controllers.rollouts.workload import (
     Workload,
+    container_causes,
     intended_node,
     trial_states,
     waiting_reasons,
@@ -132,10 +132,7 @@ def _must_await_image(pod: core_v1.Pod) -> bool:
 
 def is_pull_delayed(pod: core_v1.Pod) -> bool:
     """Return whether a pod lacks an image for a reason that is no fault of its revision."""
-    return any(
-        each.reason in _DELAYED_PULLS and each.type.startswith(CONTAINER_CAUSE_PREFIX)
-        for each in pod.status.conditions
-    )
+    return not _DELAYED_PULLS.isdisjoint(container_causes(pod))
 
 
 def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> PodHealth:

@@ -35,6 +35,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Trial,
     Workload,
+    container_causes,
     lacks_node,
     waiting_reasons,
     without_successors,
@@ -351,7 +352,7 @@ def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodePro
     if observed.is_overdue(pod) or (
         observed.is_down(pod) and not (before.proven or observed.shares_outage(pod))
     ):
-        cause = "".join(f" ({reason})" for reason in sorted(waiting_reasons(pod)))
+        cause = "".join(f" ({reason})" for reason in sorted(waiting_reasons(pod) | container_causes(pod)))
         return Obstacle("NotReady", f"Pod {name} was not ready for {observed.age(pod):.0f} seconds{cause}.")
     if observed.health[pod.metadata.uid].interruptions >= MAX_INTERRUPTIONS:
         return Obstacle("Unstable", f"Pod {name} restarted or lost its readiness {MAX_INTERRUPTIONS} times.")

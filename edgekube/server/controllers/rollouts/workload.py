@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.image_pins import ImagePin
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, PREVIOUS_NODE_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
@@ -253,6 +254,11 @@ def _reported_trial(trial_id: str, condition: core_v1.PodCondition | None) -> Tr
         return Trial(trial_id, pod_rollouts.COMMITTED, condition.message)
     is_known = condition.reason in {pod_rollouts.TRIAL, pod_rollouts.POSTPONED, pod_rollouts.ROLLED_BACK}
     return Trial(trial_id, condition.reason if is_known else pod_rollouts.WAITING, condition.message)
+
+
+def container_causes(pod: core_v1.Pod) -> set[str]:
+    """Return the reasons of the problem catalog for which containers of a pod wait or have exited."""
+    return {each.reason for each in pod.status.conditions if each.type.startswith(CONTAINER_CAUSE_PREFIX)}
 
 
 def waiting_reasons(pod: core_v1.Pod) -> set[str]:

@@ -678,3 +678,9 @@ def test_deadline_is_not_lost_to_rounding():
 def test_pod_without_a_node_fails_its_revision_only_if_that_changes_the_placement(new_spec, phase):
     waiting = pod("a", "new", ready=False, spec={"nodeName": ""}, status={"phase": "Pending"})
     assert planned([preferring_node(waiting, "a")], age=100, new_spec=new_spec).status.phase == phase
+
+
+def test_rollback_names_the_cause_of_a_failed_pull():
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": "ImageTagMoved"}
+    result = planned([pod("a", "new", waiting="ImagePullBackOff", conditions=[condition])], age=100)
+    assert "(ImageTagMoved)" in result.status.message
