@@ -515,11 +515,12 @@ def rollback_has_a_cause(world, app):
         # The server waits for a few seconds before it counts a crash.
         since = 0 if is_restored else min(app.complete_at - REACTION_SECONDS, app.upgraded_at)
         # Other nodes cannot get the build that the canary has tested once its tag has moved in a registry.
-        has_moved = "the tag has moved" in app.rollout.status.message and any(
+        message = app.rollout.status.message
+        has_moved = ("the tag has moved" in message or "(ImageTagMoved)" in message) and any(
             len(set(world.registry.builds_of(each.image_name))) > 1 for each in app.releases
         )
         if app.aborted_at < since and not (has_moved or evidence.has_failed_since(world, app, since)):
-            yield app.rollout.status.message
+            yield message
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
