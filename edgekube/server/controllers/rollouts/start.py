@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
 from edgekube.server.controllers.rollouts import summary
+from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
@@ -86,18 +87,18 @@ def _is_recreating(workload: Workload) -> bool:
 def _needs_new_revision(
     workload: Workload, replicas: Sequence[Replica], *, status: StagedRolloutStatus
 ) -> bool:
-    """Return whether no pod can start, even after a drain has ended or with the stable revision."""
+    """Return whether no pod can start, even after a drain or an outage, or with the stable revision."""
 
-    def waits_for_node(replica: Replica) -> bool:
-        return bool(status.tested_revision) and lacks_node(workload, replica.pod, even_with=workload.revision)
+    def only_waits(replica: Replica) -> bool:
+        return bool(status.tested_revision) and (
+            is_pull_delayed(replica.pod) or lacks_node(workload, replica.pod, even_with=workload.revision)
+        )
 
     def can_go_back(replica: Replica) -> bool:
         is_tested = status.tested_revision == status.stable_revision != ""
         return is_tested and bool(replica.pod.spec.node_name) and replica.revision != status.stable_revision
 
-    return all(
-        cannot_start(each.pod) and not (waits_for_node(each) or can_go_back(each)) for each in replicas
-    )
+    return all(cannot_start(each.pod) and not (only_waits(each) or can_go_back(each)) for each in replicas)
 
 
 def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:

@@ -168,3 +168,17 @@ def test_trial_of_another_attempt_is_not_continued(update_id, action):
 @pytest.mark.parametrize(("revision", "phase"), [("old", "Complete"), ("older", "Progressing")])
 def test_fix_for_a_mistyped_tag_keeps_its_waves_if_the_stable_revision_can_start(revision, phase):
     assert planned([pod("a", revision, waiting="ErrImagePull")], {}).status.phase == phase
+
+
+@pytest.mark.parametrize(
+    ("cause", "tested", "phase"),
+    [
+        ("RegistryUnreachable", "old", "Progressing"),
+        ("RegistryUnreachable", "", "Complete"),
+        ("ImageNotFound", "old", "Complete"),
+    ],
+)
+def test_release_keeps_its_waves_while_the_pods_wait_for_their_registry(cause, tested, phase):
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
+    pods = [pod(name, waiting="ErrImagePull", conditions=[condition]) for name in "ab"]
+    assert planned(pods, {"tested_revision": tested}).status.phase == phase
