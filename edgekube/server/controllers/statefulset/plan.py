@@ -91,13 +91,11 @@ def plan(observed: ObservedStatefulSet) -> Plan:
     replicas = range(first, first + desired_replicas(observed.owner))
     is_ordered = observed.owner.spec.pod_management_policy != PARALLEL
     create = _create_next if is_ordered else _create_all
-    if create(observed, planned, replicas, by_ordinal) and _scale_down(
-        observed,
-        planned,
-        [pod for ordinal, pod in by_ordinal.items() if ordinal not in replicas],
-        by_ordinal,
-        is_ordered=is_ordered,
-    ):
+    surplus = [pod for ordinal, pod in by_ordinal.items() if ordinal not in replicas]
+    if not create(observed, planned, replicas, by_ordinal):
+        if surplus and _is_failed_update(observed, surplus[-1]):
+            planned.delete.append(surplus[-1])
+    elif _scale_down(observed, planned, surplus, by_ordinal, is_ordered=is_ordered):
         _rolling_update(
             observed, planned, [pod for ordinal, pod in by_ordinal.items() if ordinal in replicas]
         )
@@ -209,6 +207,17 @@ def _revision_for(observed: ObservedStatefulSet, index: int) -> str:
         observed.current_revision
         if is_rolling_update and index < partition(observed.owner)
         else observed.update_revision
+    )
+
+
+def _is_failed_update(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
+    """Return whether a surplus pod does not work after a staged update, which only its deletion can undo."""
+    return (
+        observed.is_staged
+        and revision_of(pod) != observed.current_revision
+        and ready_since(pod) is None
+        and pod.spec.node_name not in observed.offline_nodes
+        and not pod.metadata.deletion_timestamp
     )
 
 

@@ -75,6 +75,22 @@ def test_staged_scale_down_does_not_wait_for_broken_surplus_pods(make, pods, is_
     assert decide(make, owner, pods, is_staged=True, offline_nodes=offline) == expected
 
 
+@pytest.mark.parametrize(
+    ("pods", "is_staged", "expected"),
+    [
+        ("0:p' 1:u", True, "-1"),
+        ("0:p' 1:u", False, ""),
+        ("0:p' 1:r", True, ""),
+        ("0:p' 1:u'", True, ""),
+        ("0:p' 1:u 2:r", True, ""),
+    ],
+)
+def test_surplus_pod_that_a_rollout_has_broken_does_not_wait_for_earlier_pods(
+    make, pods, is_staged, expected
+):
+    assert decide(make, stateful(make, replicas=1), pods, current="old", is_staged=is_staged) == expected
+
+
 def test_stateful_set_waits_for_min_ready_seconds_before_creating_the_next_pod(make):
     owner = stateful(make, min_ready_seconds=30)
     pod = make.pod("db-0", owner=owner, ready=NOW - 10, labels={"app": "web", REVISION_LABEL: "new"})
