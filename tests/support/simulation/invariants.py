@@ -289,9 +289,15 @@ def failing_version_is_not_caught_up_with(world, app, run):
 def untested_version_does_not_stay_stable(world, app):
     """A release for a single new pod has no waves, but it must still be rolled back if it fails."""
     for part in app.stable.parts & app.release.parts:
+        # Other nodes complete a revision without an absent node's override. Only that node goes back later.
+        has_gone_back = (
+            part in app.release.overrides.values()
+            and all(app.working(name) for name in evidence.harmed_nodes(app, part))
+            and evidence.is_reported(world, app)
+        )
         is_refuted = (
             len({run.node for run in app.runs if run.culprit == part}) > app.policy.max_failures
-            and not (part.behavior.nodes or part.behavior.after)
+            and not (part.behavior.nodes or part.behavior.after or has_gone_back)
             and app.replicas
             and app.rollout.status.phase == "Complete"
             and evidence.is_fleet_calm(world, app)
