@@ -125,6 +125,13 @@ def has_evicted(world):
     return any(node.last_fault("full-disk") > 0 for node in world.nodes.values())
 
 
+def names_moved_tag(world, app, message):
+    """Return whether a message rightly blames a moved tag, which keeps the tested build from other nodes."""
+    return ("the tag has moved" in message or "(ImageTagMoved)" in message) and any(
+        len(set(world.registry.builds_of(each.image_name))) > 1 for each in app.releases
+    )
+
+
 def has_failed_since(world, app, since):
     """Return whether anything may have happened to an app's pods that justifies a rollback."""
     if any(each.version.image.behavior.effect is Effect.MISSING for each in app.releases):

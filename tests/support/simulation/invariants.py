@@ -131,6 +131,7 @@ def good_update_raises_no_problem(world, app):
     is_held = app.was_held or app.moved_at > 0 or any(node.has_had_fault for node in world.nodes.values())
     if not is_held and not evidence.has_bad_release(world):
         problems = [each for each in world.server.problems() if app.name in each.subject.name]
+        problems = [each for each in problems if not evidence.names_moved_tag(world, app, each.message)]
         if not app.is_published:
             # After an undo, the pods really differ from the owner's tag or settings.
             problems = [each for each in problems if each.reason != "ConfigDiffers"]
@@ -520,11 +521,8 @@ def rollback_has_a_cause(world, app):
         is_restored = any(node.last_fault("restore") > 0 for node in world.nodes.values())
         # The server waits for a few seconds before it counts a crash.
         since = 0 if is_restored else min(app.complete_at - REACTION_SECONDS, app.upgraded_at)
-        # Other nodes cannot get the build that the canary has tested once its tag has moved in a registry.
         message = app.rollout.status.message
-        has_moved = ("the tag has moved" in message or "(ImageTagMoved)" in message) and any(
-            len(set(world.registry.builds_of(each.image_name))) > 1 for each in app.releases
-        )
+        has_moved = evidence.names_moved_tag(world, app, message)
         if app.aborted_at < since and not (has_moved or evidence.has_failed_since(world, app, since)):
             yield message
 
