@@ -78,7 +78,10 @@ def _may_be_leftover(world, app, run, part):
 def was_lost_before(app, node, part):
     """Return whether a node is still offline from a rollout before that of `part`. It joins no wave."""
     earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
-    return node.reachable_at < app.released_at[part] + RECONNECT_SECONDS and any(
+    left_at, returned_at = node.last_disconnection
+    # The server does not know yet that a node has just returned.
+    seen_at = left_at if returned_at > now() - REACTION_SECONDS else node.reachable_at
+    return seen_at < app.released_at[part] + RECONNECT_SECONDS and any(
         not set(run.version) <= app.accepted for run in earlier
     )
 

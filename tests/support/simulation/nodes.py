@@ -38,6 +38,7 @@ class Node(Board):
         restrictions: The time since which the node has had a "cordon" or a "taint".
         containers_of: The container of each run that has not ended.
         before_power_cut: The runs that the last power cut ended, and whose pods were meant to stay.
+        last_disconnection: The start and the end of the last finished period without a connection.
         is_immune: Whether versions have lost their ability to disconnect the node.
     """
 
@@ -50,6 +51,7 @@ class Node(Board):
         self.containers_of = {}
         self.before_power_cut = []
         self.booted_at = 0.0
+        self.last_disconnection = (-math.inf, -math.inf)
         self.clock_offset = 0.0
         self.is_immune = False
         self.is_removed = False
@@ -114,6 +116,8 @@ class Node(Board):
     def apply_faults(self):
         if self.has_network and not self.faults["server-link"]:
             self.cluster.broker.unblock(self.name)
+            if self._blocked_at < math.inf:
+                self.last_disconnection = (self._blocked_at, now())
             self._blocked_at = math.inf
         else:
             self.cluster.broker.block(self.name)
