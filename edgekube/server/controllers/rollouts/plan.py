@@ -90,7 +90,7 @@ def plan(observed: ObservedRollout) -> Plan:
     """Plan the next steps of a staged rollout."""
     replicas = replicas_of(observed.workload)
     status = start.current_status(observed, replicas)
-    replicas = start.with_continued_trials(observed.workload, replicas, status=status)
+    replicas = start.with_continued_trials(observed, replicas, status=status)
     owed = _owed_replacements(observed, replicas, status=status)
     members = members_of(observed, replicas, status=status, owed=owed)
     if any(member.fallback == status.stable_revision for member in members.values()):
@@ -400,7 +400,7 @@ def _goal(
         revision = next(known, status.stable_revision)
     elif status.phase == "RolledBack" or member.failure or member.lacks_images:
         revision = fallback
-    elif member.is_carried_over:
+    elif member.is_carried_over or _is_finishing_catch_up(member, status):
         revision = status.revision
     else:
         # Going back needs no download, so it ends an outage sooner than going forward does.
@@ -423,6 +423,14 @@ def _goal(
         is_untested=revision != fallback,
         may_start=member.outage is None
         and (is_going_back or not (is_halted or (is_held and not member.pin))),
+    )
+
+
+def _is_finishing_catch_up(member: Member, status: StagedRolloutStatus) -> bool:
+    """Return whether a node has a trial that began before an edit for other nodes."""
+    rollout_id = attempt_id(status, status.revision)
+    return member.is_unaffected and any(
+        each.trial and each.trial.id == rollout_id for each in member.replicas
     )
 
 

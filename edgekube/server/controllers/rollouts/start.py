@@ -27,17 +27,26 @@ def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> St
 
 
 def with_continued_trials(
-    workload: Workload, replicas: Sequence[Replica], *, status: StagedRolloutStatus
+    observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
 ) -> list[Replica]:
     """Return the replicas, and count a trial toward the current revision if that is the same on its node.
 
     Canceling such a trial would lose its verdict, and give its place in the budget to another node.
     """
+    workload = observed.workload
     carried_over = {node.name for node in status.nodes if node.carried_over}
+    fallbacks = {node.name: node.fallback_revision for node in status.nodes}
+
+    def is_catching_up(replica: Replica) -> bool:
+        return (
+            replica.node not in observed.rollout.spec.pins
+            and replica.revision == fallbacks.get(replica.node)
+            and workload.is_same_on(replica.node, status.stable_revision, status.revision)
+        )
 
     def continued(replica: Replica) -> Replica:
         trial = replica.trial
-        if trial is None or replica.node not in carried_over:
+        if trial is None or not (replica.node in carried_over or is_catching_up(replica)):
             return replica
         for revision in map(workload.revision_of, replica.successors):
             is_same = workload.is_same_on(replica.node, revision, status.revision)

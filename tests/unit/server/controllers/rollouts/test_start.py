@@ -182,3 +182,24 @@ def test_release_keeps_its_waves_while_the_pods_wait_for_their_registry(cause, t
     condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
     pods = [pod(name, waiting="ErrImagePull", conditions=[condition]) for name in "ab"]
     assert planned(pods, {"tested_revision": tested}).status.phase == phase
+
+
+@cases(
+    "state, pins, expected",
+    {
+        "running": ("Trial", {}, ("Switching", None)),
+        "passed": ("Committed", {}, ("Switching", "COMMIT")),
+        "failed": ("RolledBack", {}, ("Failed", None)),
+        "pinned to the trial's revision": ("Trial", {"b": "older"}, ("Pinned", None)),
+    },
+)
+@pytest.mark.parametrize("other", ["a", "c"], ids=["complete at once", "in progress"])
+def test_edit_for_another_node_keeps_the_trial_of_a_node_that_catches_up(state, pins, expected, other):
+    pods = [pod(other, "older"), pod("b"), successor("b", state, revision="older", update_id="older-0")]
+    status = stored("b", "Switching", revision="old", fallback_revision="old")
+    status |= {"phase": "Complete", "stable_revision": "older", "tested_revision": "older"}
+    for _ in range(2):
+        result = planned(pods, status, spec={"pins": pins}, **ONLY_C_DIFFERS)
+        states = {node.name: node.state for node in result.status.nodes}
+        assert (states["b"], actions(result).get("b")) == expected
+        status = asdict(result.status)
