@@ -507,7 +507,11 @@ def override_restarts_no_other_node(world, app, run):
         return
     is_unchanged = old.version == app.release.version_on(run.node) and old.ended_at > app.upgraded_at
     may_roll_back = app.is_aborted or evidence.has_failed_since(world, app, app.complete_at)
-    if is_unchanged and not may_roll_back:
+    # A node that loses its connection during a trial returns to the previous pod by itself.
+    is_postponed = old.ended_in_outage and any(
+        each.pod_uid == run.pod_uid != old.pod_uid and each.started_at < old.started_at for each in app.runs
+    )
+    if is_unchanged and not (may_roll_back or is_postponed):
         yield f"{run.node} has stopped {old.version} because of an override for another node."
 
 
