@@ -135,6 +135,9 @@ def good_update_raises_no_problem(world, app):
         if not app.is_published:
             # After an undo, the pods really differ from the owner's tag or settings.
             problems = [each for each in problems if each.reason != "ConfigDiffers"]
+            if any(each.overrides and each.secret_name != app.release.secret_name for each in app.releases):
+                # The overrides still name the Secret of the undone release.
+                problems = [each for each in problems if each.reason != "OverrideUnused"]
         if world.duration(("alarm", app.name), problems) > REACTION_SECONDS:
             yield f"Nothing has gone wrong, but the list has {problems[0].reason}: {problems[0].message}"
 
