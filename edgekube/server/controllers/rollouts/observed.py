@@ -22,6 +22,8 @@ MAX_INTERRUPTIONS = 3
 """The number of restarts or losses of readiness after which an updated pod counts as failed."""
 DOWN_SECONDS = 30.0
 """The time after which a pod that has lost its readiness, or that keeps crashing, counts as down."""
+OUT_OF_SERVICE_SECONDS = 120.0
+"""The time after which a maintenance window no longer protects a pod that has not become ready."""
 CRASH_CONFIRMATION_SECONDS = 10.0
 """The time in which a node may still report the boot or the shutdown that explains a restart."""
 PROOF_SECONDS = 3600.0
@@ -101,6 +103,11 @@ class ObservedRollout:
             health.is_online and not health.is_ready and is_broken and self.age(pod) >= DOWN_SECONDS
         )
 
+    def is_out_of_service(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod has not been ready for a while, even if it may still be starting."""
+        health = self.health[pod.metadata.uid]
+        return health.is_online and not health.is_ready and self.age(pod) >= OUT_OF_SERVICE_SECONDS
+
     def is_failing(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod is down or keeps crashing, even if it is ready at this moment."""
         health = self.health[pod.metadata.uid]
@@ -136,7 +143,7 @@ class ObservedRollout:
     def deadlines(self, pod: core_v1.Pod) -> list[float]:
         """Return the monotonic times at which the judgment of a pod changes if its state stays the same."""
         health = self.health[pod.metadata.uid]
-        ages: tuple[float, ...] = (DOWN_SECONDS, self.rules.ready_timeout_seconds)
+        ages: tuple[float, ...] = (DOWN_SECONDS, OUT_OF_SERVICE_SECONDS, self.rules.ready_timeout_seconds)
         if health.is_ready:
             soak = self.soak_seconds
             ages = (self.min_ready_seconds, min(soak, WITNESS_SECONDS), soak)

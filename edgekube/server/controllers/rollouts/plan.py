@@ -415,10 +415,11 @@ def _goal(
     is_withdrawn = status.phase == "RolledBack" and member.has_started and not member.pin
     is_recovery = member.must_go_back or is_withdrawn or is_down
     is_going_back = is_recovery and revision == fallback
+    is_idle = bool(member.replicas) and all(observed.is_out_of_service(each.pod) for each in member.replicas)
     return Goal(
         revision=revision,
         id=attempt_id(status, revision),
-        window=None if is_recovery or observed.is_promoted else observed.rules.maintenance_window,
+        window=None if is_recovery or is_idle or observed.is_promoted else observed.rules.maintenance_window,
         is_recovery=is_recovery,
         is_untested=revision != fallback,
         may_start=member.outage is None

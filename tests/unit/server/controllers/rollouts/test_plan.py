@@ -684,3 +684,10 @@ def test_rollback_names_the_cause_of_a_failed_pull():
     condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": "ImageTagMoved"}
     result = planned([pod("a", "new", waiting="ImagePullBackOff", conditions=[condition])], age=100)
     assert "(ImageTagMoved)" in result.status.message
+
+
+@pytest.mark.parametrize(("age", "window"), [(119, WINDOW), (120, None)])
+def test_pod_that_has_never_been_ready_needs_no_window(age, window):
+    policy = {"maintenance_window": WINDOW, "ready_timeout_seconds": 300}
+    (step,) = planned([pod("a", ready=False)], age=age, policy=policy).steps
+    assert step.goal.window == window
