@@ -9,7 +9,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem
 from edgekube.server.health.container_failures import STARTUP_GRACE_SECONDS
-from edgekube.server.health.plan import status_of
+from edgekube.server.health.plan import seconds_in_status
 from edgekube.server.health.pod_failures import known_cause, restated
 
 DEADLINE_SECONDS = 3600.0
@@ -44,7 +44,7 @@ def download_problem(pod: core_v1.Pod, node: core_v1.Node, *, now: float) -> Pro
             container=containers[0].name if len(containers) == 1 else "CONTAINER",
         )
     waited = now - parse_time(update.requested_at)
-    online = min(waited, now - parse_time(status_of(node)[1]))
+    online = min(waited, seconds_in_status(node, now))
     if online <= STARTUP_GRACE_SECONDS:
         return None
     if is_metered(node.metadata.annotations):

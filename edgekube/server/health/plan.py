@@ -172,6 +172,15 @@ def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:
     return "Ready" if ready.status == "True" else "Offline", since
 
 
+def seconds_in_status(node: core_v1.Node, now: float) -> float:
+    """Return for how long a node has had its status, for comparison with a grace period.
+
+    The time comes from the node's clock, and stays wrong after that clock is corrected. A time in the future
+    therefore counts like one in the past. Otherwise, the grace period would last until then.
+    """
+    return abs(now - parse_time(status_of(node)[1]))
+
+
 def went_offline_together(nodes: Sequence[core_v1.Node]) -> bool:
     """Return whether there are at least two nodes and all of them went offline at the same time."""
     if len(nodes) < 2 or any(status_of(node)[0] != "Offline" for node in nodes):

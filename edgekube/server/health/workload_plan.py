@@ -37,7 +37,7 @@ from edgekube.server.health.container_failures import (
 from edgekube.server.health.cron_failures import of_cron_job
 from edgekube.server.health.download_failures import download_problem
 from edgekube.server.health.image_failures import image_subject, with_pushes
-from edgekube.server.health.plan import status_of
+from edgekube.server.health.plan import seconds_in_status, status_of
 from edgekube.server.health.pod_failures import (
     GRACE_SECONDS,
     cause_of_event,
@@ -271,10 +271,9 @@ def _termination_problem(workload: ObservedWorkload) -> Problem | None:
         # The node sets the grace period to 0 when it is done. The timestamp includes the grace period.
         if not meta.deletion_grace_period_seconds or (node := workload.node_of(pod)) is None:
             continue
-        status, ready_at = status_of(node)
-        deadline = max(
-            parse_time(meta.deletion_timestamp), parse_time(ready_at) + meta.deletion_grace_period_seconds
-        )
+        status, _ = status_of(node)
+        ready_at = workload.now - seconds_in_status(node, workload.now)
+        deadline = max(parse_time(meta.deletion_timestamp), ready_at + meta.deletion_grace_period_seconds)
         if status == "Ready" and workload.now - deadline > STARTUP_GRACE_SECONDS:
             name = node.metadata.name
             message = f"Node {name} has not removed the pod {meta.name}, although its grace period has ended."
@@ -509,7 +508,7 @@ def _delay(workload: ObservedWorkload, pod: core_v1.Pod, *, failing: Container[s
             variant="NodeName",
         )
     # After an outage, the pod's status is stale until its node has reported it again.
-    if node is not None and workload.now - parse_time(status_of(node)[1]) < GRACE_SECONDS:
+    if node is not None and seconds_in_status(node, workload.now) < GRACE_SECONDS:
         return None
     if node is not None and only_downloads(pod) and update_of(pod):
         return download_problem(pod, node, now=workload.now)

@@ -133,6 +133,7 @@ def diagnose_all(
     *pods,
     owner=None,
     node_ready="True",
+    node_since="",
     node_conditions=(),
     annotations=(),
     events=(),
@@ -151,7 +152,12 @@ def diagnose_all(
             "labels": {"kubernetes.io/arch": "amd64"},
             "annotations": dict(annotations),
         },
-        "status": {"conditions": [{"type": "Ready", "status": node_ready}, *node_conditions]},
+        "status": {
+            "conditions": [
+                {"type": "Ready", "status": node_ready, "lastTransitionTime": node_since},
+                *node_conditions,
+            ]
+        },
     }
     warnings = [
         core_v1.Event(
@@ -351,6 +357,12 @@ def test_failing_readiness_probe_is_reported_only_after_a_startup_grace_period()
         "ProbeFailed",
         "The probe uses port 81, but the container declares 80. Readiness probe failed: 404 [2J",
     )
+
+
+@pytest.mark.parametrize(("ahead", "expected"), [(-5, set()), (5, set()), (3600, {"ProbeFailed"})])
+def test_node_that_became_ready_in_the_future_hides_no_problem(ahead, expected):
+    unready = pod(ago=70, state=running(70), started=True, spec={"readinessProbe": PROBE})
+    assert reasons(unready, node_since=format_time(NOW + ahead)) == expected
 
 
 def test_dashboard_blames_a_workload_problem_on_the_offline_node_instead_of_stale_pod_status():
