@@ -3,7 +3,7 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.pushed_images import pod_spec_images
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.problems import Problem
 from edgekube.server.health.pod_failures import GRACE_SECONDS, known_cause, not_ready_since, restated
 
@@ -104,6 +104,29 @@ def slow_start(
         found = _leftover_container(pod) or found
     is_early = now - parse_time(since) < STARTUP_GRACE_SECONDS
     return None if is_early and found.reason != "ProbeFailed" else found
+
+
+def observe_probes(pod: core_v1.Pod, previous: Mapping[str, float], *, now: float) -> dict[str, float]:
+    """Return the server's time since which each container has not passed its readiness probe, by name.
+
+    The times in a pod's status begin again at each boot, and they come from a clock that may be wrong.
+    """
+    return {
+        spec.name: previous.get(spec.name, now)
+        for spec, status, _, _ in _containers(pod)
+        if spec.readiness_probe and not status.ready and (status.started or spec.name in previous)
+    }
+
+
+def overdue_probe(pod: core_v1.Pod, since: Mapping[str, float], *, now: float) -> Problem | None:
+    """Return a problem if a time from `observe_probes` is older than the container's probe allows."""
+    for spec, status, _, reported in _containers(pod):
+        probe = spec.readiness_probe
+        began = since.get(spec.name, now)
+        if probe and status.started and not status.ready and now - began > _allowed_seconds(probe):
+            message = f"{_port_note(spec, probe)}Container {spec.name} has not passed its probe."
+            return replace(reported, reason="ProbeFailed", message=message, since=format_time(began))
+    return None
 
 
 def _leftover_container(pod: core_v1.Pod) -> Problem | None:
@@ -233,8 +256,12 @@ def _unready_failure(
     # The agent restarts the container when a startup probe has used up its attempts.
     if probe is None or not status.started:
         return restated(reported, "PodStarting", message)
-    allowed = (probe.initial_delay_seconds or 0) + (probe.period_seconds or 0) + STARTUP_GRACE_SECONDS
-    return restated(reported, "ProbeFailed" if run_seconds >= allowed else "PodStarting", message)
+    is_late = run_seconds >= _allowed_seconds(probe)
+    return restated(reported, "ProbeFailed" if is_late else "PodStarting", message)
+
+
+def _allowed_seconds(probe: core_v1.Probe) -> float:
+    return (probe.initial_delay_seconds or 0) + (probe.period_seconds or 0) + STARTUP_GRACE_SECONDS
 
 
 def _port_note(container: core_v1.Container, *probes: core_v1.Probe | None) -> str:

@@ -3,8 +3,8 @@
 The functions in this module do no I/O.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
@@ -31,6 +31,8 @@ from edgekube.lib.problems.catalog import CATALOG
 from edgekube.server.health.container_failures import (
     STARTUP_GRACE_SECONDS,
     describe_end,
+    observe_probes,
+    overdue_probe,
     running_failures,
     slow_start,
 )
@@ -74,6 +76,7 @@ class ObservedWorkload(ObservedCluster):
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
         setbacks: The recent streaks of lost pods since the last change of the workload's spec.
         unreported_since: The previous result of `unreported_since`.
+        failing_probes: The previous result of `failing_probes`.
     """
 
     key: Subject
@@ -86,6 +89,7 @@ class ObservedWorkload(ObservedCluster):
     rollout: StagedRollout | None = None
     setbacks: Sequence[Setback] = ()
     unreported_since: float | None = None
+    failing_probes: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     @property
     def active_pods(self) -> list[core_v1.Pod]:
@@ -150,6 +154,19 @@ def unreported_since(workload: ObservedWorkload, problems: Sequence[Problem]) ->
     return (workload.unreported_since or workload.now) if _is_down(workload) and not has_cause else None
 
 
+def failing_probes(workload: ObservedWorkload) -> dict[str, dict[str, float]]:
+    """Return the results of `observe_probes` by pod UID. A long outage of a node resets those of its pods."""
+    found = {}
+    for pod in filter(not_ready_since, workload.active_pods):
+        node = workload.node_of(pod)
+        if node and outage_of(node) and seconds_in_status(node, workload.now) >= GRACE_SECONDS:
+            continue
+        uid = pod.metadata.uid
+        if times := observe_probes(pod, workload.failing_probes.get(uid, {}), now=workload.now):
+            found[uid] = times
+    return found
+
+
 def _is_down(workload: ObservedWorkload) -> bool:
     ready, desired = workload.counts()
     return not isinstance(workload.owner, batch_v1.Job | None) and ready == 0 < desired
@@ -195,6 +212,9 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
     unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
     failures = running_failures(pod, now=workload.now)
     delay = unplaced or _delay(workload, pod, failing={each.values["container"] for each in failures})
+    since = workload.failing_probes.get(pod.metadata.uid)
+    if since and not failures and (delay is None or delay.severity == "Info"):
+        delay = overdue_probe(pod, since, now=workload.now) or delay
     found = [*failures, delay] if not failures or (delay and delay.reason == "ProbeFailed") else failures
     return [
         replace(

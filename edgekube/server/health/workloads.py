@@ -34,7 +34,13 @@ from edgekube.server.health.cron_failures import first_open_run, run_failures
 from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.pod_failures import workload_of
 from edgekube.server.health.setbacks import UNREADY, Rule, Setback, find_setback
-from edgekube.server.health.workload_plan import ObservedWorkload, Workload, plan_problems, unreported_since
+from edgekube.server.health.workload_plan import (
+    ObservedWorkload,
+    Workload,
+    failing_probes,
+    plan_problems,
+    unreported_since,
+)
 
 BATCH_SECONDS = 1.0
 """All changes to a workload within this time are combined into one diagnosis."""
@@ -77,6 +83,7 @@ class WorkloadController:
         self._open_runs: dict[Subject, str] = {}
         self._setbacks: dict[Subject, dict[Rule, Setback]] = {}
         self._unreported_since: dict[Subject, float] = {}
+        self._failing_probes: dict[Subject, dict[str, dict[str, float]]] = {}
         self._is_loaded = False
         self._clock = clock
         self._owners: Mapping[str, Lister[Any]] = {
@@ -165,6 +172,7 @@ class WorkloadController:
             replica_sets=self._sets_of.of(key),
             setbacks=self._recent_setbacks(key),
             unreported_since=self._unreported_since.pop(key, None),
+            failing_probes=self._failing_probes.pop(key, {}),
             warnings=self._warnings,
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
@@ -177,6 +185,8 @@ class WorkloadController:
             self._record(key, problems)
         if since := unreported_since(workload, problems):
             self._unreported_since[key] = since
+        if probes := failing_probes(workload):
+            self._failing_probes[key] = probes
         return RECHECK_SECONDS if problems or not workload.is_settled() else None
 
     def _owner_of(self, key: Subject) -> Workload | None:

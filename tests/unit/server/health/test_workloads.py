@@ -541,6 +541,31 @@ async def test_new_pod_does_not_extend_an_unreported_outage(was_ready, expected)
         assert [each.reason for each in controller.check().find()] == reasons
 
 
+@pytest.mark.parametrize("ahead", [0, 3600])
+@pytest.mark.parametrize(
+    ("between", "expected"), [("boot", ["ProbeFailed"]), ("ready", []), ("long outage", []), ("delay", [])]
+)
+async def test_neither_a_boot_nor_a_wrong_clock_hides_a_failing_probe(ahead, between, expected):
+    clock = SimpleNamespace(now=NOW)
+    controller, caches = controller_with_caches(lambda: clock.now)
+    spec = {"readinessProbe": PROBE | {"initialDelaySeconds": 300 if between == "delay" else 0}}
+
+    async def observe(seconds, node_ready="True", **status):
+        clock.now = NOW + seconds
+        conditions = [{"type": "Ready", "status": node_ready}]
+        node = {"metadata": {"name": "n1"}, "status": {"conditions": conditions}}
+        caches["Node"].set(msgspec.convert(node, core_v1.Node))
+        ago = -seconds - ahead
+        caches["Pod"].set(msgspec.convert(pod(ago=ago, state=running(ago), spec=spec, **status), core_v1.Pod))
+        await controller.reconcile(Subject("Pod", "shop", "web-1"))
+        return [each.reason for each in controller.check().find()]
+
+    assert await observe(0, started=True) == []
+    await observe(50, "Unknown" if between == "long outage" else "True", ready=between == "ready")
+    assert await observe(100, started=True) == expected
+    assert await observe(105, started=True, ready=True) == []
+
+
 PREEMPTED = {
     "conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]
 }
