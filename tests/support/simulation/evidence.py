@@ -179,6 +179,21 @@ def ongoing_failure(app, node):
     return run
 
 
+def has_lost_its_settings(world, app, run):
+    """Return whether the owner has deleted a run's ConfigMap or Secret, which an offline node still had."""
+    existing = (app.release.config_name, app.release.secret_name)
+    pods = (pod for pod in world.server.pods(app.name) if pod.metadata.uid == run.pod_uid)
+    return any(_setting_names(pod.spec) != existing for pod in pods)
+
+
+def _setting_names(spec):
+    """Return the names of the ConfigMap and the Secret in a result of `manifests.pod_spec`."""
+    container = spec.containers[0]
+    if container.env_from:
+        return container.env_from[0].config_map_ref.name, container.env[-1].value_from.secret_key_ref.name
+    return spec.volumes[0].config_map.name, spec.volumes[1].secret.secret_name
+
+
 def replaced_working_pod(run):
     """Return whether a run took over from a container of another version that worked until then."""
     old = run.previous

@@ -461,7 +461,9 @@ def boot_restores_the_pods(world, app):
         has_started = any(run.node == node.name and run.started_at > node.booted_at for run in app.runs)
         for run in () if has_started else node.before_power_cut:
             # Without a policy, the owner's change may have removed something that the pod needs.
-            is_protected = app.policy or app.attempt_at < run.started_at
+            is_protected = app.policy or (
+                app.attempt_at < run.started_at and not evidence.has_lost_its_settings(world, app, run)
+            )
             # A pod that is only seconds old may not have reached the disk.
             if is_protected and run.seconds_worked(now()) > 5 and run.pod_uid in app.bound_pods(node.name):
                 yield f"{node.name} ran {run.version} before its power cut, and has not started it again."
