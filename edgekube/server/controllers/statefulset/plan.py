@@ -93,8 +93,9 @@ def plan(observed: ObservedStatefulSet) -> Plan:
     create = _create_next if is_ordered else _create_all
     surplus = [pod for ordinal, pod in by_ordinal.items() if ordinal not in replicas]
     if not create(observed, planned, replicas, by_ordinal):
-        if surplus and _is_failed_update(observed, surplus[-1]):
-            planned.delete.append(surplus[-1])
+        failed = [pod for pod in surplus if _is_failed_update(observed, pod)]
+        if failed and not any(pod.metadata.deletion_timestamp for pod in surplus):
+            planned.delete.append(failed[-1])
     elif _scale_down(observed, planned, surplus, by_ordinal, is_ordered=is_ordered):
         _rolling_update(
             observed, planned, [pod for ordinal, pod in by_ordinal.items() if ordinal in replicas]
@@ -217,7 +218,6 @@ def _is_failed_update(observed: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
         and revision_of(pod) != observed.current_revision
         and ready_since(pod) is None
         and pod.spec.node_name not in observed.offline_nodes
-        and not pod.metadata.deletion_timestamp
     )
 
 

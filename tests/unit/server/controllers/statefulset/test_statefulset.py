@@ -82,7 +82,9 @@ def test_staged_scale_down_does_not_wait_for_broken_surplus_pods(make, pods, is_
         ("0:p' 1:u", False, ""),
         ("0:p' 1:r", True, ""),
         ("0:p' 1:u'", True, ""),
-        ("0:p' 1:u 2:r", True, ""),
+        ("0:p' 1:u 2:r", True, "-1"),
+        ("0:p' 1:u 2:u", True, "-2"),
+        ("0:p' 1:u 2:t", True, ""),
     ],
 )
 def test_surplus_pod_that_a_rollout_has_broken_does_not_wait_for_earlier_pods(
