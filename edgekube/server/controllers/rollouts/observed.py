@@ -22,7 +22,7 @@ MAX_INTERRUPTIONS = 3
 """The number of restarts or losses of readiness after which an updated pod counts as failed."""
 DOWN_SECONDS = 30.0
 """The time after which a pod that has lost its readiness, or that keeps crashing, counts as down."""
-OUT_OF_SERVICE_SECONDS = 120.0
+OUT_OF_SERVICE_SECONDS = 60.0
 """The time after which a maintenance window no longer protects a pod that has not become ready."""
 CRASH_CONFIRMATION_SECONDS = 10.0
 """The time in which a node may still report the boot or the shutdown that explains a restart."""
@@ -97,8 +97,7 @@ class ObservedRollout:
         """Return whether a pod on an online node does not work, and is not just starting."""
         health = self.health[pod.metadata.uid]
         # A canceled trial explains one restart, but no crash loop.
-        is_excused = self.now < health.excused_until and not health.may_leave_trial
-        is_broken = health.has_lost_readiness or (health.is_crash_looping and not is_excused)
+        is_broken = health.has_lost_readiness or (health.is_crash_looping and not self._has_booted(health))
         return self.is_overdue(pod) or (
             health.is_online and not health.is_ready and is_broken and self.age(pod) >= DOWN_SECONDS
         )
@@ -106,7 +105,12 @@ class ObservedRollout:
     def is_out_of_service(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod has not been ready for a while, even if it may still be starting."""
         health = self.health[pod.metadata.uid]
-        return health.is_online and not health.is_ready and self.age(pod) >= OUT_OF_SERVICE_SECONDS
+        is_unready = health.is_online and not (health.is_ready or self._has_booted(health))
+        return is_unready and self.age(pod) >= OUT_OF_SERVICE_SECONDS
+
+    def _has_booted(self, health: PodHealth) -> bool:
+        """Return whether a recent boot of its node may explain why a pod does not work yet."""
+        return self.now < health.excused_until and not health.may_leave_trial
 
     def is_failing(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod is down or keeps crashing, even if it is ready at this moment."""

@@ -428,7 +428,7 @@ def test_new_pod_that_fits_on_no_node_returns_to_the_stable_revision(revision, r
 
 @pytest.mark.parametrize(
     ("ready", "age", "delay"),
-    [(True, 1, 9), (True, 10, 50), (True, 3660, None), (False, 1, 29), (False, 30, 60)],
+    [(True, 1, 9), (True, 10, 50), (True, 3660, None), (False, 1, 29), (False, 30, 30), (False, 60, 30)],
 )
 def test_rollout_is_planned_again_at_the_next_deadline(ready, age, delay):
     assert planned([pod("a", "new", ready=ready)], age=age).requeue_after == delay
@@ -540,9 +540,10 @@ def test_revision_that_became_stable_without_a_pod_can_still_be_undone():
     )
 
 
-@pytest.mark.parametrize(("age", "window"), [(89, WINDOW), (90, None)])
+@pytest.mark.parametrize(("age", "window"), [(39, WINDOW), (40, None)])
 def test_pod_that_is_down_needs_no_window(age, window):
-    (step,) = planned([pod("a", ready=False)], policy={"maintenance_window": WINDOW}, age=age).steps
+    policy = {"maintenance_window": WINDOW, "ready_timeout_seconds": 40}
+    (step,) = planned([pod("a", ready=False)], policy=policy, age=age).steps
     assert step.goal.window == window
 
 
@@ -686,8 +687,19 @@ def test_rollback_names_the_cause_of_a_failed_pull():
     assert "(ImageTagMoved)" in result.status.message
 
 
-@pytest.mark.parametrize(("age", "window"), [(119, WINDOW), (120, None)])
-def test_pod_that_has_never_been_ready_needs_no_window(age, window):
+@cases(
+    "age, health, window",
+    {
+        "starting": (59, {}, WINDOW),
+        "out of service": (60, {}, None),
+        "after a canceled trial": (60, {"excused_until": 120, "may_leave_trial": True}, None),
+        "after a boot": (119, {"excused_until": 120}, WINDOW),
+        "long after a boot": (120, {"excused_until": 120}, None),
+    },
+)
+def test_pod_that_has_never_been_ready_needs_no_window(age, health, window):
     policy = {"maintenance_window": WINDOW, "ready_timeout_seconds": 300}
-    (step,) = planned([pod("a", ready=False)], age=age, policy=policy).steps
+    observed = observe([pod("a", ready=False)], age=age, policy=policy)
+    observed.health["a"] = observed.health["a"]._replace(**health)
+    (step,) = plan(observed).steps
     assert step.goal.window == window
