@@ -550,10 +550,13 @@ def rollout_advances_or_is_reported(world, app):
         and len(app.working()) == evidence.desired_count(world, app)
     )
     limit = app.policy.soak + evidence.RECONNECT_SECONDS + REPORT_SECONDS
-    if any(run.is_running and not run.is_serving for run in app.runs):
+    unready = [run for run in app.runs if run.culprit and run.culprit.behavior.effect is Effect.UNREADY]
+    if any(run.is_running for run in unready):
         # The policy allows this time for a new pod, which starts beside the old one.
         limit = max(limit, app.policy.ready_timeout + REACTION_SECONDS)
-    if world.duration(("idle", app.name, len(app.runs), app.attempt_at, app.revised_at), is_waiting) > limit:
+    # The end of that trial is progress, although the old pod need not start again.
+    progress = len(app.runs) + sum(run.was_stopped for run in unready)
+    if world.duration(("idle", app.name, progress, app.attempt_at, app.revised_at), is_waiting) > limit:
         yield f"No pod has started for {limit} s, but no problem says so: {app.rollout.status.message}"
 
 
