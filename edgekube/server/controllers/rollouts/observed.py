@@ -86,7 +86,8 @@ class ObservedRollout:
         """Return whether a boot or a canceled trial explains why a running pod is not ready."""
         health = self.health[pod.metadata.uid]
         is_broken = health.is_crash_looping or self.is_down(pod) or pod.status.phase != "Running"
-        return not (health.is_ready or is_broken) and self.now < health.excused_until
+        is_excused = self.now < health.excused_until and not self.is_out_of_service(pod)
+        return is_excused and not (health.is_ready or is_broken)
 
     def is_overdue(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod has not been ready for `readyTimeoutSeconds` while its node was online."""

@@ -547,6 +547,13 @@ def test_pod_that_is_down_needs_no_window(age, window):
     assert step.goal.window == window
 
 
+@pytest.mark.parametrize(("age", "expected"), [(59, {}), (60, {"a": "SWITCH_IN_PLACE"})])
+def test_pod_that_stays_unready_after_a_canceled_trial_does_not_block_its_own_fix(age, expected):
+    observed = observe([announced("a", ready=False)], age=age, owner=owner("StatefulSet"))
+    observed.health["a"] = observed.health["a"]._replace(excused_until=120, may_leave_trial=True)
+    assert actions(plan(observed)) == expected
+
+
 @pytest.mark.parametrize(("revision", "windows"), [("old", [WINDOW]), ("new", [None, None])])
 def test_promoted_revision_skips_the_waves_and_the_window(revision, windows):
     policy = {"waves": CANARY, "maintenance_window": WINDOW}
