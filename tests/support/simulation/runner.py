@@ -128,7 +128,10 @@ def _has_settled(world, app):
     if _is_rolled_back(world, app):
         # A node that a version has disconnected until its next boot cannot receive the rollback.
         runs = [run for run in app.working() if world.nodes[run.node].is_reachable]
-        is_stable = all(set(run.version) <= app.accepted for run in runs)
+        is_stable = all(
+            set(run.version) <= app.accepted or (is_reported and _has_failed_to_go_back(app, run))
+            for run in runs
+        )
         # A pod with data keeps a superseded revision that works, unless the owner aborts the rollout.
         is_stable |= (
             app.has("volume")
@@ -145,6 +148,13 @@ def _has_settled(world, app):
     awaits_rollback = app.policy and any(run.culprit not in app.accepted for run in failures)
     patience = 150 + (app.policy.ready_timeout if awaits_rollback else 0)
     return world.duration(("reported", app.name), is_reported) > patience and _needs_owner(world, app)
+
+
+def _has_failed_to_go_back(app, run):
+    """Return whether a node keeps a working version because a stable one has since failed its trial there."""
+    runs = [each for each in app.runs if each.node == run.node]
+    since = next(each.started_at for each in runs if each.version == run.version)
+    return any(each.culprit and set(each.version) <= app.accepted for each in runs if each.started_at > since)
 
 
 def _needs_owner(world, app):
