@@ -325,6 +325,7 @@ async def restore_server(world, step):
     async with world.owner("takes a snapshot of the server"):
         snapshot = await server.store.list("")
         saved = [(app, app.release, app.replicas, app.stable, app.is_aborted) for app in world.apps.values()]
+        opens_at = {app.name: app.window_closed[1] for app in world.apps.values()}
     await asyncio.sleep(step.seconds)
     async with world.owner("has restored the snapshot"):
         with on_nodes(world, world.nodes, "server"), on_nodes(world, world.nodes, "restore"):
@@ -340,7 +341,7 @@ async def restore_server(world, step):
                 app.pins.clear()
                 app.is_aborted = is_aborted
                 app.paused_at = math.inf
-                app.window_closed = (math.inf, app.window_closed[1])
+                app.window_closed = (math.inf, max(app.window_closed[1], opens_at[app.name]))
             jump = int(now()) * 10**9
             records = [
                 msgspec.structs.replace(each, revision=each.revision + jump) for each in snapshot.records
