@@ -193,6 +193,9 @@ def _member(
         doubt = lost if absence else _doubt(observed, updated, trials=trials, before=before)
     elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_failing, updated)):
         doubt = Obstacle(UNHEALTHY, "Its pod is failing.")
+    elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_unready, updated)):
+        # After an outage, the server cannot distinguish a broken pod from one that is starting.
+        doubt = Obstacle(UNHEALTHY, "Its pod is not ready.")
     is_kept = bool(replicas) and all(
         workload.is_same_on(name, each.revision, status.revision) for each in replicas
     )

@@ -82,6 +82,11 @@ class ObservedRollout:
         """Return whether an active pod is ready."""
         return self.health[pod.metadata.uid].is_ready
 
+    def is_unready(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod is not ready although its node is online."""
+        health = self.health[pod.metadata.uid]
+        return health.is_online and not health.is_ready
+
     def is_starting(self, pod: core_v1.Pod) -> bool:
         """Return whether a boot or a canceled trial explains why a running pod is not ready."""
         health = self.health[pod.metadata.uid]

@@ -81,6 +81,13 @@ def test_node_catches_up_only_while_the_revision_works_on_the_others(is_ready, e
     )
 
 
+@cases("is_ready, expected", {"works": (True, {"b": "SWITCH"}), "not ready": (False, {})})
+def test_node_does_not_catch_up_while_the_others_are_unready_for_an_unknown_time(is_ready, expected):
+    status = stored("a", "Updated", fallback_revision="new") | {"phase": "Complete", "stable_revision": "new"}
+    pods = [pod("a", "new", ready=is_ready), announced("b")]
+    assert actions(plan(observe(pods, status=status, max_unavailable=2))) == expected
+
+
 @cases("was_ready, revision", {"worked": (True, "old"), "was down already": (False, "new")})
 def test_failure_counts_only_if_the_node_worked_before(was_ready, revision):
     nodes = plan(observe([pod("a", ready=was_ready), pod("b")], age=90)).status.nodes
