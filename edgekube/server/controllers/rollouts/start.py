@@ -180,6 +180,17 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     ):
         cause = "Its images belong to an aborted rollout. Run `edgekube rollout undo` or `resume`."
         return summary.rolled_back(status, "Aborted", cause=cause)
+    if (
+        is_edit
+        and old.reason == "Aborted"
+        and any(
+            workload.is_same_on(replica.node, old.revision, workload.revision)
+            and not workload.is_same_on(replica.node, stable, workload.revision)
+            for replica in replicas
+        )
+    ):
+        cause = "It contains the change of an aborted rollout. Run `edgekube rollout undo` or `resume`."
+        return summary.rolled_back(status, "Aborted", cause=cause)
     return status
 
 

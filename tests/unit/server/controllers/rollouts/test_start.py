@@ -53,6 +53,12 @@ def test_change_of_the_configuration_does_not_release_an_aborted_image(image, ph
     assert planned([pod("a")], status).status.phase == phase
 
 
+@pytest.mark.parametrize(("nodes", "phase"), [("ac", "RolledBack"), ("c", "Progressing")])
+def test_edit_for_one_node_does_not_release_an_aborted_change_to_the_others(nodes, phase):
+    status = {"phase": "RolledBack", "reason": "Aborted"}
+    assert planned([pod(name) for name in nodes], status, **ONLY_C_DIFFERS).status.phase == phase
+
+
 def test_revision_that_is_applied_again_gets_a_new_trial():
     status = {"revision": "old", "phase": "Complete", "revisions": {"new": 1, "old": 2}}
     result = planned([pod("a"), successor("a", "RolledBack")], status)
