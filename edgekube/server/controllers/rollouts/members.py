@@ -25,6 +25,7 @@ from edgekube.server.controllers.rollouts.observed import (
     ObservedRollout,
     attempt_id,
     is_in_progress,
+    is_newer,
 )
 from edgekube.server.controllers.rollouts.steps import (
     node_message,
@@ -36,6 +37,8 @@ from edgekube.server.controllers.rollouts.workload import (
     Trial,
     Workload,
     container_causes,
+    has_images,
+    images_of,
     lacks_node,
     waiting_reasons,
     without_successors,
@@ -185,6 +188,7 @@ def _member(
         or bool(trials)
         or any(replica.revision == status.revision for replica in replicas)
         or (absence is not None and is_testing and _had_switched(before, status.revision))
+        or (is_offline and is_testing and _has_left_with_images(workload, before, status=status))
         or (is_offline and is_testing and _has_equal_trial(workload, replicas))
     )
     doubt = None
@@ -284,6 +288,17 @@ def _had_switched(before: NodeProgress, revision: str) -> bool:
         (before.state == "Switching" and before.reason != "Canceling")
         or before.revision == revision
         or before.reason in {LOST.reason, _DISK_FULL.reason}
+    )
+
+
+def _has_left_with_images(workload: Workload, before: NodeProgress, *, status: StagedRolloutStatus) -> bool:
+    """Return whether a node was just online with an unfinished revision that has the current images."""
+    revision = before.revision
+    return (
+        before.state in {"Downloading", "Waiting", "Reverting"}
+        and is_newer(status, revision, than=status.stable_revision)
+        and revision not in {before.fallback_revision, *status.withdrawn_revisions}
+        and has_images(workload, revision, images=images_of(workload, revision))
     )
 
 

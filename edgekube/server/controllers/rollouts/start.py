@@ -17,7 +17,15 @@ from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
 from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
-from edgekube.server.controllers.rollouts.workload import Replica, Trial, Workload, lacks_node, policy_name
+from edgekube.server.controllers.rollouts.workload import (
+    Replica,
+    Trial,
+    Workload,
+    has_images,
+    images_of,
+    lacks_node,
+    policy_name,
+)
 
 
 def current_status(observed: ObservedRollout, replicas: Sequence[Replica]) -> StagedRolloutStatus:
@@ -128,7 +136,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         stable_revision=stable,
         revisions=dict(workload.revisions),
         attempt=rollout.spec.attempt,
-        images=_images(workload, workload.revision),
+        images=images_of(workload, workload.revision),
     )
     if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
         return status
@@ -147,7 +155,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
     known = {*workload.revisions, *(replica.revision for replica in replicas)}
     is_edit = not is_needless and old.attempt == rollout.spec.attempt
-    keeps_images = is_edit and _has_images(workload, old.revision, images=old.images)
+    keeps_images = is_edit and has_images(workload, old.revision, images=old.images)
     # The stored progress of the nodes can be a few seconds old.
     updated = {
         replica.node
@@ -176,7 +184,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     if (
         keeps_images
         and old.reason == "Aborted"
-        and not _has_images(workload, stable, images=_images(workload, stable))
+        and not has_images(workload, stable, images=images_of(workload, stable))
     ):
         cause = "Its images belong to an aborted rollout. Run `edgekube rollout undo` or `resume`."
         return summary.rolled_back(status, "Aborted", cause=cause)
@@ -192,20 +200,6 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         cause = "It contains the change of an aborted rollout. Run `edgekube rollout undo` or `resume`."
         return summary.rolled_back(status, "Aborted", cause=cause)
     return status
-
-
-def _images(workload: Workload, revision: str) -> tuple[str, ...]:
-    spec = workload.template_of(revision).spec
-    return tuple(dict.fromkeys(each.image for each in (*spec.containers, *spec.init_containers)))
-
-
-def _has_images(workload: Workload, revision: str, *, images: tuple[str, ...]) -> bool:
-    """Return whether the current revision has the same images as `revision`, which names `images`."""
-    return (
-        revision in workload.revisions
-        and images == _images(workload, workload.revision)
-        and workload.pushes_of(revision) == workload.pushes_of(workload.revision)
-    )
 
 
 def _after_edit(

@@ -146,6 +146,21 @@ def update_id(revision: str, attempt: int) -> str:
     return f"{revision}-{attempt}"
 
 
+def images_of(workload: Workload, revision: str) -> tuple[str, ...]:
+    """Return the names of a revision's images."""
+    spec = workload.template_of(revision).spec
+    return tuple(dict.fromkeys(each.image for each in (*spec.containers, *spec.init_containers)))
+
+
+def has_images(workload: Workload, revision: str, *, images: tuple[str, ...]) -> bool:
+    """Return whether the current revision has the same images as `revision`, which names `images`."""
+    return (
+        revision in workload.revisions
+        and images == images_of(workload, workload.revision)
+        and workload.pushes_of(revision) == workload.pushes_of(workload.revision)
+    )
+
+
 def without_successors(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
     """Return the pods that count as replicas of their own. A successor counts once its predecessor ends."""
     successors = {pod.metadata.uid for found in _successors(pods).values() for pod in found}

@@ -47,6 +47,24 @@ def test_lost_node_keeps_its_place_in_the_budget_until_the_images_change(image, 
         status = asdict(result.status)
 
 
+@cases(
+    "image, state, expected",
+    {
+        "same images": ("app:older", "Downloading", {}),
+        "other images": ("app:new", "Downloading", {"b": "DOWNLOAD"}),
+        "harmless outage before the edit": ("app:older", "Offline", {"b": "DOWNLOAD"}),
+    },
+)
+def test_node_that_is_lost_just_after_an_edit_keeps_its_place_in_the_budget(image, state, expected):
+    status = stored("a", state, revision="older")
+    fleet = {"nodes": {"a": OFFLINE}, "revisions": {"old": 1, "older": 2, "new": 3}}
+    new_spec = {"containers": [{"name": "main", "image": image}]}
+    for _ in range(2):
+        result = plan(observe([pod("a", "older"), pod("b")], status=status, new_spec=new_spec, **fleet))
+        assert actions(result) == expected
+        status = asdict(result.status)
+
+
 @pytest.mark.parametrize(("image", "phase"), [("app:new", "RolledBack"), ("app:older", "Progressing")])
 def test_change_of_the_configuration_does_not_release_an_aborted_image(image, phase):
     status = {"phase": "RolledBack", "reason": "Aborted", "images": (image,)}
