@@ -133,7 +133,7 @@ def members_of(
             status=status,
             before=before.get(name) or NodeProgress(name=name, state="Pending"),
             termination=terminated.get(name),
-            is_recreating=name in owed_nodes and name in before and _was_due(before[name]),
+            is_recreating=name in owed_nodes and name in before and was_due(before[name]),
         )
         if name in hosts or member.failure or member.doubt:
             members[name] = member
@@ -276,7 +276,7 @@ def _is_abandoned(observed: ObservedRollout, replica: Replica, *, status: Staged
     )
 
 
-def _was_due(before: NodeProgress) -> bool:
+def was_due(before: NodeProgress) -> bool:
     """Return whether the previous plan has given the new revision to a node."""
     if before.state == "Offline":
         return before.soaked or before.reason in {LOST.reason, _DISK_FULL.reason}

@@ -29,7 +29,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts import budget, downgrades, start, summary
-from edgekube.server.controllers.rollouts.members import Member, members_of
+from edgekube.server.controllers.rollouts.members import Member, members_of, was_due
 from edgekube.server.controllers.rollouts.observed import (
     WITNESS_SECONDS,
     ObservedRollout,
@@ -109,6 +109,8 @@ def plan(observed: ObservedRollout) -> Plan:
     }
     assigned = assign_waves(waves, _candidates(observed, members, early=early), current=current)
     opened = {wave.name for wave in waves[: current + 1]}
+    usable = {name for name, member in members.items() if member.outage is None}
+    busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
     goals = {
         name: _goal(
             observed,
@@ -116,12 +118,10 @@ def plan(observed: ObservedRollout) -> Plan:
             status=status,
             is_open=assigned.get(name) in opened,
             is_halted=bool(halt),
-            is_held=bool(hold),
+            is_held=bool(hold) or _lacks_capacity(observed.workload, member, busy=busy),
         )
         for name, member in members.items()
     }
-    usable = {name for name, member in members.items() if member.outage is None}
-    busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
     guests = {
         each.pod.metadata.uid
         for each in replicas
@@ -375,6 +375,16 @@ def _candidates(
     ]
 
 
+def _lacks_capacity(workload: Workload, member: Member, *, busy: int) -> bool:
+    """Return whether a node without a pod would exceed `maxUnavailable` by starting the new revision.
+
+    A pod with data is exempt, because the new revision may have written that data earlier.
+    """
+    return busy >= workload.max_unavailable and not (
+        member.replicas or was_due(member.before) or start.has_data(workload)
+    )
+
+
 def _goal(
     observed: ObservedRollout,
     member: Member,
@@ -389,7 +399,7 @@ def _goal(
     Args:
         is_open: Whether the node's wave has started.
         is_halted: Whether the rollout is paused or stopped.
-        is_held: Whether the rollout waits for doubtful nodes. That is often brief, so downloads continue.
+        is_held: Whether the node waits for other nodes. That is often brief, so downloads continue.
     """
     revisions = observed.workload.revisions
     fallback = member.fallback or status.stable_revision

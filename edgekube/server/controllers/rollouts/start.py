@@ -89,7 +89,8 @@ def _with_deferred_waves(
     return status
 
 
-def _has_data(workload: Workload) -> bool:
+def has_data(workload: Workload) -> bool:
+    """Return whether the current revision can write to a claim or to a host path."""
     spec = workload.new_pod(workload.revision, "").spec
     return writes_to_claim(spec) or writes_to_host(spec)
 
@@ -170,7 +171,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         stable_revision=workload.revision if is_needless else stable,
         previous_revision=stable,
         # The owner may have stopped the app to convert its data, which the previous revision must not open.
-        waves_deferred=is_needless and not replicas and not _has_data(workload),
+        waves_deferred=is_needless and not replicas and not has_data(workload),
         withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
         started_at=observed.timestamp,
         waves=(),

@@ -52,6 +52,20 @@ def test_doubtful_node_holds_its_place_in_the_budget(pods, node, status, reason)
     assert actions(planned(1)) == {"b": "SWITCH"}
 
 
+@cases(
+    "state, revision",
+    {
+        "no free place": ({}, "old"),
+        "free place": ({"max_unavailable": 2}, "new"),
+        "already updated": ({"status": stored("b", "Updated", revision="new")}, "new"),
+        "has data": ({"new_spec": {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}]}}, "new"),
+    },
+)
+def test_node_without_a_pod_joins_a_running_trial_only_within_max_unavailable(state, revision):
+    observed = observe([pod("a"), successor("a")], daemon_nodes=frozenset("ab"), **state)
+    assert plan(observed).revisions["b"] == revision
+
+
 def test_failed_and_doubtful_nodes_share_one_budget():
     pods = [*UPDATED, announced("b"), pod("c")]
     state = {"nodes": {"a": OFFLINE}, "status": stored("c", "Failed")}
