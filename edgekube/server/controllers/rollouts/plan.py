@@ -83,6 +83,8 @@ class Plan:
     """The nodes that the revision may have disconnected, if it must not risk a further one."""
     pings: frozenset[str]
     """The nodes that must respond before their last reports count as evidence."""
+    witnesses: frozenset[str]
+    """The nodes that must respond before a working pod is recreated with an untested revision."""
     requeue_after: float | None
 
 
@@ -171,6 +173,7 @@ def plan(observed: ObservedRollout) -> Plan:
         recovering=frozenset(name for name, goal in goals.items() if goal.is_recovery),
         lost=budget.excess_losses(members, hold),
         pings=frozenset(pings),
+        witnesses=_witnesses(observed, members),
         requeue_after=_next_deadline(observed, replicas, nodes=nodes),
     )
 
@@ -294,6 +297,19 @@ def _stall(observed: ObservedRollout, nodes: Sequence[NodeProgress]) -> summary.
 
 def _stall_seconds(observed: ObservedRollout) -> float:
     return observed.rules.ready_timeout_seconds + observed.min_ready_seconds + STALL_SECONDS
+
+
+def _witnesses(observed: ObservedRollout, members: Mapping[str, Member]) -> frozenset[str]:
+    """Return the soaking nodes with an updated pod that no longer counts against `maxUnavailable`."""
+    return frozenset(
+        name
+        for name, member in members.items()
+        if member.is_testing and not (member.before.soaked or member.outage or member.failure)
+        for replica in member.replicas
+        if replica.revision == observed.workload.revision
+        and observed.is_ready(replica.pod)
+        and observed.age(replica.pod) >= observed.min_ready_seconds
+    )
 
 
 def _evidence(

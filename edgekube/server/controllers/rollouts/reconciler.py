@@ -154,6 +154,8 @@ class _Memory:
     """The state of one workload that is kept between reconciles. Losing it only causes a delay."""
 
     pings: NodePings
+    witness_pings: NodePings
+    """These are separate from `pings`, because an early response must not confirm a soak."""
     placements: PlacementChecks
     update_id: str = ""
     activity: Sequence[tuple[str, str, str]] = ()
@@ -247,7 +249,9 @@ class RolloutReconciler:
         """Advance a workload's rollout. The caller must read the workload's pods again afterward."""
         memory = self._memories.setdefault(
             key_of(workload.owner),
-            _Memory(self._new_pings(), PlacementChecks(self._placement, self._claim_templates)),
+            _Memory(
+                self._new_pings(), self._new_pings(), PlacementChecks(self._placement, self._claim_templates)
+            ),
         )
         rollout = self._rollouts.get(_rollout_key(workload.owner))
         nodes = {node.metadata.name: node for node in self._nodes}
@@ -384,6 +388,11 @@ class RolloutReconciler:
         waiting = await self._download_pods.sync(workload, recreations, writer=writer)
         delayed, backoff_delay = self._delayed_repeats(owner, planned.steps, memory=memory)
         skipped = waiting | delayed
+        # A recreated pod has no trial, so it still looks ready if it has disconnected its node.
+        risky = {step.replica.pod.metadata.uid for step in recreations if step.goal.is_untested} - skipped
+        witness_delay = memory.witness_pings.require(planned.witnesses if risky else (), now)
+        if not planned.witnesses <= memory.witness_pings.responded():
+            skipped |= risky
         steps = [step for step in planned.steps if step.replica.pod.metadata.uid not in skipped]
         retry = await self._apply(workload, steps, writer=writer, memory=memory)
         images = RevisionImages(workload, status)
@@ -395,7 +404,7 @@ class RolloutReconciler:
             revisions=planned.revisions,
             stranded_claims=stranded_claims(status, workload, lost=planned.lost),
             requeue_after=_requeue_after(
-                planned.requeue_after, ping_delay, status_delay, retry, backoff_delay
+                planned.requeue_after, ping_delay, witness_delay, status_delay, retry, backoff_delay
             ),
         )
 

@@ -30,6 +30,18 @@ async def test_canary_whose_outage_has_not_been_noticed_does_not_pass_its_soak(c
     await fleet.reach("Complete", 120)
 
 
+async def test_next_pod_is_recreated_only_after_the_previous_node_has_responded(cluster, monkeypatch):
+    fleet = await start_fleet(cluster, "StatefulSet", boards=2, policy=SHORT_SOAK | {"waves": []})
+    await fleet.update(image=GOOD, env=[{"name": "A", "value": "1"}])
+    await until(lambda: any(node.reason == "Soaking" for node in fleet.status.nodes))
+    (first,) = (name for name, image in fleet.images().items() if image == GOOD)
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.boards[first].link._connection, "publish", lambda *_: asyncio.sleep(0))
+        await asyncio.sleep(15)
+        assert OLD in fleet.images().values()
+    await fleet.settle({GOOD: 2}, 120)
+
+
 @pytest.mark.parametrize("kind", ["DaemonSet", "StatefulSet"])
 async def test_single_crash_after_the_trial_is_undone_within_a_minute(cluster, kind):
     fleet = await start_fleet(cluster, kind, boards=1, policy={"readyTimeoutSeconds": 300})
