@@ -221,6 +221,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The progress of each wave, in order."""
     nodes: tuple[NodeProgress, ...] = ()
     """The progress of each node, sorted by name."""
+    absent_nodes: dict[str, str] = msgspec.field(default_factory=dict)
+    """The fallback revision of each tainted node that has lost a DaemonSet's pod, by node name."""
     replacements: dict[str, str] = msgspec.field(default_factory=dict)
     """The node of each pod that may have to be created again, by pod name.
 

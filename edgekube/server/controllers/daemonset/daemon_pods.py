@@ -29,15 +29,17 @@ class NodeFit(NamedTuple):
 
     should_run: bool
     may_stay: bool
+    is_selected: bool = True
+    """Whether the pod belongs on the node if its taints are ignored."""
 
 
 def node_fit(owner: apps_v1.DaemonSet, node: core_v1.Node) -> NodeFit:
     """Decide whether a DaemonSet's pod belongs on a node (NodeShouldRunDaemonPod in Kubernetes)."""
     spec = owner.spec.template.spec
     if spec.node_name and spec.node_name != node.metadata.name:
-        return NodeFit(should_run=False, may_stay=False)
+        return NodeFit(should_run=False, may_stay=False, is_selected=False)
     if not matches_node(spec, node.metadata.name, node.metadata.labels):
-        return NodeFit(should_run=False, may_stay=False)
+        return NodeFit(should_run=False, may_stay=False, is_selected=False)
     node_taints = node.spec.taints if node.spec else ()
     if not node_taints:
         return NodeFit(should_run=True, may_stay=True)

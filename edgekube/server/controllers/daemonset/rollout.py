@@ -38,7 +38,7 @@ def describe(
         # Only an update needs the nodes, and checking all of them is expensive.
         nodes = ()
     occupied = {*map(target_node, pods), *returning}
-    fits = ((node.metadata.name, node_fit(owner, node)) for node in nodes)
+    fits = [(node.metadata.name, node_fit(owner, node)) for node in nodes]
     daemon_nodes = frozenset(
         name for name, fit in fits if fit.should_run or (fit.may_stay and name in occupied)
     )
@@ -58,5 +58,6 @@ def describe(
         max_unavailable=max(1, surge, unavailable),
         surges=surge > 0,
         daemon_nodes=daemon_nodes,
+        tainted_nodes=frozenset(name for name, fit in fits if fit.is_selected) - daemon_nodes,
         suspension="The DaemonSet's update strategy is OnDelete." if strategy.type == ON_DELETE else "",
     )

@@ -121,7 +121,7 @@ def members_of(
     by_node = defaultdict(list)
     for replica in replicas:
         by_node[replica.node].append(replica)
-    before = {node.name: node for node in status.nodes}
+    before = _stored_progress(status)
     terminated = _terminated_pods(observed, status.revision)
     owed_nodes = set(owed.values())
     hosts = by_node.keys() | owed_nodes if workload.daemon_nodes is None else workload.daemon_nodes
@@ -138,6 +138,28 @@ def members_of(
         if name in hosts or member.failure or member.doubt:
             members[name] = member
     return members
+
+
+def absent_nodes(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+) -> dict[str, str]:
+    """Return the fallback of each former member that a taint keeps from getting a new pod.
+
+    Such a node delays no wave, because the taint may be permanent. It catches up if it returns.
+    """
+    return {
+        name: _fallback(observed, (), status=status, before=before)
+        for name, before in _stored_progress(status).items()
+        if before.has_run and name in observed.workload.tainted_nodes and name not in members
+    }
+
+
+def _stored_progress(status: StagedRolloutStatus) -> dict[str, NodeProgress]:
+    absent = (
+        NodeProgress(name=name, state="Pending", has_run=True, fallback_revision=fallback)
+        for name, fallback in status.absent_nodes.items()
+    )
+    return {node.name: node for node in (*absent, *status.nodes)}
 
 
 def _member(

@@ -29,7 +29,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts import budget, downgrades, start, summary
-from edgekube.server.controllers.rollouts.members import Member, members_of, was_due
+from edgekube.server.controllers.rollouts.members import Member, absent_nodes, members_of, was_due
 from edgekube.server.controllers.rollouts.observed import (
     WITNESS_SECONDS,
     ObservedRollout,
@@ -151,6 +151,7 @@ def plan(observed: ObservedRollout) -> Plan:
     status = replace(
         status,
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
+        absent_nodes=absent_nodes(observed, members, status=status),
         replacements=owed
         | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
     )

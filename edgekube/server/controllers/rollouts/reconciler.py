@@ -143,7 +143,7 @@ class Directions:
         return {
             status.stable_revision,
             status.previous_revision,
-            *filter(None, (status.tested_revision, *fallbacks)),
+            *filter(None, (status.tested_revision, *fallbacks, *status.absent_nodes.values())),
             *status.data_revisions.values(),
             *self.rollout.spec.pins.values(),
         }

@@ -151,7 +151,10 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         and _needs_new_revision(workload, replicas, status=old)
     )
     # A node that has not caught up may keep its revision, even if a return to that one is called off.
-    is_fallback = any(node.fallback_revision == old.revision for node in old.nodes)
+    is_fallback = old.revision in {
+        *(node.fallback_revision for node in old.nodes),
+        *old.absent_nodes.values(),
+    }
     is_undone = stable == workload.revision and old.phase != "Complete" and not is_fallback
     withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
     known = {*workload.revisions, *(replica.revision for replica in replicas)}

@@ -98,6 +98,8 @@ class Workload:
     """Whether a StatefulSet has further pods, which its partition excludes from `pods`."""
     daemon_nodes: frozenset[str] | None = None
     """For a DaemonSet, the nodes that it runs on."""
+    tainted_nodes: frozenset[str] = frozenset()
+    """For a DaemonSet, the further nodes that it would run on if they had no taints."""
     suspension: str = ""
     """A sentence that explains why the workload's own settings forbid updates, or "" if they do not."""
     fits: Mapping[tuple[str, str], Fit] = field(default_factory=dict)

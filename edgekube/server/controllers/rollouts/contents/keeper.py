@@ -326,7 +326,7 @@ class ContentKeeper:
             if not (value or stamp.is_config(entry))
         }
         stored = (node.name for node in status.nodes if node.has_run)
-        names = memory.started_nodes.union(stored, _started_nodes(history))
+        names = memory.started_nodes.union(stored, status.absent_nodes, _started_nodes(history))
         nodes = [node for name in names if (node := self._nodes.get(Key("", name)))]
         memory.started_nodes = {node.metadata.name for node in nodes}
         observed = ObservedContents(

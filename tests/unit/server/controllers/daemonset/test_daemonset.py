@@ -1,8 +1,10 @@
 """Tests the DaemonSet controller with a table of plans and against the real API server."""
 
 import dataclasses
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -12,6 +14,7 @@ from edgekube.lib.clock import format_time
 from edgekube.server.controllers.controller_revisions import REVISION_LABEL
 from edgekube.server.controllers.daemonset.daemon_pods import new_pod, node_fit, target_node
 from edgekube.server.controllers.daemonset.plan import ObservedDaemonSet, plan, status
+from edgekube.server.controllers.daemonset.rollout import describe
 
 NOW = 1000.0
 TAINT = core_v1.Taint(key="only", value="gpu", effect="NoSchedule")
@@ -117,11 +120,25 @@ def test_daemon_set_status_counts_scheduled_ready_updated_and_misscheduled_pods(
     assert found.updated_number_scheduled == 2
 
 
+@pytest.mark.parametrize(("node_name", "tainted"), [("", {"b", "c"}), ("a", set())])
+def test_rollout_knows_the_nodes_that_only_a_taint_excludes(make, node_name, tainted):
+    owner = daemon(make)
+    template = replace(owner.spec.template, spec=replace(owner.spec.template.spec, node_name=node_name))
+    owner = replace(owner, spec=replace(owner.spec, template=template))
+    nodes = [
+        make.node("a", taints=(TAINT,)),
+        make.node("b", taints=(TAINT,)),
+        make.node("c", taints=(EVICT,)),
+    ]
+    workload = describe(owner, [new_pod(owner, "a", "old")], templates=Mock(current="new"), nodes=nodes)
+    assert (workload.daemon_nodes, workload.tainted_nodes) == ({"a"}, tainted)
+
+
 def test_daemon_set_pods_tolerate_cordoned_and_unreachable_nodes(make):
     owner = daemon(make)
     cordoned = core_v1.Taint(key="node.kubernetes.io/unschedulable", effect="NoSchedule")
     lost = core_v1.Taint(key="node.kubernetes.io/unreachable", effect="NoExecute")
-    assert node_fit(owner, make.node("a", taints=(cordoned, lost))) == (True, True)
+    assert node_fit(owner, make.node("a", taints=(cordoned, lost))) == (True, True, True)
     pod = new_pod(owner, "a", "hash")
     assert target_node(pod) == "a"
     assert pod.metadata.labels[REVISION_LABEL] == "hash"

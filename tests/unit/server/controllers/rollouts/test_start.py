@@ -182,6 +182,19 @@ def test_new_rollout_remembers_whether_a_node_without_a_pod_has_run_one(has_run)
     assert result.status.nodes[0].has_run is has_run
 
 
+@cases("tainted, revision", {"tainted": ("c", "older"), "not selected": ("", "new")})
+def test_node_keeps_its_fallback_while_a_taint_leaves_it_without_a_pod(tainted, revision):
+    status = stored("c", "Updated", has_run=True, fallback_revision="older")
+    status |= {"phase": "Complete", "stable_revision": "older", "tested_revision": "older"}
+    absent = {"daemon_nodes": frozenset("a"), "tainted_nodes": frozenset(tainted)}
+    for label in ("older", "new", "new"):
+        status = asdict(planned([pod("a", label)], status, **absent, **ONLY_C_DIFFERS).status)
+        assert (status["phase"], len(status["nodes"])) == ("Complete", 1)
+    pods = [pod("a", "new"), pod("c", "new", ready=False)]
+    result = planned(pods, status, age=90, daemon_nodes=frozenset("ac"), **ONLY_C_DIFFERS)
+    assert result.revisions == {"a": "new", "c": revision}
+
+
 @pytest.mark.parametrize(("update_id", "action"), [("older-0", "COMMIT"), ("older-1", "CANCEL")])
 def test_trial_of_another_attempt_is_not_continued(update_id, action):
     pods = [pod("b"), successor("b", "Committed", revision="older", update_id=update_id)]
