@@ -351,7 +351,8 @@ def _doubt(
             return Obstacle(
                 "Rebooting", f"The node has rebooted {health.early_boots} times since its update."
             )
-        if not health.is_ready and (before.soaked or health.restarts or health.interruptions):
+        was_running = before.soaked or health.restarts or health.interruptions
+        if not health.is_ready and (was_running or observed.is_start_overdue(pod)):
             return Obstacle(UNHEALTHY, f"Pod {pod.metadata.name} is not ready.")
         if health.crashed_at is not None and not before.proven:
             return Obstacle(UNHEALTHY, f"A container of pod {pod.metadata.name} has restarted.")
@@ -389,6 +390,9 @@ def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodePro
     name = pod.metadata.name
     if observed.has_crashed(pod) and not before.proven:
         return Obstacle("Crashed", f"A container of pod {name} exited after the pod had become ready.")
+    if observed.is_start_overdue(pod) and before.name not in observed.responded:
+        # A broken connection can stay unnoticed for longer than the timeout.
+        return None
     if observed.is_overdue(pod) or (
         observed.is_down(pod) and not (before.proven or observed.shares_outage(pod))
     ):

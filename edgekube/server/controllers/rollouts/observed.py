@@ -12,7 +12,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutStatus,
 )
 from edgekube.api.types import core_v1
-from edgekube.server.controllers.rollouts.health import PodHealth
+from edgekube.server.controllers.rollouts.health import PodHealth, is_pull_delayed
 from edgekube.server.controllers.rollouts.workload import (
     Workload,
     update_id,
@@ -98,6 +98,12 @@ class ObservedRollout:
         """Return whether a pod has not been ready for `readyTimeoutSeconds` while its node was online."""
         health = self.health[pod.metadata.uid]
         return health.is_online and not health.is_ready and self.age(pod) >= self.rules.ready_timeout_seconds
+
+    def is_start_overdue(self, pod: core_v1.Pod) -> bool:
+        """Return whether an overdue pod has shown no fault, so that only its node's report may be missing."""
+        health = self.health[pod.metadata.uid]
+        has_fault = health.has_lost_readiness or health.is_crash_looping
+        return bool(pod.spec.node_name) and self.is_overdue(pod) and not (has_fault or is_pull_delayed(pod))
 
     def is_down(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod on an online node does not work, and is not just starting."""

@@ -163,6 +163,7 @@ def plan(observed: ObservedRollout) -> Plan:
     updated = {name for name, member in members.items() if member.is_testing and member.is_ready_for(0)}
     evidence = _evidence(observed, members, nodes=nodes, updated=updated)
     pings = {node.name for node in nodes if not node.soaked and is_soak_over(observed, members[node.name])}
+    pings |= {name for name, member in members.items() if _awaits_verdict(observed, member)}
     may_finish = is_in_progress(status) and halt is None and not evidence.is_confirmed
     if may_finish and summary.has_passed(status.nodes, waves[current].name, successes=evidence.successes):
         pings |= updated
@@ -310,6 +311,19 @@ def _witnesses(observed: ObservedRollout, members: Mapping[str, Member]) -> froz
         if replica.revision == observed.workload.revision
         and observed.is_ready(replica.pod)
         and observed.age(replica.pod) >= observed.min_ready_seconds
+    )
+
+
+def _awaits_verdict(observed: ObservedRollout, member: Member) -> bool:
+    """Return whether a node fails because of `readyTimeoutSeconds` as soon as it has responded to a ping."""
+    return (
+        member.is_testing
+        and member.failure is None
+        and any(
+            each.revision == observed.workload.revision and observed.is_start_overdue(each.pod)
+            for each in member.replicas
+            if not each.is_on_trial
+        )
     )
 
 

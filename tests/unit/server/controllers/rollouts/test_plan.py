@@ -501,6 +501,13 @@ def test_failed_node_returns_to_the_stable_revision_if_the_previous_one_is_gone(
     assert planned([pod("a"), pod("b")], status=status, **TOLERANT).revisions["a"] == "old"
 
 
+def test_pod_misses_its_ready_timeout_only_if_its_node_still_responds():
+    observed = observe([pod("a", "new", waiting="ContainerCreating"), announced("b")], age=90)
+    assert plan(observed).status.phase == "RolledBack"
+    result = plan(replace(observed, responded=frozenset("b")))
+    assert (result.status.phase, result.pings, actions(result)) == ("Progressing", {"a"}, {})
+
+
 def test_wave_ends_only_when_the_nodes_of_earlier_waves_have_responded_too():
     observed = observe(
         [pod("a", "new"), pod("b", "new")], policy={"waves": CANARY}, status=CANARY_PASSED, age=60
