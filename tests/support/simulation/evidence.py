@@ -76,11 +76,16 @@ def _may_be_leftover(world, app, run, part):
 
 
 def was_lost_before(app, node, part):
-    """Return whether a node is still offline from a rollout before that of `part`. It joins no wave."""
+    """Return whether a node is still offline from a rollout before the last one. It joins no wave."""
     earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
     left_at, returned_at = node.last_disconnection
     # The server does not know yet that a node has just returned.
     seen_at = left_at if returned_at > now() - REACTION_SECONDS else node.reachable_at
+    # A further edit has started a new rollout of the part before the node could finish its soak.
+    if seen_at < app.revised_at + app.policy.soak and any(
+        run.node == node.name and run.started_at < app.revised_at for run in first_runs(app, part)
+    ):
+        return True
     return seen_at < app.released_at[part] + RECONNECT_SECONDS and any(
         not set(run.version) <= app.accepted for run in earlier
     )
