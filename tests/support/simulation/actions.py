@@ -22,7 +22,7 @@ from tests.support.simulation.faults import (
     on_nodes,
     time_of_day,
 )
-from tests.support.simulation.manifests import site_of
+from tests.support.simulation.manifests import RESTARTED_AT, site_of
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.versions import Behavior, Effect
 
@@ -144,7 +144,7 @@ async def release_twice(world, step):
 async def restart(world, step):
     """Do what `kubectl rollout restart` does."""
     app = world.apps[step.app]
-    metadata = {"annotations": {"kubectl.kubernetes.io/restartedAt": str(step.index)}}
+    metadata = {"annotations": {RESTARTED_AT: str(step.index)}}
     async with world.owner(f"restarts {app.name}") as client:
         app.attempt_at = now()
         app.revised_at = now()

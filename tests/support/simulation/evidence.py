@@ -1,6 +1,7 @@
 """Derives the facts that several invariants need from the records of the fake machines."""
 
 from tests.support.simulation.determinism import now
+from tests.support.simulation.manifests import RESTARTED_AT
 from tests.support.simulation.versions import Effect
 
 LASTING_OUTAGES = ("power", "link", "server-link", "server", "agent")
@@ -89,6 +90,13 @@ def was_lost_before(app, node, part):
     return seen_at < app.released_at[part] + RECONNECT_SECONDS and any(
         not set(run.version) <= app.accepted for run in earlier
     )
+
+
+def includes_restart(app):
+    """Return whether the owner has restarted all pods since the stable revision."""
+    current = app.workload.spec.template
+    _, stable = app.completed.get(app.completed_revision, (None, current))
+    return current.metadata.annotations.get(RESTARTED_AT) != stable.metadata.annotations.get(RESTARTED_AT)
 
 
 def was_canceled(app, run):

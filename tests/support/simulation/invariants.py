@@ -175,6 +175,8 @@ def complete_needs_a_success_in_each_wave(world, app, part):
     if part in app.release.overrides.values():
         # The rollout may affect further nodes, which then fill the waves.
         waves = min(waves, 1) if app.release.parts - app.stable.parts == {part} else 0
+        if evidence.includes_restart(app) and all(calm_since(node) > now() for node in members):
+            return
     tested = evidence.soaked_nodes(app, part) | evidence.harmed_nodes(app, part)
     if app.stable.is_good and part not in app.promoted and len(tested) < waves:
         yield f"The rollout is Complete, but only {sorted(tested)} tested {part} for its {waves} waves."

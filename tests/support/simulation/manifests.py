@@ -6,6 +6,7 @@ from tests.support.simulation.versions import Effect, Part, Version
 
 HOSTNAME = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
+RESTARTED_AT = "kubectl.kubernetes.io/restartedAt"
 EVICTION_SECONDS = 60
 
 
