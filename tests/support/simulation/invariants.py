@@ -193,7 +193,7 @@ def complete_respects_the_failure_budget(world, app, part):
         is_new = app.moved_at > 0 and not any(
             each.pod_uid in pods and each.started_at < now() - CHECK_SECONDS for each in app.runs
         )
-        if run and run.culprit == part and pods and not is_new:
+        if run and run.culprit == part and pods and not (is_new or evidence.is_given_up(app, node, run)):
             # A node that has passed its soak can fail unnoticed while it is offline.
             is_visible = max(run.failed_at, calm_since(node)) < now() - REACTION_SECONDS
             if is_visible or not part.behavior.after:
