@@ -304,6 +304,8 @@ def untested_version_does_not_stay_stable(world, app):
         is_refuted = (
             len({run.node for run in app.runs if run.culprit == part}) > app.policy.max_failures
             and not (part.behavior.nodes or part.behavior.after or has_gone_back)
+            # After a retry or an edit, the pod may still wait for a node, an image or a window.
+            and any(run.culprit == part and run.ended_at > app.revised_at for run in app.runs)
             and app.replicas
             and app.rollout.status.phase == "Complete"
             and evidence.is_fleet_calm(world, app)
