@@ -185,7 +185,8 @@ def _member(
     updated = [each.pod for each in replicas if each.revision == status.revision and not each.is_on_trial]
 
     # A pod that has moved to this node was not preceded by a download.
-    is_pull_overdue = is_in_progress(status) and any(
+    may_postpone = is_in_progress(status) or (is_catching_up and status.tested_revision == status.revision)
+    is_pull_overdue = may_postpone and any(
         is_pull_delayed(pod) and observed.is_overdue(pod) for pod in updated
     )
     has_lost_old_pod = not replicas and before.state in {"Downloading", "Waiting"}

@@ -496,6 +496,18 @@ def test_node_is_shown_as_updated_only_while_its_new_pod_is_ready(pods, state):
     assert planned(pods, **DAEMONS).status.nodes[0].state == state
 
 
+@pytest.mark.parametrize(
+    ("cause", "state"), [("RegistryUnreachable", "Waiting"), ("ImageNotFound", "Failed")]
+)
+def test_node_that_catches_up_without_an_old_pod_does_not_fail_because_of_its_registry(cause, state):
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
+    pods = [pod("a", "new", waiting="ErrImagePull", conditions=[condition]), pod("b", "new")]
+    status = stored("a", "Switching", fallback_revision="old")
+    status |= {"phase": "Complete", "stable_revision": "new", "tested_revision": "new"}
+    result = planned(pods, status=status, age=90, **DAEMONS)
+    assert (result.status.nodes[0].state, result.revisions["a"]) == (state, "old")
+
+
 def test_failed_node_returns_to_the_stable_revision_if_the_previous_one_is_gone():
     status = stored("a", "Failed", fallback_revision="deleted") | {"tested_revision": "deleted"}
     assert planned([pod("a"), pod("b")], status=status, **TOLERANT).revisions["a"] == "old"
