@@ -30,6 +30,8 @@ NORMAL_UPTIME_SECONDS = 3600.0
 """A soak continues after a boot only if it has lasted this long. Otherwise, the pod may have caused it."""
 EXCUSE_SECONDS = 120.0
 """The time after a node's boot, or after a canceled trial, in which a pod is expected to restart."""
+RESTORE_SECONDS = 45.0
+"""The time after the server's start in which a node may restart a pod because a snapshot was restored."""
 _DELAYED_PULLS = frozenset(
     {"RegistryUnreachable", "RegistryRateLimited", "ImagePullDeferred", "ImageDiskFull"}
 )
@@ -95,9 +97,14 @@ def observe_health(
         statuses = (*pod.status.init_container_statuses, *pod.status.container_statuses)
         info = node.status.node_info if node and pod.spec.node_name else None
         boot_id = info.boot_id if info else ""
-        # A pod that already has a status was there before the server started, perhaps after a power cut.
-        is_unknown_boot = bool(statuses) and (pod.spec.node_name, boot_id) not in settled_boots
-        may_have_booted = before.boot_id not in {"", boot_id} if before else is_unknown_boot
+        if before is not None:
+            excused_until = before.excused_until if before.boot_id in {"", boot_id} else now + EXCUSE_SECONDS
+        elif statuses:
+            # The pod was there before the server started, perhaps after a power cut or a restore.
+            is_same_boot = (pod.spec.node_name, boot_id) in settled_boots
+            excused_until = now + (RESTORE_SECONDS if is_same_boot else EXCUSE_SECONDS)
+        else:
+            excused_until = now
         current = PodHealth(
             revision=workload.revision_of(pod),
             is_online=node is not None and _can_run(pod, node),
@@ -105,11 +112,7 @@ def observe_health(
             since=now,
             restarts=sum(status.restart_count for status in statuses),
             boot_id=boot_id,
-            excused_until=now + EXCUSE_SECONDS
-            if may_have_booted
-            else before.excused_until
-            if before
-            else now,
+            excused_until=excused_until,
             trial=trials.get(uid, ""),
             is_crash_looping="CrashLoopBackOff" in waiting_reasons(pod),
         )

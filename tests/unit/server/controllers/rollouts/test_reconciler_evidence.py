@@ -92,15 +92,17 @@ async def test_pod_that_its_own_node_has_stopped_is_no_failure(cluster, seconds)
     await fleet.reach("Complete", 60)
 
 
-async def test_restart_of_the_server_does_not_excuse_a_crash(cluster):
+@pytest.mark.parametrize(("seconds", "image"), [(10, GOOD), (50, OLD)])
+async def test_start_of_the_server_excuses_only_a_restart_that_a_restore_explains(cluster, seconds, image):
     fleet = await start_fleet(cluster, "DaemonSet", boards=1, policy={"soakSeconds": 100})
     await fleet.update(image=GOOD)
     await until(lambda: fleet.node("pi000").reason == "Soaking")
     await end(cluster.tasks)
     cluster.start()
-    await asyncio.sleep(10)
+    await asyncio.sleep(seconds)
     crash(fleet.boards["pi000"])
-    await fleet.settle({OLD: 1}, 60)
+    await asyncio.sleep(30)
+    assert fleet.images() == {"pi000": image}
 
 
 async def test_rollback_of_an_ordered_stateful_set_does_not_wait_for_an_offline_pod(cluster):
