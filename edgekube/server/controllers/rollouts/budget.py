@@ -43,7 +43,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
         return None
     doubts = {name: member.doubt for name, member in members.items() if member.doubt}
     if not doubts or len(_failures(members)) + len(doubts) <= _allowed(observed, members):
-        return _unfinished_soak(members)
+        return _unfinished_soak(observed, members)
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not is_expected:
@@ -73,10 +73,37 @@ def is_intermittent(node: core_v1.Node) -> bool:
     return node.metadata.annotations.get(CONNECTION_ANNOTATION) == INTERMITTENT
 
 
-def _unfinished_soak(members: Mapping[str, Member]) -> Halt | None:
+def superseded_canaries(observed: ObservedRollout, members: Mapping[str, Member]) -> set[str]:
+    """Return the online nodes that lack their own edit, and still soak what other nodes would get."""
+    workload = observed.workload
+    testers = {name: member for name, member in members.items() if member.is_testing}
+    soaking = [
+        replica
+        for member in testers.values()
+        if not (member.must_go_back or member.is_carried_over)
+        for replica in member.replicas
+        if replica.revision not in {member.fallback, workload.revision} and _is_soaking(observed, replica.pod)
+    ]
+    shared = {
+        revision
+        for revision in {replica.revision for replica in soaking}
+        if any(workload.is_same_on(name, revision, workload.revision) for name in testers)
+    }
+    return {replica.node for replica in soaking if replica.revision in shared}
+
+
+def _is_soaking(observed: ObservedRollout, pod: core_v1.Pod) -> bool:
+    if observed.is_ready(pod):
+        return observed.soaked_seconds(pod) < observed.soak_seconds
+    return observed.is_unready(pod)
+
+
+def _unfinished_soak(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
     """Wait for the wave that the previous rollout has left, so that an edit cannot cut its soak short."""
+    canaries = superseded_canaries(observed, members)
     for name, member in members.items():
-        if member.is_carried_over and not (member.before.soaked or member.failure or member.outage):
+        is_soaking = member.is_carried_over and not (member.before.soaked or member.failure or member.outage)
+        if is_soaking or (member.outage and name in canaries):
             return Halt("Progressing", "", f"Node {name} must finish its soak first.")
     return None
 

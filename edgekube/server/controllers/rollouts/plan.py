@@ -391,6 +391,8 @@ def _candidates(
         for replica in member.replicas
         if isinstance(workload.owner, apps_v1.StatefulSet) and observed.is_failing(replica.pod)
     ]
+    canaries = budget.superseded_canaries(observed, members)
+    disturbed = canaries.union(broken)
     return [
         Candidate(
             name=name,
@@ -398,8 +400,8 @@ def _candidates(
             is_usable=member.outage is None,
             has_started=member.has_started and name not in early,
             wave=member.before.wave,
-            is_preferred=name in broken or any(replica.is_on_trial for replica in member.replicas),
-            blocks_others=name in broken and len(broken) >= workload.max_unavailable,
+            is_preferred=name in disturbed or any(replica.is_on_trial for replica in member.replicas),
+            blocks_others=name in canaries or (name in broken and len(broken) >= workload.max_unavailable),
         )
         for name, member in members.items()
         if not (member.pin or member.is_unaffected or member.is_carried_over or name in excused)

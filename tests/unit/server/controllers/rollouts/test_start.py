@@ -27,6 +27,20 @@ def test_edit_for_another_node_neither_downgrades_a_node_nor_shortens_its_soak(s
     assert actions(planned([pod("a"), pod("b", "older"), pod("c")], status, **ONLY_C_DIFFERS)) == expected
 
 
+@cases(
+    "missing, age, expected",
+    {
+        "it gets the edit": ("", 30, {"c": "DOWNLOAD"}),
+        "it cannot get the edit": ("c", 30, {}),
+        "it has soaked the rest": ("c", 60, {"a": "DOWNLOAD"}),
+    },
+)
+def test_edit_for_the_canary_starts_no_second_canary_during_the_soak(missing, age, expected):
+    status = stored("c", "Updated", revision="older")
+    state = {"age": age, "missing_config": lambda _, node: "A key is missing." if node == missing else ""}
+    assert actions(planned([pod("a"), pod("c", "older")], status, **state, **ONLY_C_DIFFERS)) == expected
+
+
 def test_edit_for_another_node_keeps_an_update_that_the_status_does_not_show_yet():
     status = stored("b", "Switching", revision="old")
     assert actions(planned([pod("a"), pod("b", "older")], status, **ONLY_C_DIFFERS)) == {"b": "RELABEL"}
