@@ -64,7 +64,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
 
 def excess_losses(members: Mapping[str, Member], halt: Halt | None) -> frozenset[str]:
     """Return the offline nodes because of which `hold` has blocked the rollout with `halt`."""
-    is_blocked = halt is not None and halt.phase == "Blocked"
+    is_blocked = halt is not None and halt.reason == "NodeLost"
     return frozenset(name for name, member in members.items() if is_blocked and member.doubt == LOST)
 
 
@@ -101,6 +101,11 @@ def _is_soaking(observed: ObservedRollout, pod: core_v1.Pod) -> bool:
 def _unfinished_soak(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
     """Wait for the wave that the previous rollout has left, so that an edit cannot cut its soak short."""
     canaries = superseded_canaries(observed, members)
+    for name in sorted(canaries):
+        member = members[name]
+        if member.outage and any(observed.is_failing(replica.pod) for replica in member.replicas):
+            message = f"Node {name} has an unstable pod, and cannot be updated. {member.outage.message}"
+            return Halt("Blocked", "Stalled", message)
     for name, member in members.items():
         is_soaking = member.is_carried_over and not (member.before.soaked or member.failure or member.outage)
         if is_soaking or (member.outage and name in canaries):

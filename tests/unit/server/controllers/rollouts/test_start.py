@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import asdict
 
+from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
+from edgekube.api.types import meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import CANARY, OFFLINE, TIME, actions, observe, pod, stored, successor
 from tests.support.tables import cases
@@ -39,6 +41,33 @@ def test_edit_for_the_canary_starts_no_second_canary_during_the_soak(missing, ag
     status = stored("c", "Updated", revision="older")
     state = {"age": age, "missing_config": lambda _, node: "A key is missing." if node == missing else ""}
     assert actions(planned([pod("a"), pod("c", "older")], status, **state, **ONLY_C_DIFFERS)) == expected
+
+
+@cases(
+    "ready, state, phase",
+    {
+        "starting": (False, {}, "Progressing"),
+        "flapping": (True, {"interruptions": 3}, "Blocked"),
+    },
+)
+def test_canary_that_can_neither_soak_nor_get_its_edit_blocks_the_rollout(ready, state, phase):
+    pods = [pod("a"), pod("c", "older", ready=ready)]
+    state = state | {"missing_config": lambda _, node: "A key is missing." if node == "c" else ""}
+    result = planned(pods, stored("c", "Updated", revision="older"), **state, **ONLY_C_DIFFERS)
+    assert "a" not in actions(result)
+    assert result.status.phase == phase
+
+
+def test_canary_with_an_edit_keeps_its_place_outside_the_selector_of_the_wave():
+    selector = meta_v1.LabelSelector(match_labels={"canary": "yes"})
+    observed = observe(
+        [pod("a"), pod("c", "older")],
+        policy={"waves": (Wave(name="canary", nodes=1, node_selector=selector),)},
+        nodes={"a": {"labels": {"canary": "yes"}}},
+        status={"revision": "older"} | stored("c", "Updated", revision="older"),
+        **ONLY_C_DIFFERS,
+    )
+    assert actions(plan(observed)) == {"c": "DOWNLOAD"}
 
 
 def test_edit_for_another_node_keeps_an_update_that_the_status_does_not_show_yet():
