@@ -9,11 +9,15 @@ reports its full ID in a successful `BackupAttempt`. The server then records it 
 later deletes all other snapshots. It ignores their tags and times, which a stolen node could forge.
 """
 
+import base64
 from typing import Annotated
 
 import msgspec
 
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
+from edgekube.api.helpers.pod_references import BACKUP_SECRET
+from edgekube.api.types import core_v1
+from edgekube.lib.formats.decoding import decode_json
 
 BACKUPS_SUBRESOURCE = "backups"
 OPEN_FOR_BACKUP = "open-for-backup"
@@ -39,6 +43,9 @@ VERIFY_PATH = f"{BACKUPS_PATH}/verify"
 """POST takes a RepositoryName, reads all data of that repository, and returns a Verification."""
 DELETE_PATH = f"{BACKUPS_PATH}/delete"
 """POST takes the RepositoryName of a volume that no longer exists, and deletes all its backups."""
+SECRET_FIELDS = f"metadata.namespace={BACKUP_SECRET.namespace},metadata.name={BACKUP_SECRET.name}"
+"""The field selector for the Secret that holds the BackupConfiguration."""
+CONFIGURATION_ENTRY = "configuration"
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1000)]
 
@@ -132,6 +139,12 @@ class Verification(_Value, frozen=True, kw_only=True):
 
     error: str = ""
     """The damage that was found. It is empty if all backups are intact."""
+
+
+def configuration_in(secret: core_v1.Secret | None) -> BackupConfiguration:
+    """Return the stored configuration, or the defaults. Raise MalformedData if the Secret is invalid."""
+    entry = secret.data.get(CONFIGURATION_ENTRY, "") if secret else ""
+    return decode_json(base64.b64decode(entry) or b"{}", BackupConfiguration)
 
 
 def gateway_path(volume: str) -> str:

@@ -120,6 +120,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """The name of the volume's PersistentVolumeClaim."""
     is_ephemeral: bool = False
     """Whether the claim is deleted with its pod. Such a volume has no scheduled backups."""
+    is_protected: bool = False
+    """Whether the volume has standby copies or scheduled backups. Its data must then support snapshots."""
     epoch: int = 1
     """A number that rises whenever the data is replaced or gets another primary. Older data is never used.
 
@@ -193,6 +195,8 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The approximate size of the data."""
     set_aside_paths: tuple[str, ...] = ()
     """The directories with data that the node has set aside, oldest first."""
+    has_snapshots: bool = False
+    """Whether the data is in an image that supports snapshots, and not in a plain directory."""
     has_copy: bool = False
     """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
     handover: str = ""

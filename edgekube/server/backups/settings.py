@@ -5,7 +5,12 @@ from contextlib import suppress
 
 import msgspec
 
-from edgekube.api.edge.backups import BackupConfiguration
+from edgekube.api.edge.backups import (
+    CONFIGURATION_ENTRY,
+    SECRET_FIELDS,
+    BackupConfiguration,
+    configuration_in,
+)
 from edgekube.api.errors import NotFound, ServiceUnavailable
 from edgekube.api.helpers.pod_references import BACKUP_SECRET
 from edgekube.api.kinds.core_v1 import SECRETS
@@ -14,9 +19,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
 from edgekube.lib.aio import Signal
-from edgekube.lib.formats.decoding import MalformedData, decode_json
-
-ENTRY = "configuration"
+from edgekube.lib.formats.decoding import MalformedData
 
 
 class BackupError(ServiceUnavailable):
@@ -27,8 +30,7 @@ class Settings:
     """The backup configuration of the cluster. `changed` is notified when it changes."""
 
     def __init__(self, client: Client, informers: Informers) -> None:
-        fields = f"metadata.namespace={BACKUP_SECRET.namespace},metadata.name={BACKUP_SECRET.name}"
-        self._secrets = informers.of(SECRETS, fields=fields)
+        self._secrets = informers.of(SECRETS, fields=SECRET_FIELDS)
         self._writer = ObjectWriter(client, self._secrets)
         self.synced = self._secrets.synced
         self.changed = Signal()
@@ -43,7 +45,7 @@ class Settings:
 
     def _entry(self) -> str:
         secret = self._secrets.get(BACKUP_SECRET)
-        return secret.data.get(ENTRY, "") if secret else ""
+        return secret.data.get(CONFIGURATION_ENTRY, "") if secret else ""
 
     def current(self) -> BackupConfiguration:
         """Return the result of `stored`. Raise NotFound if it has no destination."""
@@ -56,7 +58,7 @@ class Settings:
     def stored(self) -> BackupConfiguration:
         """Return the cached configuration, or the defaults. Raise BackupError if the Secret is invalid."""
         try:
-            return decode_json(base64.b64decode(self._entry()) or b"{}", BackupConfiguration)
+            return configuration_in(self._secrets.get(BACKUP_SECRET))
         except MalformedData as error:
             raise BackupError(
                 f"the Secret {BACKUP_SECRET} is invalid: {error}. "
@@ -69,7 +71,7 @@ class Settings:
 
     async def save(self, configuration: BackupConfiguration) -> None:
         """Store a configuration."""
-        data = {ENTRY: base64.b64encode(msgspec.json.encode(configuration)).decode()}
+        data = {CONFIGURATION_ENTRY: base64.b64encode(msgspec.json.encode(configuration)).decode()}
         try:
             await self._writer.patch(BACKUP_SECRET, {"data": data})
         except NotFound:

@@ -67,6 +67,7 @@ def volume(*, roles=(), reports=(), copy=(), **spec):
         "claimName": "db",
         "epoch": 5,
         "copies": 2,
+        "isProtected": spec.get("copies", 2) > 1,
         "copyIntervalSeconds": 60,
     }
     tree = {

@@ -4,11 +4,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.backups import SECRET_FIELDS, configuration_in
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.helpers.disruption_target import disruption_status
 from edgekube.api.helpers.persistent_volumes import Claim, Volume, is_bound_to_claim, storage_class_name
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
-from edgekube.api.helpers.pod_references import has_volume_claims, pod_claims
+from edgekube.api.helpers.pod_references import BACKUP_SECRET, has_volume_claims, pod_claims
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
@@ -18,10 +19,12 @@ from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.clock import Clock
+from edgekube.lib.formats.decoding import MalformedData
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.nodes.taint_eviction import evict
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
 from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
+from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name
 from edgekube.server.controllers.volumes.local_volumes.transitions import step_error
 from edgekube.server.scheduler.placement import Placement
@@ -56,6 +59,7 @@ class LocalVolumeReconciler:
         self._claims = of(core.PERSISTENT_VOLUME_CLAIMS)
         self._classes = of(STORAGE_CLASSES)
         self._nodes = of(core.NODES)
+        self._backup_secrets = of(core.SECRETS, fields=SECRET_FIELDS)
         self._all_pods = of(core.PODS)
         pods = context.informers.subset(core.PODS, has_volume_claims)
         self._pods_by_claim = Index(pods, lambda pod: [key for key, _ in pod_claims(pod)])
@@ -76,6 +80,7 @@ class LocalVolumeReconciler:
         watch(self._persistent, lambda each: [key_of(each)])
         watch(self._claims, lambda claim: [Key("", claim.spec.volume_name)] if claim.spec.volume_name else [])
         watch(self._classes, lambda _class: map(key_of, self._volumes))
+        watch(self._backup_secrets, lambda _secret: map(key_of, self._volumes))
         watch(self._nodes, self._keys_of_node, size=lambda _key: len(self._nodes))
         watch(pods, lambda pod: self._keys_of_pods([pod]))
 
@@ -112,7 +117,9 @@ class LocalVolumeReconciler:
             self._error_timer.forget(key)
             nodes = {node.metadata.name: node for node in self._nodes}
             if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
-                await self._writer.create(created)
+                # A node must not create a plain directory that it would have to convert at once.
+                state = self._read_state(created, persistent, claim=claim, placement=placement)
+                await self._writer.create(replace(created, spec=with_settings(state, created.spec)))
             return None
         state = self._read_state(volume, persistent, claim=claim, placement=placement)
         planned = plan(state)
@@ -148,6 +155,7 @@ class LocalVolumeReconciler:
             pods=pods,
             siblings=list(filter(None, map(self._volumes.get, sorted(self._keys_of_pods(pods) - {key})))),
             volume_counts={name: self._by_node.count(name) for name in nodes},
+            has_backups=self._has_backups(volume),
             now=self._options.clock(),
             lease_age_seconds=self._options.pod_lease_age(primary_name(volume)),
             same_pods_seconds=self._pod_timer.seconds(key, {pod.metadata.uid for pod in pods}),
@@ -156,6 +164,12 @@ class LocalVolumeReconciler:
             ),
             error_seconds=self._error_timer.seconds(key, step),
         )
+
+    def _has_backups(self, volume: LocalVolume) -> bool:
+        try:
+            return bool(configuration_in(self._backup_secrets.get(BACKUP_SECRET)).destination.url)
+        except MalformedData:
+            return volume.status.backup is not None
 
     async def _apply(self, state: VolumeState, planned: Plan) -> None:
         volume = state.volume

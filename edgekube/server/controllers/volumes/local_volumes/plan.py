@@ -1,6 +1,5 @@
 """Decides the next step for one LocalVolume. The functions in this module do no I/O."""
 
-import contextlib
 import dataclasses
 
 from msgspec.structs import replace
@@ -9,13 +8,13 @@ from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus
 from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
-from edgekube.server.controllers.volumes.local_path_provisioner import copy_settings
 from edgekube.server.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import (
     is_ephemeral,
     new_local_volume,
     on_primary,
 )
+from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.standbys import awaits_pod, plan_standbys, with_roles
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
 from edgekube.server.controllers.volumes.local_volumes.transitions import (
@@ -106,11 +105,7 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
         spec = replace(spec, claim_namespace=claim.namespace, claim_name=claim.name)
     if state.claim:
         spec = replace(spec, is_ephemeral=is_ephemeral(state.claim))
-    if state.storage_class:
-        # A StorageClass that is missing or invalid must not reduce the number of copies.
-        with contextlib.suppress(ValueError):
-            copies, interval = copy_settings(state.storage_class)
-            spec = replace(spec, copies=copies, copy_interval_seconds=interval)
+    spec = with_settings(state, spec)
     if spec.transition:
         return spec
     if spec.request is None or spec.handover != spec.request.id:

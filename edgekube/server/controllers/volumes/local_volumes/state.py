@@ -38,6 +38,8 @@ class VolumeState:
     """The other volumes of those pods."""
     volume_counts: Mapping[str, int] = field(default_factory=dict)
     """The number of volumes in which each node has a role."""
+    has_backups: bool = False
+    """Whether the cluster has a destination for scheduled backups."""
     now: float = 0.0
     """The Unix time."""
     lease_age_seconds: float = 0.0

@@ -1,15 +1,19 @@
 """Tests what the LocalVolume controller reads from its caches, and the order of its writes."""
 
+import base64
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.edge.backups import SECRET_FIELDS
 from edgekube.api.errors import StatusError
-from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.helpers.pod_references import BACKUP_SECRET
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.volumes.local_volumes import controller
 from tests.support.controllers.local_volumes import (
     CLAIM,
@@ -126,8 +130,27 @@ async def test_volume_gets_the_copies_of_its_storage_class(writer):
     assert writer.update.call_args.args[0].spec.copies == 3
 
 
+def with_backups(context, url):
+    entry = base64.b64encode(b'{"destination": {"url": "%s"}}' % url).decode()
+    meta = meta_v1.ObjectMeta(namespace=BACKUP_SECRET.namespace, name=BACKUP_SECRET.name)
+    secret = core_v1.Secret(metadata=meta, data={"configuration": entry})
+    context.informers.of(SECRETS, fields=SECRET_FIELDS).set(secret)
+    return context
+
+
+@pytest.mark.parametrize(
+    ("copies", "url", "expected"), [("1", b"", False), ("2", b"", True), ("1", b"/b", True)]
+)
+async def test_volume_with_copies_or_backups_is_protected_from_its_creation(writer, copies, url, expected):
+    objects = OBJECTS | {LOCAL_VOLUMES: [], STORAGE_CLASSES: [storage_class(parameters={"copies": copies})]}
+    await controller.LocalVolumeReconciler(with_backups(offline_context(objects), url)).reconcile(KEY)
+    assert writer.create.call_args.args[0].spec.is_protected is expected
+
+
 async def test_change_of_any_related_object_or_of_a_possible_standby_causes_a_reconcile(monkeypatch):
     monkeypatch.setattr(controller, "Controller", Mock())
     objects = OBJECTS | {NODES: [node("c")], STORAGE_CLASSES: [storage_class()]}
-    watches = (call.args for call in controller.build(offline_context(objects)).watch.mock_calls)
-    assert [set(keys_of(obj)) for (obj,), keys_of in watches] == [{KEY}] * len(objects)
+    watches = (
+        call.args for call in controller.build(with_backups(offline_context(objects), b"")).watch.mock_calls
+    )
+    assert [set(keys_of(obj)) for (obj,), keys_of in watches] == [{KEY}] * (len(objects) + 1)
