@@ -118,6 +118,9 @@ class Board:
     def new_runtime(self):
         return FakeRuntime(self.machine)
 
+    def volume_features(self):
+        """Return the value of `KubeletHooks.volume_features`."""
+
     def start(self):
         clock = self.clock
         name = self.name
@@ -140,6 +143,7 @@ class Board:
             services_ready=self.services_ready,
             reaches_server=link.requests.is_answered,
             is_in_sync=lambda: link.in_sync,
+            volume_features=self.volume_features(),
             offline_run=autonomy.offline_run,
             on_summary=autonomy.backlog.record_usage,
             on_log_dropped=autonomy.backlog.record_log_gap,

@@ -7,10 +7,25 @@ import sys
 import pytest
 
 from tests.support.paths import REPO_ROOT
+from tests.support.simulation.volumes.examples import EXAMPLES
 
 pytestmark = pytest.mark.timeout(600)
 
 SEEDS_PER_TEST = 12
+EXPECTED_FAILURES = {
+    # Restores of the server
+    "claim-newer-than-snapshot",
+    "failover-newer-than-snapshot",
+    # Evidence and placement
+    "failover-to-old-copy",
+    "current-copy-becomes-old",
+    "confined-app-without-pod",
+    # Snapshots of volumes
+    "failover-of-two-volumes",
+    "backup-of-two-volumes",
+    # Offline starts
+    "boot-without-server",
+}
 WITHOUT_WAVES = """
 import runpy
 from tests.support.simulation import determinism
@@ -48,6 +63,12 @@ def test_seed_in_which_a_version_disconnects_its_canary_keeps_the_promises():
     result = simulate("replay", 330)
     assert result.returncode == 0, result.stdout + result.stderr
     assert "may have harmed node" in result.stdout
+
+
+def test_examples_with_volumes_keep_the_promises():
+    result = simulate("replay", *EXAMPLES)
+    histories = dict(zip(EXAMPLES, result.stdout.split("Replay: ")[1:], strict=True))
+    assert {name for name, text in histories.items() if "VIOLATION" in text} == EXPECTED_FAILURES
 
 
 @pytest.mark.extended

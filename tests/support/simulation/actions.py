@@ -176,6 +176,8 @@ async def set_replicas(world, app, replicas):
         if not app.replicas:
             app.revived_at = now()
         app.replicas = replicas
+        if replicas:
+            await app.apply_claims()
         await client.patch(app.resource, app.key, {"spec": {"replicas": replicas}})
 
 
@@ -320,13 +322,19 @@ async def set_window(world, app, *, minutes):
 
 @ACTIONS.add(weight=2)
 async def restore_server(world, step):
-    """Take a snapshot, and restore it later. The owner accepts the loss of the releases in between."""
+    async with restored_afterward(world):
+        await asyncio.sleep(step.seconds)
+
+
+@asynccontextmanager
+async def restored_afterward(world):
+    """Take a snapshot, and restore it after a block. The owner accepts the loss of the newer releases."""
     server = world.server
     async with world.owner("takes a snapshot of the server"):
         snapshot = await server.store.list("")
         saved = [(app, app.release, app.replicas, app.stable, app.is_aborted) for app in world.apps.values()]
         opens_at = {app.name: app.window_closed[1] for app in world.apps.values()}
-    await asyncio.sleep(step.seconds)
+    yield
     async with world.owner("has restored the snapshot"):
         with on_nodes(world, world.nodes, "server"), on_nodes(world, world.nodes, "restore"):
             await server.halt()

@@ -13,11 +13,13 @@ from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
 from tests.support.rollouts import KINDS
 from tests.support.simulation import manifests
 from tests.support.simulation.determinism import now
 from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Version
+from tests.support.simulation.volumes.ledger import Ledger
 
 
 def _encoded(part):
@@ -52,6 +54,8 @@ class App:
         self.spec = spec
         self.name = spec.name
         self.policy = spec.policy
+        self.storage = spec.storage
+        self.ledger = Ledger(spec, server)
         self.resource = KINDS[spec.kind]
         self.key = Key("default", spec.name)
         self.rollout_key = Key("default", rollout_name(spec.kind, spec.name))
@@ -156,7 +160,13 @@ class App:
         release = self.stable
         self.releases.append(release)
         await self.publish()
-        if self.has("volume"):
+        if self.storage:
+            await self._server.apply(
+                STORAGE_CLASSES, Key("", self.name), **manifests.storage_class(self.storage)
+            )
+            if self.replicas:
+                await self.apply_claims()
+        elif self.has("volume"):
             await self._create_volume()
         if self.policy:
             await self._server.apply(ROLLOUT_POLICIES, self.key, spec=manifests.policy_spec(self.policy))
@@ -166,6 +176,12 @@ class App:
             metadata={"annotations": {POLICY_ANNOTATION: self.name} if self.policy else {}},
             spec=manifests.workload_spec(self.spec, release),
         )
+
+    async def apply_claims(self):
+        for claim in self.ledger.claims:
+            await self._server.apply(
+                core.PERSISTENT_VOLUME_CLAIMS, claim.key, spec=manifests.claim_spec(self.spec)
+            )
 
     async def upgrade(self, release):
         """Apply a release in Helm's order: the settings, the workload, and then the deletions."""

@@ -33,23 +33,23 @@ def time_of_day(minutes_from_now):
 
 @FAULTS.add(weight=3)
 async def power_cut(world, step):
-    await _cut_power(world, step.node, step.seconds)
+    await cut_power(world, step.node, step.seconds)
 
 
 @FAULTS.add(weight=3)
 async def shops_off_at_night(world, step):
-    await asyncio.gather(*(_cut_power(world, name, step.seconds) for name in step.nodes))
+    await asyncio.gather(*(cut_power(world, name, step.seconds) for name in step.nodes))
 
 
 @FAULTS.add(weight=3)
 async def boot_alone(world, step):
     """Cut the power of a site whose router needs longer to boot than its node."""
-    await _cut_power(world, step.node, 5)
+    await cut_power(world, step.node, 5)
     with on_nodes(world, [step.node], "link"):
         await asyncio.sleep(45 + step.seconds)
 
 
-async def _cut_power(world, name, seconds):
+async def cut_power(world, name, seconds, *, while_off=lambda: None):
     node = world.nodes[name]
     world.page_cache.write_back(node.folder)
     await asyncio.sleep(WRITE_BACK_SECONDS)
@@ -59,7 +59,10 @@ async def _cut_power(world, name, seconds):
     contents = world.page_cache.durable_contents(node.folder)
     await node.power_off()
     disks.revert(node.folder, contents)
+    while_off()
     await asyncio.sleep(seconds)
+    while node.is_unplugged:
+        await asyncio.sleep(1)
     world.record(f"END   power on {name}")
     node.power_on()
 
@@ -84,7 +87,7 @@ async def node_link(world, step):
 @FAULTS.add(weight=1)
 async def long_absence(world, step):
     """Switch a node off for longer than a whole rollout takes."""
-    await _cut_power(world, step.node, LONG_SECONDS + step.seconds)
+    await cut_power(world, step.node, LONG_SECONDS + step.seconds)
 
 
 @FAULTS.add(weight=2)
@@ -112,10 +115,14 @@ async def registry_outage(world, step):
 
 @FAULTS.add(weight=2)
 async def server_restart(world, step):
+    await stop_server(world, step.seconds / 5)
+
+
+async def stop_server(world, seconds):
     async with world.server.lock:
         with on_nodes(world, world.nodes, "server"):
             await world.server.halt()
-            await asyncio.sleep(step.seconds / 5)
+            await asyncio.sleep(seconds)
             await world.server.boot_from(world.server.store)
 
 

@@ -4,12 +4,14 @@ Each seed uses only a few kinds of steps, so that rare combinations occur more o
 (Groce et al., "Swarm Testing", ISSTA 2012).
 """
 
+from dataclasses import replace
 from random import Random
 
 from tests.support.simulation.actions import ACTIONS
 from tests.support.simulation.faults import FAULTS
-from tests.support.simulation.scenario import AppSpec, Policy, Scenario, Step
+from tests.support.simulation.scenario import AppSpec, Policy, Scenario, Step, Storage
 from tests.support.simulation.versions import Behavior, Effect
+from tests.support.simulation.volumes.steps import LATE_APP, MAIN_APP, VOLUME_STEPS
 
 STRATEGIES = {
     "DaemonSet": ("rolling", "rolling", "surge"),
@@ -41,8 +43,69 @@ EFFECTS = (
 )
 
 
+FIRST_VOLUME_SEED = 1001
+"""From this seed on, every second one has local-path volumes."""
+
+
+def has_volumes(seed):
+    return seed >= FIRST_VOLUME_SEED and seed % 2 == 1
+
+
 def generate(seed):
-    random = Random(seed)
+    return (_volume_scenario if has_volumes(seed) else _fleet_scenario)(Random(seed), seed)
+
+
+def _volume_scenario(random, seed):
+    """Return a small cluster with a database. Steps for volumes replace most of those of a fleet."""
+    nodes = tuple(f"n{number}" for number in range(random.choice((2, 2, 3, 3, 3, 4))))
+    apps = [_app_with_storage(random, MAIN_APP, nodes)]
+    if random.random() < 0.1:
+        apps.append(_app(random, "shop", nodes))
+    kinds = _choose(random, VOLUME_STEPS, 3)
+    steps = list(_steps(random, apps, nodes))
+    release = next(each for each in steps if each.kind in ACTIONS and ACTIONS[each.kind].is_release)
+    steps = [
+        replace(each, kind=random.choice(kinds)) if each != release and random.random() < 0.6 else each
+        for each in steps
+    ]
+    if any(each.kind == "restore_after_new_claim" for each in steps):
+        late = _app_with_storage(random, LATE_APP, nodes)
+        apps.append(replace(late, replicas=0, policy=None, strategy="rolling"))
+    return Scenario(
+        seed=seed,
+        nodes=nodes,
+        has_internet=True,
+        detection_seconds=random.choice((0, 0, 40)),
+        pull_seconds=random.choice((1, 1, 8)),
+        startup_seconds=random.choice((0, 0, 0.3)),
+        apps=tuple(apps),
+        steps=tuple(steps),
+        has_backups="restore_volumes" in kinds or random.random() < 0.3,
+        patience_seconds=random.choice((20, 20, 120)),
+    )
+
+
+def _app_with_storage(random, name, nodes):
+    app = _app(random, name, nodes)
+    while app.kind == "DaemonSet" or (app.strategy == "surge" and app.policy is None):
+        app = _app(random, name, nodes)
+    storage = Storage(
+        volumes=random.choice((1, 1, 2)),
+        copies=min(random.choice((1, 2, 2, 2, 2, 3)), len(nodes)),
+        interval=random.choice((30, 60, 60)),
+        is_fenced=random.random() < 0.45,
+        idle_seconds=random.choice((0, 0, 100, 200)),
+    )
+    traits = {*app.traits, "volume"}
+    if storage.is_fenced:
+        traits.add("evictable")
+    if random.random() < 0.5:
+        traits.add("shared-volume")
+    policy = app.policy and replace(app.policy, canary="")
+    return replace(app, replicas=1, traits=tuple(sorted(traits)), policy=policy, storage=storage)
+
+
+def _fleet_scenario(random, seed):
     nodes = tuple(f"n{number}" for number in range(random.choice((2, 3, 3, 3, 4, 4, 4, 5, 5, 7))))
     apps = tuple(_app(random, name, nodes) for name in ("shop", "till")[: 1 + (random.random() < 0.1)])
     return Scenario(

@@ -31,6 +31,8 @@ class When(Enum):
     """The invariant also receives the new run."""
     ROLLOUT_COMPLETED = auto()
     """The invariant also receives a new part of the version that the server reports as stable."""
+    DISKS_READ = auto()
+    """The invariant also receives a claim, and the result of its `stored_on` for each node."""
 
 
 class Invariant(NamedTuple):
@@ -132,6 +134,8 @@ def good_update_raises_no_problem(world, app):
     if not is_held and not evidence.has_bad_release(world):
         problems = [each for each in world.server.problems() if app.name in each.subject.name]
         problems = [each for each in problems if not evidence.names_moved_tag(world, app, each.message)]
+        if app.storage and len(world.hosts(app)) < app.storage.copies:
+            problems = [each for each in problems if each.reason != "CopyMissing"]
         if not app.is_published:
             # After an undo, the pods really differ from the owner's tag or settings.
             problems = [each for each in problems if each.reason != "ConfigDiffers"]
@@ -457,7 +461,8 @@ def mounted_settings_do_not_change(world, app):
 
 @invariant(When.PERIODICALLY)
 def boot_restores_the_pods(world, app):
-    for node in world.hosts(app):
+    # `primary_boots_without_the_server` covers the apps with storage.
+    for node in () if app.storage else world.hosts(app):
         if node.faults["power"] or not BOOT_SECONDS < now() - node.booted_at < 2 * BOOT_SECONDS:
             continue
         if node.last_fault("full-disk", "restore") > 0:

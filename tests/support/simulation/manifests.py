@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
 from tests.support.simulation.versions import Effect, Part, Version
 
 HOSTNAME = "kubernetes.io/hostname"
@@ -52,12 +53,30 @@ def policy_spec(policy):
     }
 
 
+def storage_class(storage):
+    return {
+        "provisioner": "edgekube.io/local-path",
+        "volumeBindingMode": "WaitForFirstConsumer",
+        "parameters": {"copies": str(storage.copies), "copyInterval": f"{storage.interval}s"},
+    }
+
+
+def claim_spec(app):
+    return {
+        "accessModes": ["ReadWriteOnce" if "shared-volume" in app.traits else "ReadWriteOncePod"],
+        "storageClassName": app.name,
+        "resources": {"requests": {"storage": "1Gi"}},
+    }
+
+
 def workload_spec(app, release):
     labels = {"app": app.name}
     spec = {
         "selector": {"matchLabels": labels},
         "template": {"metadata": {"labels": labels}, "spec": pod_spec(app, release)},
     }
+    if app.storage and app.storage.is_fenced:
+        spec["template"]["metadata"]["annotations"] = {WHEN_OFFLINE: STOP}
     limits = {"maxUnavailable": app.at_once, "maxSurge": 0}
     if app.strategy == "surge":
         limits = {"maxUnavailable": 0, "maxSurge": app.at_once}
@@ -95,7 +114,9 @@ def _volumes(app, release):
     if "files" in app.traits:
         volumes.append({"name": "config", "configMap": {"name": release.config_name}})
         volumes.append({"name": "secret", "secret": {"secretName": release.secret_name}})
-    if "volume" in app.traits:
+    if app.storage:
+        volumes += ({"name": name, "persistentVolumeClaim": {"claimName": name}} for name in app.claims)
+    elif "volume" in app.traits:
         volumes.append({"name": "data", "persistentVolumeClaim": {"claimName": app.name}})
     return volumes
 

@@ -1,14 +1,19 @@
 """Simulates the nodes. A container's behavior follows only from its image ID, environment and files."""
 
 import asyncio
+import hashlib
 import math
 import time
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+from edgekube.agent.app.local_volumes import volume_features
 from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, IMAGE, POD_UID
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
+from edgekube.config.paths import AgentPaths
 from edgekube.testing.board import STATS
 from tests.support.simulated_cluster import Board
 from tests.support.simulation.determinism import now
@@ -45,6 +50,8 @@ class Node(Board):
     def __init__(self, server, name, cidr, *, apps, registry, record, startup_seconds):
         super().__init__(server, name, cidr)
         self.key = Key("", name)
+        self.public_key = hashlib.sha256(name.encode()).hexdigest()
+        self.storage = self.folder / "storage"
         self.faults = Counter()
         self.restrictions = {}
         self.downloads = []
@@ -55,6 +62,7 @@ class Node(Board):
         self.clock_offset = 0.0
         self.is_immune = False
         self.is_removed = False
+        self.is_unplugged = False
         self._fault_ended_at = {}
         self._broken_parts = set()
         self._blocked_at = math.inf
@@ -71,6 +79,16 @@ class Node(Board):
         runtime = super().new_runtime()
         runtime.images = NetworkImages(self, self._registry)
         return runtime
+
+    def volume_features(self):
+        return partial(volume_features, cache=self.link.cache, paths=AgentPaths(self.folder), servers=self)
+
+    def reaches(self, other):
+        return all(node.has_network and not node.faults["peer-link"] for node in (self, other))
+
+    @property
+    def is_shown_offline(self):
+        return self.cluster.informers.of(NODES).get(self.key) is None or self.condition()[0] != "True"
 
     @property
     def has_network(self):
@@ -170,9 +188,10 @@ class Node(Board):
         self._record(f"{title} starts {run.version}")
         process.traps["SIGTERM"] = "sleep 1; exit 0"
         try:
-            await self._work(run)
-            self._record(f"{title} {run.culprit.behavior.effect}")
-            await self._misbehave(run.culprit.behavior.effect)
+            with app.ledger.writing(self, run, mounts=container.spec.mounts):
+                await self._work(run)
+                self._record(f"{title} {run.culprit.behavior.effect}")
+                await self._misbehave(run.culprit.behavior.effect)
         except asyncio.CancelledError:
             run.was_stopped = not self.faults["power"]
             if run.was_stopped:

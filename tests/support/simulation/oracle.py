@@ -7,6 +7,8 @@ from dataclasses import replace
 from tests.support.simulation.determinism import now
 from tests.support.simulation.invariants import CHECK_SECONDS, INVARIANTS, When
 
+DISK_CHECK_SECONDS = 10
+
 
 class Oracle(logging.Handler):
     """Watches a world. As a log handler, it also treats each unexpected exception as a violation.
@@ -23,6 +25,7 @@ class Oracle(logging.Handler):
         self._checked_runs = dict.fromkeys(world.apps, 0)
         self._claims = {}
         self._revisions = {}
+        self._disks_read_at = 0
 
     @property
     def has_seen_enough(self):
@@ -52,11 +55,24 @@ class Oracle(logging.Handler):
                 self._call(When.CONTAINER_STARTED, app, run)
             self._checked_runs[app.name] = len(app.runs)
             self._call(When.PERIODICALLY, app)
+        if now() - self._disks_read_at >= DISK_CHECK_SECONDS:
+            self._check_disks()
+        for claim in self._world.claims.values() if server.is_up else ():
+            self._record_claim(f"volume {claim.name}", _describe_volume(claim.volume))
         problems = sorted(f"{each.reason}({each.subject.name})" for each in server.problems())
         self._record_claim("problems", " ".join(problems) or "none")
         if self._is_verbose:
+            for each in server.problems():
+                self._record_claim(each.id, f"{each.message} $ {each.command}")
             for pod in server.pods():
                 self._record_claim(f"pod {pod.metadata.name}/{pod.metadata.uid[:4]}", _describe_pod(pod))
+
+    def _check_disks(self):
+        self._disks_read_at = now()
+        for app in self._world.apps.values():
+            for claim in app.ledger.claims:
+                disks = {node: claim.stored_on(node) for node in self._world.nodes.values()}
+                self._call(When.DISKS_READ, app, claim, disks)
 
     def _call(self, when, app, *arguments):
         for each in INVARIANTS:
@@ -119,6 +135,16 @@ def _running_release(app):
     ran = (run.version for run in reversed(app.runs) if run.version in app.desired_versions(run.node))
     image = next(ran, app.release.version).image
     return replace(app.release, version=app.release.version._replace(image=image))
+
+
+def _describe_volume(volume):
+    if volume is None:
+        return "none"
+    spec = volume.spec
+    states = {each.node: each.state for each in volume.status.nodes}
+    roles = (f"{each.node}={each.role}({states.get(each.node, '')})" for each in spec.placements)
+    action = spec.transition.action if spec.transition else ""
+    return " ".join(filter(None, (f"epoch {spec.epoch}", *roles, action, volume.status.message)))
 
 
 def _describe_pod(pod):

@@ -1,9 +1,10 @@
-"""Runs one scenario in four phases, while the oracle checks the invariants.
+"""Runs one scenario in five phases, while the oracle checks the invariants.
 
 1. The apps are installed.
 2. The steps are performed, until the last fault has ended.
 3. Each app must recover by itself, or the list of problems must name it.
 4. The owner releases a good version. It must reach every node, and the list of problems must become empty.
+5. Each volume must have recent copies and a recent backup.
 """
 
 import asyncio
@@ -27,6 +28,9 @@ from tests.support.simulation.faults import FAULTS
 from tests.support.simulation.invariants import CHECK_SECONDS
 from tests.support.simulation.oracle import Oracle
 from tests.support.simulation.scenario import NotApplicable
+from tests.support.simulation.volumes import backups, host, lan, owner
+from tests.support.simulation.volumes.invariants import missing_protection
+from tests.support.simulation.volumes.steps import VOLUME_STEPS
 from tests.support.simulation.world import World
 
 RESUME_SECONDS = 1500
@@ -53,15 +57,26 @@ async def simulate(scenario, folder, *, records, is_verbose=False):
     image_garbage_collection.PERIOD_SECONDS = 40.0
     os.fsync = world.page_cache.fsync
     os.fdatasync = world.page_cache.fsync
+    host.install(world)
+    lan.install(world)
+    backups.install()
     trace = hashlib.sha256()
     world.server.broker.taps.append(lambda _, message: trace.update(f"{now()} {message.topic}".encode()))
     await world.start()
     async with asyncio.TaskGroup() as group:
         checking = group.create_task(oracle.run())
-        for phase in (_wait_for_apps, _perform_steps, _wait_for_recovery, _release_good_versions):
+        attending = group.create_task(owner.follow_remedies(world))
+        for phase in (
+            _wait_for_apps,
+            _perform_steps,
+            _wait_for_recovery,
+            _release_good_versions,
+            _wait_for_protection,
+        ):
             if not oracle.violations:
                 await phase(world, oracle)
         checking.cancel()
+        attending.cancel()
     for part in (world.server, *world.nodes.values()):
         for task in part.tasks:
             if task.done() and not task.cancelled():
@@ -92,10 +107,11 @@ async def _perform_steps(world, oracle):
         await asyncio.sleep(step.at)
         oracle.check()
         try:
-            await (ACTIONS | FAULTS)[step.kind].perform(world, step)
+            await (ACTIONS | FAULTS | VOLUME_STEPS)[step.kind].perform(world, step)
         except NotApplicable:
             return
-        world.counts["action" if step.kind in ACTIONS else "fault", step.kind] += 1
+        group = "action" if step.kind in ACTIONS else "fault" if step.kind in FAULTS else "volume step"
+        world.counts[group, step.kind] += 1
 
     await asyncio.gather(*map(perform, world.scenario.steps))
 
@@ -186,9 +202,31 @@ async def _release_good_versions(world, oracle):
     if not await _eventually(oracle, lambda: all(_is_done(world, app) for app in apps), hold=4):
         running = [f"{run.node}={run.version}" for app in apps for run in app.working()]
         oracle.fail("good_version_reaches_every_node", f"The working containers are {running}.")
-    elif not await _eventually(oracle, lambda: not world.server.problems(), hold=4):
-        problems = [f"{each.reason}: {each.message}" for each in world.server.problems()]
+    elif not await _eventually(oracle, lambda: not _avoidable_problems(world), hold=4):
+        problems = [f"{each.reason}: {each.message}" for each in _avoidable_problems(world)]
         oracle.fail("healthy_cluster_has_no_problem", f"The list still has {problems}.")
+
+
+def _avoidable_problems(world):
+    """Return all problems, except the lack of copies for which the cluster really has too few nodes."""
+    short = {
+        name
+        for app in world.apps.values()
+        for name in app.spec.claims
+        if len(world.hosts(app)) < app.storage.copies
+    }
+    return [
+        each
+        for each in world.server.problems()
+        if each.reason != "CopyMissing" or each.subject.name not in short
+    ]
+
+
+async def _wait_for_protection(world, oracle):
+    for node in world.nodes.values():
+        node.make_immune()
+    if not await _eventually(oracle, lambda: not any(missing_protection(world)), hold=1):
+        oracle.fail("protection_resumes", " ".join(missing_protection(world)))
 
 
 async def _repair(world, app):

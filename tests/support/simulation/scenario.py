@@ -29,6 +29,19 @@ class Policy:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Storage:
+    """The local-path volumes of an app, and its use of them."""
+
+    volumes: int = 1
+    copies: int = 2
+    interval: int = 30
+    is_fenced: bool = False
+    """Whether the pod has `when-offline: stop`."""
+    idle_seconds: int = 0
+    """The length of the alternating periods with and without writes, or 0 if the app always writes."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class AppSpec:
     """The properties of a workload that no step changes, and its first number of replicas."""
 
@@ -42,6 +55,12 @@ class AppSpec:
     traits: tuple[str, ...]
     """Keys of `generator.TRAITS`."""
     policy: Policy | None
+    storage: Storage | None = None
+
+    @property
+    def claims(self):
+        """The names of the claims with local-path volumes."""
+        return (f"{self.name}-data", f"{self.name}-log")[: self.storage.volumes if self.storage else 0]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +86,8 @@ class Step:
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
     seed: int
+    name: str = ""
+    """The key in `EXAMPLES`, if the scenario was not generated."""
     nodes: tuple[str, ...]
     has_internet: bool
     detection_seconds: int
@@ -76,6 +97,9 @@ class Scenario:
     """The time for which a container seems to work before it fails "at once"."""
     apps: tuple[AppSpec, ...]
     steps: tuple[Step, ...]
+    has_backups: bool = False
+    patience_seconds: int = 30
+    """The time for which the owner waits before following the remedy for a volume."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,6 +5,7 @@ Each run has its own forked process, so that no run can influence another.
 
 import argparse
 import gc
+import itertools
 import multiprocessing
 import os
 import resource
@@ -16,9 +17,10 @@ from multiprocessing.connection import wait
 from pathlib import Path
 
 from tests.support.simulation import determinism
-from tests.support.simulation.generator import generate
+from tests.support.simulation.generator import FIRST_VOLUME_SEED, generate, has_volumes
 from tests.support.simulation.runner import Result, simulate
 from tests.support.simulation.server import initial_records
+from tests.support.simulation.volumes.examples import EXAMPLES
 
 COMMAND = ".venv/bin/python -m tests.support.simulation"
 MAX_CPU_SECONDS = 60
@@ -33,9 +35,9 @@ class Simulator:
         gc.disable()
         self._records = determinism.run(initial_records(), 0)
         # This run loads the modules and fills the caches that all forked processes then share.
-        first = generate(0)
+        first = generate(FIRST_VOLUME_SEED)
         with tempfile.TemporaryDirectory(dir=TMPFS) as folder:
-            self._simulate(replace(first, steps=first.steps[:1]), folder, is_verbose=False)
+            self._simulate(replace(first, steps=()), folder, is_verbose=False)
 
     def run(self, scenario, *, is_verbose=False):
         ((_, result),) = self.run_all([scenario], is_verbose=is_verbose)
@@ -93,7 +95,7 @@ def _collect(running):
 
 def _print_run(scenario, history):
     steps = " ".join(str(step.index) for step in scenario.steps)
-    print(f"Replay: {COMMAND} replay {scenario.seed} --steps {steps}")
+    print(f"Replay: {COMMAND} replay {scenario.name or scenario.seed} --steps {steps}")
     print(
         f"{len(scenario.nodes)} nodes {'with' if scenario.has_internet else 'without'} Internet access. "
         f"A broken connection is noticed after {scenario.detection_seconds} s."
@@ -113,10 +115,14 @@ def _print_shrunk(simulator, scenario, name):
     _print_run(scenario, [*causes, *history[-HISTORY_LINES:], (failed_at, f"VIOLATION {message}")])
 
 
+def _scenario(text):
+    return replace(EXAMPLES[text], name=text) if text in EXAMPLES else generate(int(text))
+
+
 def _replay(options):
     simulator = Simulator(jobs=1)
     has_failed = False
-    for scenario in map(generate, options.seeds):
+    for scenario in options.seeds:
         steps = [each for each in scenario.steps if options.steps is None or each.index in options.steps]
         selected = replace(scenario, steps=tuple(steps))
         result = simulator.run(selected, is_verbose=options.verbose)
@@ -132,7 +138,8 @@ def _replay(options):
 
 def _search(options):
     simulator = Simulator(jobs=options.jobs)
-    seeds = range(options.first, options.first + options.count)
+    candidates = (each for each in itertools.count(options.first) if has_volumes(each) or not options.volumes)
+    seeds = list(itertools.islice(candidates, options.count))
     counts = Counter()
     failures = {}
     virtual_seconds = 0
@@ -166,11 +173,12 @@ def main():
     search.add_argument("first", type=int)
     search.add_argument("count", type=int)
     search.add_argument("--jobs", type=int, default=1, help="The number of parallel runs.")
+    search.add_argument("--volumes", action="store_true", help="Skip the seeds without volumes.")
     search.add_argument("--shrink", action="store_true", help="Shrink one failure of each invariant.")
     search.add_argument("--verbose", action="store_true", help="Print the fingerprint of each run.")
     search.set_defaults(command=_search)
     replay = commands.add_parser("replay", help="Print the history of seeds.")
-    replay.add_argument("seeds", type=int, nargs="+")
+    replay.add_argument("seeds", type=_scenario, nargs="+", help="Seeds, or the names of examples.")
     replay.add_argument("--steps", type=int, nargs="*", help="Perform only the steps with these numbers.")
     replay.add_argument(
         "--shrink", action="store_true", help="Remove the steps that a failure does not need."

@@ -17,10 +17,12 @@ from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
 from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.health.monitor import ProblemMonitor
+from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 from edgekube.testing.transport import MemoryBroker
 from tests.support.simulated_cluster import Cluster, end
 from tests.support.simulation.determinism import now
+from tests.support.simulation.volumes.backups import Backups
 
 schemas = cache(Schemas.load)
 
@@ -56,10 +58,12 @@ class LossyBroker(MemoryBroker):
 
 
 class Server(Cluster):
-    def __init__(self, folder, broker, records):
+    def __init__(self, folder, broker, records, *, on_failover=None):
         self.store = MemoryStore(records)
         super().__init__(ApiServer(self.store, schemas(), ApiServerConfig()), folder, broker)
         self.up_since = math.inf
+        self.backups = Backups()
+        self._on_failover = on_failover
         self.lock = asyncio.Lock()
         """Is held while the server is down, and while the owner uses the API."""
 
@@ -73,8 +77,13 @@ class Server(Cluster):
     def new_controllers(self, options):
         objects = ObjectChecks(self.client, self.informers)
         workloads = WorkloadController(self.informers)
+        self.volumes = VolumeSummaryController(self.informers)
+        backups = self.backups.new_controller(self.client, self.informers)
+        if self._on_failover:
+            failovers = self.informers.of(core.EVENTS, fields="reason=VolumeFailover")
+            failovers.subscribe(lambda _old, event: event and self._on_failover(event))
         self.monitor = ProblemMonitor(
-            [*self.dashboard.checks(), workloads.check(), *objects.checks()],
+            [*self.dashboard.checks(), self.volumes.check(), workloads.check(), *objects.checks()],
             self.informers.of(core.CONFIG_MAPS, fields=f"metadata.name={SILENCES}"),
         )
         options = replace(
@@ -83,7 +92,7 @@ class Server(Cluster):
             problems=objects.reported,
             on_object_change=objects.inspector.observe,
         )
-        return [*super().new_controllers(options), objects, workloads, self.monitor]
+        return [*super().new_controllers(options), objects, workloads, self.volumes, backups, self.monitor]
 
     async def boot(self):
         self._api_task = asyncio.create_task(self.api.run())

@@ -7,6 +7,7 @@ from functools import partial
 
 import msgspec
 
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import NODES
 from tests.support.simulation.apps import App
@@ -16,16 +17,27 @@ from tests.support.simulation.images import Registry
 from tests.support.simulation.manifests import ZONE, site_of
 from tests.support.simulation.nodes import Node
 from tests.support.simulation.server import LossyBroker, Server
+from tests.support.simulation.volumes.ledger import Decision
 
-TAINT = {"key": "example.com/untrusted", "effect": "NoSchedule"}
+TAINTS = {
+    "taint": {"key": "example.com/untrusted", "effect": "NoSchedule"},
+    "out-of-service": {
+        "key": "node.kubernetes.io/out-of-service",
+        "value": "nodeshutdown",
+        "effect": "NoExecute",
+    },
+}
 
 
 class World:
     def __init__(self, scenario, folder, records):
         self.scenario = scenario
-        self.server = Server(folder, LossyBroker(scenario.detection_seconds), records)
+        self.server = Server(
+            folder, LossyBroker(scenario.detection_seconds), records, on_failover=self._record_failover
+        )
         self.registry = Registry(is_reachable=scenario.has_internet, pull_seconds=scenario.pull_seconds)
         self.apps = {spec.name: App(spec, self.server, self.registry) for spec in scenario.apps}
+        self.claims = {claim.name: claim for app in self.apps.values() for claim in app.ledger.claims}
         self.nodes = {}
         self.page_cache = PageCache()
         self.history = []
@@ -44,14 +56,36 @@ class World:
         nodes = await asyncio.gather(*(self.server.add_board(name, new_node) for name in self.scenario.nodes))
         self.nodes = {node.name: node for node in nodes}
         for node in nodes:
-            await self.server.client.patch(
-                NODES, node.key, {"metadata": {"labels": {ZONE: site_of(node.name)}}}
-            )
+            # A standby must be in the site of its primary.
+            labels = {ZONE: "home" if self.claims else site_of(node.name)}
+            metadata = {"labels": labels, "annotations": {KEY_ANNOTATION: node.public_key}}
+            await self.server.client.patch(NODES, node.key, {"metadata": metadata})
+        if self.scenario.has_backups:
+            await self.server.backups.configure()
         for app in self.apps.values():
             await app.install()
 
     def record(self, text):
-        self.history.append((now(), text))
+        self.history.append((now(), text.replace(str(self.server.folder), "")))
+
+    def _record_failover(self, event):
+        claim = self.claims[event.involved_object.name]
+        self.record(f"{claim.name}: {event.message}")
+        self.expect_moves()
+        is_automatic = not any(each.ended_at > now() for each in claim.decisions) and not any(
+            f"from {node.name} " in event.message and (node.is_removed or node.is_unplugged)
+            for node in self.nodes.values()
+        )
+        self.counts["failover", "automatic" if is_automatic else "by the owner"] += 1
+        claim.decisions.append(
+            Decision(
+                action="Failover", at=now(), ended_at=now(), message=event.message, is_automatic=is_automatic
+            )
+        )
+
+    def node_at(self, path):
+        """Return the node whose disk has a path."""
+        return self.nodes[path.relative_to(self.server.folder).parts[0]]
 
     def hosts(self, app):
         """Return the nodes of the cluster that an app selects."""
@@ -78,9 +112,9 @@ class World:
                 await client.delete(NODES, node.key)
             return
         current = await client.get(NODES, node.key)
-        taints = [msgspec.to_builtins(each) for each in current.spec.taints if each.key != TAINT["key"]]
-        if "taint" in node.restrictions:
-            taints.append(TAINT)
+        keys = {each["key"] for each in TAINTS.values()}
+        taints = [msgspec.to_builtins(each) for each in current.spec.taints if each.key not in keys]
+        taints += (taint for name, taint in TAINTS.items() if name in node.restrictions)
         spec = {"taints": taints, "unschedulable": "cordon" in node.restrictions}
         await client.patch(NODES, node.key, {"spec": spec})
 

@@ -1,0 +1,103 @@
+"""Simulates an owner who runs the commands that `edgekube status` prints for volumes."""
+
+import argparse
+import asyncio
+import uuid
+
+import msgspec
+
+from edgekube.api.edge.local_volumes import VolumeRequest
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.resource import key_of
+from tests.support.simulation.determinism import now
+from tests.support.simulation.volumes.ledger import Decision
+
+READ_SECONDS = 10
+UNPLUGGED_SECONDS = 60
+ACTIONS = {"move": "Move", "use-standby": "UseStandby", "start-empty": "StartEmpty", "restore": "Restore"}
+
+
+async def follow_remedies(world):
+    """Run each command that the list of problems has shown for as long as the owner's patience lasts."""
+    shown_since = {}
+    async with asyncio.TaskGroup() as group:
+        while True:
+            await asyncio.sleep(READ_SECONDS)
+            problems = world.server.monitor.current.shown if world.server.is_up else ()
+            shown_since = {each.command: shown_since.get(each.command, now()) for each in problems}
+            for command, since in shown_since.items():
+                if now() - since >= world.scenario.patience_seconds:
+                    shown_since[command] = now()
+                    group.create_task(_run(world, command))
+
+
+async def _run(world, command):
+    match command.split():
+        case ["kubectl", "taint", "node", name, taint] if taint.endswith("nodeshutdown:NoExecute"):
+            await _take_out_of_service(world, world.nodes[name])
+        case ["edgekube", "volume" | "backup", name, *arguments] if name in ACTIONS:
+            options = _parse(arguments)
+            world.counts["command", name] += 1
+            await request(
+                world,
+                world.claims[options.claim],
+                action=ACTIONS[name],
+                node=options.to,
+                discard_standby=options.discard_standby,
+            )
+
+
+def _parse(arguments):
+    parser = argparse.ArgumentParser()
+    parser.add_argument("claim")
+    parser.add_argument("-n")
+    parser.add_argument("--to", default="")
+    parser.add_argument("--discard-standby", action="store_true")
+    return parser.parse_args(arguments)
+
+
+async def _take_out_of_service(world, node):
+    """Taint a node whose board seems dead. It stays unplugged until the owner has removed the taint."""
+    if not node.faults["power"] or node.is_unplugged:
+        return
+    node.is_unplugged = True
+    async with world.owner(f"unplugs {node.name} and taints it as out of service"):
+        world.counts["command", "taint"] += 1
+        world.expect_moves()
+        node.restrictions["out-of-service"] = now()
+        await world.configure_node(node)
+    await asyncio.sleep(UNPLUGGED_SECONDS)
+    async with world.owner(f"puts {node.name} into service again"):
+        del node.restrictions["out-of-service"]
+        await world.configure_node(node)
+    node.is_unplugged = False
+
+
+async def request(world, claim, *, action, **fields):
+    """Request an action as the CLI does, and wait for its end."""
+    decision = Decision(action=action, at=now(), rows=frozenset() if action == "StartEmpty" else None)
+    async with world.server.lock:
+        volume = claim.volume
+        if volume is None or volume.spec.request:
+            return
+        if action == "Restore":
+            if not (newest := world.server.backups.newest(volume)):
+                return
+            fields["backup"], decision.rows = newest
+        sent = VolumeRequest(id=str(uuid.uuid4()), action=action, **fields)
+        world.record(f"OWNER requests {action} for {claim.name} {sent.node}")
+        if action != "Move":
+            claim.decisions.append(decision)
+        patch = {"spec": {"request": msgspec.to_builtins(sent)}}
+        await world.server.client.patch(LOCAL_VOLUMES, key_of(volume), patch)
+    while True:
+        world.expect_moves()
+        await asyncio.sleep(1)
+        if world.server.is_up and not (claim.volume and claim.volume.spec.request == sent):
+            break
+    decision.ended_at = now()
+    if (result := claim.volume and claim.volume.status.result) and result.id == sent.id:
+        world.record(f"{claim.name}: {action} {result.state}: {result.message}")
+        world.counts["request", f"{action} {result.state}"] += 1
+        if result.state == "Failed":
+            claim.decisions = [each for each in claim.decisions if each is not decision]

@@ -1,0 +1,152 @@
+"""The actions and the faults that concern volumes. Most faults select their nodes by their current role."""
+
+import asyncio
+import shutil
+from dataclasses import replace
+
+from tests.support.simulation import actions
+from tests.support.simulation.faults import WRITE_BACK_SECONDS, cut_power, on_nodes, stop_server
+from tests.support.simulation.scenario import StepKinds, require
+from tests.support.simulation.volumes import owner
+
+VOLUME_STEPS = StepKinds()
+MAIN_APP = "db"
+LATE_APP = "notes"
+"""An app that has no claim and no pod until a step starts it."""
+FAILOVER_SECONDS = 180
+"""An outage of this length is long enough for a failover."""
+REQUEST_SECONDS = 3000
+
+
+def _claims(world):
+    return world.apps[MAIN_APP].ledger.claims
+
+
+def _writer(world):
+    return world.apps[MAIN_APP].runs[-1].node
+
+
+def _other(world, step):
+    """Return a node other than the writer's. For most steps, it has a copy."""
+    names = [name for name in (*step.nodes, *world.nodes) if name != _writer(world)]
+    holders = (name for name in names if step.index % 3 and _claims(world)[0].stored_on(world.nodes[name]))
+    return next(holders, names[0])
+
+
+@VOLUME_STEPS.add(weight=5)
+async def move_volume(world, step):
+    async with asyncio.timeout(REQUEST_SECONDS):
+        await owner.request(world, _claims(world)[0], action="Move", node=_other(world, step))
+
+
+@VOLUME_STEPS.add(weight=3)
+async def restore_volumes(world, _step):
+    require(world.scenario.has_backups)
+    async with asyncio.timeout(REQUEST_SECONDS):
+        await asyncio.gather(*(owner.request(world, each, action="Restore") for each in _claims(world)))
+
+
+@VOLUME_STEPS.add(weight=2)
+async def drain_primary(world, step):
+    await actions.drain(world, replace(step, nodes=(_writer(world),)))
+
+
+@VOLUME_STEPS.add(weight=3)
+async def restore_after_move(world, step):
+    async with actions.restored_afterward(world):
+        await move_volume(world, step)
+        await asyncio.sleep(step.seconds)
+
+
+@VOLUME_STEPS.add(weight=4)
+async def restore_after_failover(world, step):
+    """Restore the server while the old primary is still off. The new one may be unreachable by then."""
+    async with asyncio.TaskGroup() as group, actions.restored_afterward(world):
+        group.create_task(cut_power(world, _writer(world), FAILOVER_SECONDS + step.seconds))
+        await asyncio.sleep(FAILOVER_SECONDS)
+        if len(step.nodes) % 2:
+            group.create_task(isolate_primary(world, step))
+
+
+@VOLUME_STEPS.add(weight=2)
+async def restore_after_new_claim(world, step):
+    """Restore a snapshot in which a claim is missing or unbound, and apply the app's manifests again."""
+    app = world.apps[LATE_APP]
+    require(not app.runs and not app.replicas)
+    if step.index % 2:
+        async with world.owner(f"creates the claims of {app.name}"):
+            await app.apply_claims()
+    async with actions.restored_afterward(world):
+        await actions.set_replicas(world, app, 1)
+        await asyncio.sleep(30)
+    await asyncio.sleep(step.seconds)
+    await actions.set_replicas(world, app, 1)
+
+
+@VOLUME_STEPS.add(weight=4)
+async def primary_dies(world, step):
+    await cut_power(world, _writer(world), FAILOVER_SECONDS + step.seconds)
+
+
+@VOLUME_STEPS.add(weight=2)
+async def standby_dies(world, step):
+    await cut_power(world, _other(world, step), step.seconds)
+
+
+@VOLUME_STEPS.add(weight=3)
+async def isolate_primary(world, step):
+    with on_nodes(world, [_writer(world)], "link"):
+        await asyncio.sleep(60 + step.seconds)
+
+
+@VOLUME_STEPS.add(weight=3)
+async def lose_only_the_server(world, step):
+    """Separate some nodes from the server, but not from the other nodes."""
+    with on_nodes(world, {_writer(world), *step.nodes[2:]}, "server-link"):
+        await asyncio.sleep(60 + step.seconds)
+
+
+@VOLUME_STEPS.add(weight=3)
+async def lose_only_the_peers(world, step):
+    with on_nodes(world, [_writer(world)], "peer-link"):
+        await asyncio.sleep(60 + step.seconds)
+
+
+@VOLUME_STEPS.add(weight=2)
+async def primary_dies_with_old_copy(world, step):
+    """Let the copies fail for a long time first. The server may be off, so that it receives no report."""
+    seconds = FAILOVER_SECONDS + 2 * step.seconds
+    async with asyncio.TaskGroup() as group:
+        if len(step.nodes) % 2:
+            group.create_task(stop_server(world, seconds + 2 * WRITE_BACK_SECONDS))
+        with on_nodes(world, [_writer(world)], "peer-link"):
+            await asyncio.sleep(seconds)
+            await primary_dies(world, step)
+
+
+@VOLUME_STEPS.add(weight=3)
+async def boot_without_server(world, step):
+    """Cut the power of the whole house. The server returns last."""
+    cuts = (cut_power(world, name, 5 if name in step.nodes else 20) for name in world.nodes)
+    await asyncio.gather(stop_server(world, 100 + step.seconds), *cuts)
+
+
+@VOLUME_STEPS.add(weight=2)
+async def primary_boots_without_server(world, step):
+    """Boot a primary that reaches only its peers, at about the time of a failover."""
+    with on_nodes(world, [_writer(world)], "server-link"):
+        await cut_power(world, _writer(world), step.seconds)
+        await asyncio.sleep(FAILOVER_SECONDS)
+
+
+@VOLUME_STEPS.add(weight=3)
+async def replace_disk(world, step):
+    node = world.nodes[_writer(world) if len(step.nodes) % 2 else _other(world, step)]
+
+    def erase():
+        with on_nodes(world, [node.name], "blank-disk"):
+            for claim in world.claims.values():
+                claim.kept.difference_update(*claim.stored_on(node).values())
+            shutil.rmtree(node.storage, ignore_errors=True)
+
+    await cut_power(world, node.name, step.seconds, while_off=erase)
