@@ -68,6 +68,8 @@ class MessageKind(IntEnum):
     """The hub requests the status of some pods again, even if it has not changed."""
     PING = 23
     """The hub checks that a node is still there. The node responds with the same kind of message."""
+    COPY_CHECKS = 25
+    """A node reports when the standby copies of its volumes were last equal to their data."""
     DUPLICATE_AGENT = 30
     """The hub reports that two agents use this node's key, and names the epoch of the rejected one."""
     USED_SERVICES = 40
@@ -217,6 +219,14 @@ class LocalVolumeReport(msgspec.Struct, array_like=True, frozen=True):
     """A VolumeNodeStatus as JSON. Its times refer to the node's clock."""
     sent_at: float = 0.0
     """The node's Unix time when it sent the message, which lets the hub convert those times."""
+
+
+class CopyChecks(msgspec.Struct, array_like=True, frozen=True):
+    """A message in which a primary confirms its standby copies. Times are seconds on its monotonic clock."""
+
+    times: tuple[tuple[int, int], ...]
+    """The ID of each copy, and the last time at which it was equal to the volume."""
+    sent_at: int = 0
 
 
 class ClaimExpansion(msgspec.Struct, array_like=True, frozen=True):

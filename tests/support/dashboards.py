@@ -29,6 +29,7 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Problems
 from edgekube.server.app.config import tls_context
 from edgekube.server.app.dashboards.leader import Dashboards
+from edgekube.server.controllers.volumes.local_volumes.state import copy_on
 from edgekube.server.health.history_file import HistoryFile
 from edgekube.server.health.servers import ServerChecks
 from edgekube.server.security import credentials
@@ -72,6 +73,9 @@ class Fleet:
             self.informers,
             options=options,
             history_file=history_file,
+            copy_ages=lambda volume: {
+                each.node: 0 for each in volume.spec.placements if copy_on(volume, each.node).is_current
+            },
             server_backup_time=lambda: "2026-01-31T03:00:00Z",
             servers=ServerChecks("pi0", self.server_problems),
         )

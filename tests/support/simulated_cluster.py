@@ -252,6 +252,8 @@ class Cluster:
             ping=hub.messenger.ping,
             message_count=hub.sessions.message_count,
             pod_lease_age=hub.pod_leases.age,
+            copy_ages=hub.copy_checks.ages,
+            free_disk_bytes=hub.summaries.free_disk_bytes,
             root_ca="a stand-in for the CA certificate",
         )
         boards = self.dashboard = BoardController(informers, clock=self.clock)

@@ -10,6 +10,7 @@ import asyncio
 import os
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
@@ -404,9 +405,12 @@ class KubeletAssembly:
         )
 
     def _new_local_volumes(self) -> "LocalVolumes":
+        from edgekube.agent.kubelet import standby_images  # noqa: PLC0415 - imported on first use
         from edgekube.agent.kubelet.local_volumes import base, manager, users  # noqa: PLC0415 - imported on first use
 
-        features = self._hooks.volume_features
+        new_features = self._hooks.volume_features
+        features = new_features(self._freezer, self._budget) if new_features else base.VolumeFeatures()
+        tasks = (*features.tasks, standby_images.image_task(self._images, self._cache.secrets))
         return manager.LocalVolumes(
             self._config,
             self._cache.local_volumes,
@@ -417,8 +421,9 @@ class KubeletAssembly:
                 containers=self._containers,
                 runtime=self._runtime.containers,
             ),
-            features=features(self._freezer, self._budget) if features else base.VolumeFeatures(),
+            features=replace(features, tasks=tasks),
             send=self._reporter.local_volume_status,
+            confirm_copy=self._reporter.confirm_copy,
             is_in_sync=self._hooks.is_in_sync,
             boot_id=self._facts.boot_id,
         )

@@ -8,6 +8,7 @@ from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.static_pods.source import StaticPods
 from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.standby_images import image_holder
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -80,6 +81,7 @@ class KnownPods:
         """Yield the pods whose images are needed. Terminated pods need none."""
         yield from self._static
         yield from self._cache.cron_pods
+        yield from map(image_holder, self._cache.local_volumes)
         yield from (pod for pod in self._cache.pods if not self.is_terminated(pod.metadata.uid))
         yield from (worker.pod for worker in self._workers.values() if worker.active)
         if self._rollouts.loaded is not None:

@@ -4,6 +4,7 @@ It also handles the server's responses.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
@@ -21,6 +22,7 @@ from edgekube.protocol.wire import (
     MAX_BUNDLED,
     Ack,
     Bundle,
+    CopyChecks,
     LocalVolumeReport,
     MessageKind,
     Ping,
@@ -155,6 +157,8 @@ class ReportSender:
                 kind, body = self._as_delta(item.kind, item.body)
                 if isinstance(body, LocalVolumeReport):
                     body = msgspec.structs.replace(body, sent_at=self._clock())
+                elif isinstance(body, CopyChecks):
+                    body = CopyChecks(body.times, math.ceil(asyncio.get_running_loop().time()))
                 envelopes.append(sequence.wrap(kind, msgspec.msgpack.encode(body)))
                 self._outbox.sent(slot, sequence.seq, asyncio.get_running_loop().time())
         if len(envelopes) > 1 and all(len(each.body) <= MAX_BUNDLED_BYTES for each in envelopes):

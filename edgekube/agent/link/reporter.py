@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from edgekube.agent.link.connection import HubConnection
+from edgekube.agent.link.copy_checks import CopyCheckReporter
 from edgekube.agent.link.event_journal import EventJournal, stays_on_node
 from edgekube.agent.link.event_rate_limit import EventRateLimit
 from edgekube.agent.link.local_readiness import LocalReadiness
@@ -66,6 +67,7 @@ class NodeReporter:
         self._event_limit = EventRateLimit(clock)
         self._tokens = Tokens(requests.request, clock)
         self._readiness = LocalReadiness(cache, node)
+        self._copy_checks = CopyCheckReporter(outbox, cache.local_volumes)
         cache.pods.subscribe(self._pod_changed)
         cache.volumes.subscribe(self._volume_changed)
         cache.local_volumes.subscribe(self._local_volume_changed)
@@ -115,7 +117,14 @@ class NodeReporter:
         """Report the state of this node's data of a local-path volume."""
         if self._cache.local_volumes.get(Key("", report.name)) is not None:
             slot = ("local-volume", report.name)
+            if (queued := self._outbox.get(slot)) is None or queued.body != report:
+                self._copy_checks.flush()
             self._sender.send(slot, MessageKind.LOCAL_VOLUME_STATUS, body=report, retain=True)
+
+    def confirm_copy(self, copy: int, data_at: float) -> None:
+        """Report that the standby copy with an ID has the data of a moment on the event loop's clock."""
+        self._copy_checks.confirm(copy, data_at)
+        self._sender.wake()
 
     def claim_expansion(self, report: ClaimExpansion) -> None:
         """Report the result of an attempt to expand the volume of a claim."""

@@ -76,6 +76,10 @@ class Reporter(PodReporter, Protocol):
         """Report the state of this node's data of a local-path volume."""
         ...
 
+    def confirm_copy(self, copy: int, data_at: float) -> None:
+        """Report that the standby copy with an ID has the data of a moment on the event loop's clock."""
+        ...
+
     def claim_expansion(self, report: ClaimExpansion) -> None:
         """Report the result of an attempt to expand the volume of a claim."""
         ...

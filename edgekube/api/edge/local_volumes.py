@@ -11,7 +11,8 @@ from typing import Literal
 
 import msgspec
 
-from edgekube.api.types import meta_v1
+from edgekube.api.edge.pod_rollouts import PodUpdate
+from edgekube.api.types import core_v1, meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
 MAX_SET_ASIDE_PATHS = 20
@@ -100,6 +101,8 @@ class VolumeTransition(_Value, frozen=True, kw_only=True):
     """The new primary."""
     is_requested: bool = False
     """Whether `spec.request` started the change. Removing the request then cancels it."""
+    is_approved: bool = False
+    """Whether a failover joins the owner's request for another volume of the same pod."""
 
 
 class VolumeFencing(_Value, frozen=True, kw_only=True):
@@ -140,6 +143,10 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """The desired number of copies, including that on the primary."""
     copy_interval_seconds: int = 0
     """The time between two updates of the standby copies."""
+    max_copy_age_seconds: int = 0
+    """The age of a copy beyond which only the owner can fail over. With 0, it follows from the interval."""
+    standby_images: PodUpdate | None = None
+    """The images of the volume's pods, which the standby nodes download in advance and keep."""
     handover: str = ""
     """A unique text while the volume leaves its primary, which stops the pods and makes a final copy."""
     backup_request: str = ""
@@ -160,7 +167,7 @@ class StandbyCopy(_Value, frozen=True, kw_only=True):
     time: str = ""
     """The time of the data in the newest complete copy. It is empty if there is no such copy."""
     is_current: bool = False
-    """Whether the last check found no change since that copy."""
+    """Whether the last check found no change since that copy. The hub keeps the time of that check."""
     handover: str = ""
     """The value of `spec.handover`, if the copy was made after all pods had stopped."""
     error: str = ""
@@ -201,6 +208,8 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
     handover: str = ""
     """The value of `spec.handover`, after the primary has stopped all containers that use the volume."""
+    image_error: str = ""
+    """The reason why a standby does not have the images of `spec.standbyImages`."""
     standbys: tuple[StandbyCopy, ...] = ()
     """The primary's copies to the standby nodes."""
     backup: BackupAttempt | None = None
@@ -241,6 +250,25 @@ class RequestResult(_Value, frozen=True, kw_only=True):
     """The current step, the outcome, or the reason for the failure."""
 
 
+class VolumeUser(_Value, frozen=True, kw_only=True):
+    """The fields of a pod that restrict where its volume's data may go."""
+
+    workload: str
+    """The pod's workload as KIND/NAME, or the pod itself if it has no controller."""
+    claims: tuple[str, ...] = ()
+    """The names of all claims that the pod uses, except those of ephemeral volumes."""
+    node_name: str = ""
+    """The node that the pod's template or its creator has named."""
+    node_selector: dict[str, str] = msgspec.field(default_factory=dict)
+    """The pod's node selector."""
+    node_affinity: core_v1.NodeSelector | None = None
+    """The pod's required node affinity."""
+    tolerations: tuple[core_v1.Toleration, ...] = ()
+    """The pod's tolerations."""
+    scheduler_name: str = ""
+    """The pod's scheduler."""
+
+
 class LocalVolumeStatus(_Value, frozen=True, kw_only=True):
     """The observed state of a volume's data."""
 
@@ -252,6 +280,12 @@ class LocalVolumeStatus(_Value, frozen=True, kw_only=True):
     """The progress of the last request."""
     message: str = ""
     """The reason why the volume has too few standby nodes, or why it cannot fail over."""
+    needs_decision: bool = False
+    """Whether the pods have stopped, and the volume fails over only if the owner requests that."""
+    failover_obstacle: str = ""
+    """The reason why the pods could not continue on a standby node if the primary failed now."""
+    users: tuple[VolumeUser, ...] = ()
+    """The last known pods. Their restrictions also apply while no pod exists."""
 
 
 class LocalVolume(_Value, frozen=True, kw_only=True):

@@ -130,7 +130,7 @@ class VolumeCopy(_Value, frozen=True, kw_only=True):
     time: str = ""
     """The time of the data in the copy, or "" if it is unknown."""
     is_current: bool = False
-    """Whether both nodes are online, and the last check found no change since the copy."""
+    """Whether both nodes are online, and a recent check found no change since the copy."""
 
 
 class VolumeSummary(_Value, frozen=True, kw_only=True):

@@ -8,6 +8,8 @@ warnings in Kubernetes' registry strategy for that kind. Read this module first,
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 
+from edgekube.api.edge.volume_settings import annotation_mistakes
+from edgekube.api.helpers.annotations import annotations_of
 from edgekube.api.helpers.data_sources import SOURCE
 from edgekube.api.resource import AnyResource
 from edgekube.api.warnings import network, pods, storage_and_nodes
@@ -66,7 +68,7 @@ def created(resource: AnyResource, tree: JsonObject) -> Iterator[str]:
 def updated(resource: AnyResource, tree: JsonObject, old: JsonObject) -> Iterator[str]:
     """Yield the warnings for an updated object.
 
-    There are no warnings if only the metadata or the status changed.
+    There are no warnings if only the metadata or the status changed, except for the annotations of a claim.
 
     Args:
         tree: The updated object.
@@ -75,4 +77,6 @@ def updated(resource: AnyResource, tree: JsonObject, old: JsonObject) -> Iterato
     same = all(
         tree.get(name) == old.get(name) for name in chain(("spec",), tree.keys() - {"metadata", "status"})
     )
+    if same and (resource.group, resource.kind) == ("", "PersistentVolumeClaim"):
+        return annotation_mistakes(dict(annotations_of(tree).items() - annotations_of(old).items()))
     return iter(()) if same or resource.kind in WARN_ON_CREATE_ONLY else created(resource, tree)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from edgekube.api.edge.volume_settings import PROVISIONERS, annotation_mistakes, parameter_mistakes
 from edgekube.api.helpers import mount_options
 from edgekube.api.helpers.annotations import (
     MOUNT_OPTIONS_ANNOTATION,
@@ -72,7 +73,8 @@ def _ignored_mount_options(spec: JsonObject, annotations: JsonObject) -> Iterato
 
 def claim(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for a PersistentVolumeClaim."""
-    return fractions(tree.get("spec", {}).get("resources"), "spec.resources", ("storage",))
+    yield from annotation_mistakes(annotations_of(tree))
+    yield from fractions(tree.get("spec", {}).get("resources"), "spec.resources", ("storage",))
 
 
 def stateful_set(tree: JsonObject) -> Iterator[str]:
@@ -83,6 +85,7 @@ def stateful_set(tree: JsonObject) -> Iterator[str]:
         path = f"spec.volumeClaimTemplates[{index}].spec"
         yield from fractions(template.get("spec", {}).get("resources"), f"{path}.resources", ("storage",))
         yield from dropped_source(template.get("spec", {}), path)
+        yield from annotation_mistakes(annotations_of(template))
     if (spec.get("revisionHistoryLimit") or 0) < 0:
         yield (
             "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value "
@@ -110,6 +113,8 @@ def node(tree: JsonObject) -> Iterator[str]:
 
 def storage_class(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings for a StorageClass."""
+    if tree.get("provisioner") in PROVISIONERS:
+        yield from parameter_mistakes(tree.get("parameters") or {})
     for number, term in enumerate(tree.get("allowedTopologies") or ()):
         for index, entry in enumerate(term.get("matchLabelExpressions") or ()):
             if entry.get("key") in LABELS:

@@ -78,7 +78,7 @@ class NodeAuthorizer:
             ("", "nodes", "status"): _own_node,
             ("certificates.k8s.io", "certificatesigningrequests", ""): self._certificate_request,
             ("coordination.k8s.io", "leases", ""): _own_lease,
-            ("edgekube.io", "pushedimages", "registry"): self._referred,
+            ("edgekube.io", "pushedimages", "registry"): self._pushed_image,
             ("storage.k8s.io", "csinodes", ""): _own_csi_node,
             ("storage.k8s.io", "volumeattachments", ""): self._attachment,
         }
@@ -106,6 +106,12 @@ class NodeAuthorizer:
         """
         verbs = READ if access.plural in {"secrets", "configmaps"} else {"get"}
         return access.verb in verbs and bool(access.name) and self._refers(node, access)
+
+    def _pushed_image(self, node: str, access: AccessRequest) -> bool:
+        reference = (access.plural, access.namespace, access.name)
+        return self._referred(node, access) or (
+            access.verb == "get" and self._graph.stands_by_for(node, reference)
+        )
 
     def _claim_status(self, node: str, access: AccessRequest) -> bool:
         return access.verb in CHANGE | {"get"} and self._refers(node, access)

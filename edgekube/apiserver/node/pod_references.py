@@ -5,7 +5,9 @@ The Node authorizer allows a node to read only these objects.
 
 import msgspec
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.pushed_images import pushed_image_names
+from edgekube.api.edge.standby_images import downloading_nodes, image_holder
 from edgekube.api.helpers.pod_references import (
     persistent_volume_secrets,
     pod_claims,
@@ -14,6 +16,7 @@ from edgekube.api.helpers.pod_references import (
     projected_sources,
 )
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.selectors import FieldMatcher, FieldTerm
 from edgekube.api.types import core_v1
 from edgekube.apiserver.cache.watch_caches import WatchCaches
@@ -54,6 +57,16 @@ class PodReferenceCache:
     def refers(self, node: str, reference: Reference) -> bool:
         """Return whether a pod on `node` refers to an object, directly or through a claim."""
         return reference in self._references(node)
+
+    def stands_by_for(self, node: str, reference: Reference) -> bool:
+        """Return whether `node` needs an object to download the images for a volume whose standby it is."""
+        entries = self._caches.of(LOCAL_VOLUMES).page().entries
+        volumes = (msgspec.json.decode(each.raw, type=LocalVolume) for each in entries)
+        return any(
+            reference in pod_references(image_holder(each))
+            for each in volumes
+            if node in downloading_nodes(each)
+        )
 
     def runs(self, node: str, namespace: str, name: str) -> bool:
         """Return whether the pod `namespace/name` is bound to `node`."""

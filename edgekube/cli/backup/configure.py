@@ -18,6 +18,8 @@ from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
+from edgekube.cli.volume.conversion import confirm_conversion
+from edgekube.cli.volume.requests import list_volumes
 
 KEY_REMINDER = "Keep the output of `edgekube backup key` outside the cluster. No backup opens without it."
 RETENTION_HELP = {
@@ -34,7 +36,8 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The server tests the destination before it saves the settings. The schedule and `--keep-last` also
-        apply to the local snapshots, which need no destination.
+        apply to the local snapshots, which need no destination. The first destination restarts the pods of
+        volumes without standby copies once.
 
         A setting that you omit keeps its value. Without arguments, the command prints the settings.
         """,
@@ -47,6 +50,7 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         """,
     )
     add_destination_options(parser)
+    add_yes(parser)
     defaults = BackupConfiguration()
     parser.add_argument(
         "--schedule", metavar="CRON", help=f"when to take backups, in UTC (default: `{defaults.schedule}`)"
@@ -97,6 +101,8 @@ def run_configure(options: argparse.Namespace) -> None:
     with open_backup_session(options) as session:
         current = read_configuration(session)
         settings = _with_options(current, options)
+        if options.destination:
+            confirm_conversion(session, options, volumes=list_volumes(session))
         if options.destination or settings != replace(current, key=""):
             with Progress("Testing the destination"):
                 session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))

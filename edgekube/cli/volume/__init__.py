@@ -1,6 +1,6 @@
 """Implement `edgekube volume`.
 
-Read `requests` first. It finds a claim's volume and requests actions on it, for `manage` and `transfer`.
+Read `requests` first. It finds a claim's volume and requests actions on it, for the other modules.
 """
 
 import argparse
@@ -10,6 +10,8 @@ from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
     Command("list", "list the local volumes with their copies and backups", "volume.manage"),
+    Command("protect", "keep a standby copy of a volume on another node", "volume.protect"),
+    Command("unprotect", "delete the standby copies of a volume", "volume.protect"),
     Command("import", "replace the files of a volume with a directory or an archive", "volume.transfer"),
     Command("export", "copy the files of a volume to this computer", "volume.transfer"),
     Command("move", "move a volume and its pods to another node", "volume.manage"),

@@ -22,6 +22,7 @@ from edgekube.cli.volume.requests import (
     send_request,
     volume_of,
     wait_for_result,
+    with_siblings,
 )
 
 
@@ -31,7 +32,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         Each row is a claim with a local-path volume. COPY and BACKUP are the ages of the standby copy and of
-        the newest backup. A copy is `current` if the last check found no change since it was made.
+        the newest backup. A copy is `current` if a recent check found no change since it was made.
         """,
         examples="""
         # List the volumes of all namespaces
@@ -66,6 +67,8 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
+        If the volume's node is offline, the other volumes of its pods use their copies too.
+
         The changes since the last copy are lost. If the volume's node still has the data, use
         `edgekube volume move` instead, which loses nothing. After a restore of the server, `--to` can
         also name a node to which the volume had moved since the snapshot.
@@ -169,11 +172,12 @@ def _perform(session: Session, options: argparse.Namespace, *, action: Action, w
     """Request an action, and print its result. An action with a `warning` needs a confirmation."""
     volume = volume_of(session, find_claim(session, options.claim))
     if warning:
+        affected = with_siblings(session, volume) if action == "UseStandby" else [volume]
         facts = "".join(
-            f"The volume of {options.claim} is {each.status} on {each.node}."
+            f"The volume of {each.metadata.name} is {each.status} on {each.node}."
             f" It has {describe_protection(each)}.\n"
             for each in list_summaries(session, volume.spec.claim_namespace)
-            if each.volume == volume.metadata.name
+            if any(each.volume == other.metadata.name for other in affected)
         )
         confirm(options, facts + warning)
     request_id = send_request(session, volume, action=action, options=options)

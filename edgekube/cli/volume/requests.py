@@ -120,6 +120,23 @@ def volume_of(session: Session, claim: Claim) -> LocalVolume:
         ) from error
 
 
+def with_siblings(session: Session, volume: LocalVolume) -> list[LocalVolume]:
+    """Return a volume and those that pods use together with it, directly or through other volumes."""
+    claims = {each.volume: each for each in list_claims(session)}
+    others = {
+        claim_of(each): each
+        for each in list_volumes(session)
+        if str(claims.get(each.metadata.name)) == claim_of(each) != claim_of(volume)
+    }
+    group = [volume]
+    for member in group:
+        names = {
+            f"{volume.spec.claim_namespace}/{name}" for user in member.status.users for name in user.claims
+        }
+        group += [others.pop(name) for name in sorted(names & others.keys())]
+    return group
+
+
 def provision(session: Session, claim: Claim, *, node: str | None) -> LocalVolume:
     """Return the LocalVolume of a claim. If it is not bound, first select a node for it."""
     if claim.volume:

@@ -178,6 +178,8 @@ class Leader:
                 ping=hub.messenger.ping,
                 message_count=hub.sessions.message_count,
                 pod_lease_age=hub.pod_leases.age,
+                copy_ages=hub.copy_checks.ages,
+                free_disk_bytes=hub.summaries.free_disk_bytes,
                 placement=self._scheduler.placement,
                 problems=objects.reported,
                 on_object_change=objects.inspector.observe,
@@ -193,6 +195,7 @@ class Leader:
             servers=servers,
             object_checks=objects.checks(),
             server_backup_time=backups.server_backup_time,
+            copy_ages=hub.copy_checks.ages,
         )
         hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.summaries.subscribe(self.dashboards.controller.observe_summary)

@@ -25,6 +25,7 @@ from edgekube.api.kinds.core_v1 import (
 )
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES, INGRESSES, NETWORK_POLICIES, SERVICE_CIDRS
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, ROLE_BINDINGS, ROLES
@@ -122,6 +123,7 @@ class ObjectChecks:
         yield each(SECRETS, overrides.check_override, DAEMON_SETS, NODES)
         yield each(STAGED_ROLLOUTS, states.check_rollout_config)
         yield each(STORAGE_CLASSES, states.check_storage_class)
+        yield each(PERSISTENT_VOLUME_CLAIMS, states.check_claim_copies, LOCAL_VOLUMES)
         yield each(NODES, states.check_node)
         yield each(POD_DISRUPTION_BUDGETS, states.check_budget, PODS, NODES)
         yield each(ROLLOUT_POLICIES, states.check_rollout_policy, NODES)

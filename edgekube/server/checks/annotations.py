@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import lru_cache
 
+from edgekube.api.edge.volume_settings import annotation_mistakes
 from edgekube.api.types import meta_v1
 
 DOMAIN = "edgekube.io"
@@ -12,11 +13,14 @@ SETTINGS: Mapping[str, tuple[str, ...]] = {
     "address-sharing-key": ("Service",),
     "balance": ("Service",),
     "connection": ("Node",),
+    "copies": ("PersistentVolumeClaim",),
+    "copy-interval": ("PersistentVolumeClaim",),
     "data-budget": ("Node",),
     "flash-budget": ("Node",),
     "for-node": ("ConfigMap", "Secret"),
     "for-site": ("ConfigMap", "Secret"),
     "inline-volumes": ("Namespace",),
+    "max-copy-age": ("PersistentVolumeClaim",),
     "metered-hours": ("Node",),
     "overrides": ("ConfigMap", "Secret"),
     "rollout-policy": ("DaemonSet", "Deployment", "StatefulSet"),
@@ -44,7 +48,7 @@ def find_mistake(kind: str, meta: meta_v1.ObjectMeta) -> str:
             return f"{key} is set as a label, but it must be an annotation."
         if name in ONLY_VALUES and meta.annotations[key] != ONLY_VALUES[name]:
             return f'The only value of {key} is "{ONLY_VALUES[name]}".'
-    return ""
+    return next(annotation_mistakes(meta.annotations), "") if kind == "PersistentVolumeClaim" else ""
 
 
 @lru_cache(maxsize=512)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from edgekube.api.edge import volume_settings
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, UNSCHEDULABLE
@@ -13,6 +14,7 @@ from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds.autoscaling_v2 import HORIZONTAL_POD_AUTOSCALERS
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_rollouts_v1 import RolloutPolicy, StagedRollout
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import (
@@ -65,6 +67,14 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
     yield Problem(reason="ClaimWithoutVolume", message=message.strip())
 
 
+def check_claim_copies(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a claim requests standby copies of a volume that edgekube does not manage."""
+    key = volume_settings.ANNOTATIONS["copies"]
+    is_requested = claim.metadata.annotations.get(key, "1") != "1" and claim.status.phase == "Bound"
+    if is_requested and cluster.of(LOCAL_VOLUMES).get(Key("", claim.spec.volume_name)) is None:
+        yield Problem(reason="AnnotationIgnored", message=f"{key} applies only to local-path volumes.")
+
+
 def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a PersistentVolume cannot be reclaimed, or if its claim has got another volume."""
     if volume.status.phase == "Failed":
@@ -84,11 +94,9 @@ def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator
 
 def check_storage_class(storage_class: storage_v1.StorageClass, _cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a local-path class has an invalid or unknown setting."""
-    message = local_path.settings_refusal(storage_class)
-    # Classes from k3s may have a pathPattern, which only names the directory.
-    if unknown := storage_class.parameters.keys() - {*local_path.PARAMETERS, "pathPattern"}:
-        message = f"The parameter {min(unknown)} is not one of {', '.join(local_path.PARAMETERS)}."
-    if message and storage_class.provisioner in local_path.PROVISIONERS:
+    mistakes = volume_settings.parameter_mistakes(storage_class.parameters)
+    message = next(mistakes, "") or local_path.settings_refusal(storage_class)
+    if message and storage_class.provisioner in volume_settings.PROVISIONERS:
         yield Problem(reason="StorageClassInvalid", message=message)
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from datetime import tzinfo
 from typing import Any
 
+from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.client.control.events import EventBroadcaster
@@ -80,6 +81,9 @@ class ControllerOptions:
     """Returns the number of a node's messages that show that its last reports are still current."""
     pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
     """Returns the seconds since a node last renewed the lease of any pod with `when-offline: stop`."""
+    copy_ages: CopyAges = field(default=no_confirmations)
+    free_disk_bytes: Callable[[str], int | None] = field(default=lambda _node: None)
+    """Returns the free space on the disk with a node's data directory, or None if it is unknown."""
     placement: Callable[[], Awaitable[Placement]] = field(default=no_scheduler)
     """Returns the scheduler's rules and its view of the cluster."""
     problems: dict[Subject, Problem] = field(default_factory=dict)

@@ -166,7 +166,7 @@ def collect_volume_metrics(volumes: Sequence[VolumeSummary], *, now: float) -> I
         "used_bytes": ("Approximate size of the volume's data, in bytes.", lambda each: each.used_bytes),
         "standby_copies": ("Number of complete copies on other nodes.", lambda each: len(each.copies)),
         "copy_age_seconds": (
-            "Age of the newest standby copy, or 0 if the last check found no change since that copy.",
+            "Age of the newest standby copy, or 0 if a recent check found no change since that copy.",
             lambda each: _copy_age_seconds(each, now),
         ),
         "backup_age_seconds": (

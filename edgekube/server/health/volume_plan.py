@@ -8,6 +8,14 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from edgekube.api import cron
+from edgekube.api.edge.copy_evidence import (
+    CopyAges,
+    copy_age,
+    is_current,
+    no_confirmations,
+    stale_after_seconds,
+)
 from edgekube.api.edge.local_volumes import (
     MAX_SET_ASIDE_PATHS,
     LocalVolume,
@@ -17,6 +25,7 @@ from edgekube.api.edge.local_volumes import (
     primary_of,
     report_of,
 )
+from edgekube.api.edge.standby_images import downloading_nodes
 from edgekube.api.kinds.edgekube_v1 import VolumeCopy, VolumeStatus, VolumeSummary
 from edgekube.api.types import meta_v1
 from edgekube.lib.clock import format_time, parse_time
@@ -24,8 +33,6 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.lib.problems.catalog.volumes import ENTRIES
 from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
 
-COPY_GRACE_SECONDS = 60
-"""A copy is stale if it is older than two intervals plus this time."""
 BACKUP_GRACE_SECONDS = 2 * 3600
 """A backup is overdue if it has been due for this time."""
 
@@ -34,12 +41,22 @@ _BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring", "
 """The status of a volume while an action is in progress."""
 
 
-def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float) -> VolumeSummary | None:
+def plan_summary(
+    volume: LocalVolume,
+    online: Mapping[str, bool],
+    *,
+    now: float,
+    copy_ages: CopyAges = no_confirmations,
+    is_starting: bool = False,
+    backup_schedule: str = "",
+) -> VolumeSummary | None:
     """Return the summary of a volume, or None if the volume is being deleted.
 
     Args:
         online: Whether each of the volume's nodes is online. Removed nodes have no entry.
         now: The server's time in Unix seconds.
+        is_starting: Whether the server has just started, so that the nodes' confirmations may be missing.
+        backup_schedule: The cron schedule of the backups, or "" if they are off.
     """
     primary = primary_of(volume)
     if primary is None:
@@ -61,7 +78,7 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
         progress=printable(result.message, MAX_MESSAGE) if result and is_running else "",
         used_bytes=report.used_bytes,
         standby_nodes=tuple(_standby_nodes(volume, online)),
-        copies=tuple(_copies(volume, report, online=online)),
+        copies=tuple(_copies(volume, report, online=online, confirmed=copy_ages(volume), now=now)),
         backup_time=_valid_time(volume.status.backup.time) if volume.status.backup else "",
         set_aside=tuple(
             f"{each.node}:{printable(path, MAX_MESSAGE)}"
@@ -72,11 +89,15 @@ def plan_summary(volume: LocalVolume, online: Mapping[str, bool], *, now: float)
     )
     messages = dict(_data_problems(volume, summary, report=report))
     if summary.status == "Ready":
-        messages.update(_copy_problems(volume, summary, report=report, online=online, now=now))
+        messages.update(
+            _copy_problems(volume, summary, report=report, online=online, now=now, is_starting=is_starting)
+        )
+        messages.update(_takeover_problems(volume))
     elif summary.status == "Pending" and volume.status.message:
         messages["CopyMissing"] = volume.status.message
     if volume.status.backup:
-        messages.update(_backup_problems(volume.status.backup, report, now=now))
+        schedule = "" if volume.spec.is_ephemeral else backup_schedule
+        messages.update(_backup_problems(volume.status.backup, report, schedule=schedule, now=now))
     problems = (_describe(kind, summary, message=messages[kind]) for kind in ENTRIES if kind in messages)
     return msgspec.structs.replace(summary, problems=tuple(problems))
 
@@ -102,15 +123,24 @@ def _standby_nodes(volume: LocalVolume, online: Mapping[str, bool]) -> list[str]
 
 
 def _copies(
-    volume: LocalVolume, report: VolumeNodeStatus, *, online: Mapping[str, bool]
+    volume: LocalVolume,
+    report: VolumeNodeStatus,
+    *,
+    online: Mapping[str, bool],
+    confirmed: Mapping[str, float],
+    now: float,
 ) -> Iterator[VolumeCopy]:
     """Yield the copies that the standby nodes confirm. The primary cannot know if one has lost its disk."""
     is_checked = online.get(report.node, False) and report.state == "Ready"
     for node in _standby_nodes(volume, online):
         if (own := report_of(volume, node)) and own.state == "Ready":
             sent = _sent_to(node, report)
-            is_current = sent.is_current and is_checked and online[node]
-            yield VolumeCopy(node=node, time=_valid_time(sent.time), is_current=is_current)
+            if is_checked and online[node] and is_current(volume, sent, confirmed=confirmed):
+                # The summary of an idle volume must not change with each check.
+                yield VolumeCopy(node=node, time=_valid_time(sent.time), is_current=True)
+            else:
+                age = copy_age(sent, confirmed, now=now)
+                yield VolumeCopy(node=node, time="" if age is None else format_time(now - age))
 
 
 def _valid_time(text: str) -> str:
@@ -134,10 +164,19 @@ def _data_problems(
             f"{volume.status.message} {node} reports: {report.message or 'The data was not found.'}".strip(),
         )
     elif summary.status == "Offline":
-        if summary.copies:
-            yield "FailoverWaiting", volume.status.message or f"Its pod may still be running on {node}."
+        if volume.status.needs_decision:
+            yield "FailoverRefused", volume.status.message
+        elif summary.copies:
+            reason = volume.status.message or f"Its pod may still be running on {node}."
+            oldest = min(each.time for each in summary.copies) or "the last copy"
+            yield "FailoverWaiting", f"{reason} A failover can lose all changes since {oldest}."
         else:
-            yield "VolumeOffline", f"Its only copy is on {node}."
+            yield (
+                "VolumeOffline",
+                f"Its only usable copy is on {node}."
+                if volume.spec.copies > 1
+                else f"Its only copy is on {node}.",
+            )
     elif report.state == "Pending" and report.message:
         yield "DataNotPrepared", f"{node} reports: {report.message}"
 
@@ -149,8 +188,9 @@ def _copy_problems(
     report: VolumeNodeStatus,
     online: Mapping[str, bool],
     now: float,
+    is_starting: bool,
 ) -> Iterator[tuple[str, str]]:
-    stale_before = now - 2 * volume.spec.copy_interval_seconds - COPY_GRACE_SECONDS
+    stale_before = now - stale_after_seconds(volume)
     created = volume.metadata.creation_timestamp
     nodes = summary.standby_nodes
     if len(nodes) < volume.spec.copies - 1:
@@ -165,20 +205,37 @@ def _copy_problems(
             yield "CopyFailed", f"The copy to {node} has failed: {error.rstrip('.')}. {volume.status.message}"
         elif copy is None and parse_time(created) < stale_before:
             yield "CopyMissing", f"The first copy to {node} is not complete yet."
+        elif is_starting and _sent_to(node, report).is_current:
+            continue
         elif copy and not copy.is_current and parse_time(copy.time or created) < stale_before:
             yield "CopyStale", f"The copy on {node} is from {copy.time or 'an unknown time'}."
 
 
+def _takeover_problems(volume: LocalVolume) -> Iterator[tuple[str, str]]:
+    for node in downloading_nodes(volume):
+        if (report := report_of(volume, node)) and report.image_error:
+            yield "StandbyNotReady", f"Node {node} lacks the images of the pod. {report.image_error}"
+    if volume.status.failover_obstacle:
+        yield "StandbyNotReady", volume.status.failover_obstacle
+
+
+def _due_since(backup: VolumeBackupStatus, schedule: str) -> float | None:
+    """Return when the next backup is due. The stored time is not set while a verification hangs."""
+    if backup.due_since:
+        return parse_time(backup.due_since)
+    return cron.parse(schedule).next(parse_time(backup.time)) if schedule and backup.time else None
+
+
 def _backup_problems(
-    backup: VolumeBackupStatus, report: VolumeNodeStatus, *, now: float
+    backup: VolumeBackupStatus, report: VolumeNodeStatus, *, schedule: str, now: float
 ) -> Iterator[tuple[str, str]]:
     if backup.damage:
         yield "BackupDamaged", backup.damage
     if backup.error and backup.error != backup.damage:
         yield "BackupFailed", backup.error
-    elif backup.due_since and parse_time(backup.due_since) < now - BACKUP_GRACE_SECONDS:
+    elif (due := _due_since(backup, schedule)) and due < now - BACKUP_GRACE_SECONDS:
         reason = report.backup.message if report.backup else ""
-        yield "BackupOverdue", f"A backup has been due since {backup.due_since}. {reason}"
+        yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {reason}"
 
 
 def _describe(reason: str, summary: VolumeSummary, *, message: str) -> Problem:

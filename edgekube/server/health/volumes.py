@@ -1,16 +1,21 @@
 """Maintain an in-memory VolumeSummary for each claim that is bound to a local-path volume."""
 
+import asyncio
 import time
 from collections.abc import Iterable
 
+from edgekube.api.edge.backups import SECRET_FIELDS, configuration_in
+from edgekube.api.edge.copy_evidence import GRACE_SECONDS, CopyAges, no_confirmations
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS
+from edgekube.api.helpers.pod_references import BACKUP_SECRET
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VolumeSummary
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
+from edgekube.lib.formats.decoding import MalformedData
 from edgekube.server.health.check import Check
 from edgekube.server.health.plan import OFFLINE_MESSAGES, status_of
 from edgekube.server.health.volume_plan import plan_summary
@@ -32,9 +37,15 @@ class VolumeSummaryController:
 
     name = "volume-summaries"
 
-    def __init__(self, informers: Informers, *, clock: Clock = time.time) -> None:
+    def __init__(
+        self, informers: Informers, *, clock: Clock = time.time, copy_ages: CopyAges = no_confirmations
+    ) -> None:
         self.summaries: ObjectCache[VolumeSummary] = ObjectCache()
         self._clock = clock
+        self._copy_ages = copy_ages
+        self._tick = asyncio.get_running_loop().time
+        self._started_at = self._tick()
+        self._backup_secrets = informers.of(SECRETS, fields=SECRET_FIELDS)
         self._nodes = informers.of(NODES)
         self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
         self._volumes = informers.of(LOCAL_VOLUMES)
@@ -79,10 +90,23 @@ class VolumeSummaryController:
             return None
         nodes = filter(None, (self._nodes.get(Key("", name)) for name in _nodes_of(volume)))
         online = {node.metadata.name: status_of(node)[0] not in OFFLINE_MESSAGES for node in nodes}
-        summary = plan_summary(volume, online, now=self._clock())
+        summary = plan_summary(
+            volume,
+            online,
+            now=self._clock(),
+            copy_ages=self._copy_ages,
+            is_starting=self._tick() - self._started_at < GRACE_SECONDS,
+            backup_schedule=self._backup_schedule(),
+        )
         if summary is None:
             self.summaries.delete(key)
         elif summary != self.summaries.get(key):
             self.summaries.set(summary)
-        backup = volume.status.backup
-        return RECHECK_SECONDS if volume.spec.copies > 1 or (backup and backup.due_since) else None
+        return RECHECK_SECONDS if volume.spec.copies > 1 or volume.status.backup else None
+
+    def _backup_schedule(self) -> str:
+        try:
+            configuration = configuration_in(self._backup_secrets.get(BACKUP_SECRET))
+        except MalformedData:
+            return ""  # The backup service reports the invalid Secret.
+        return configuration.schedule if configuration.destination.url else ""

@@ -3,6 +3,7 @@
 The package docstring gives an overview.
 """
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -26,6 +27,7 @@ from edgekube.protocol.wire import (
     TOKEN_REQUEST,
     Ack,
     ClaimExpansion,
+    CopyChecks,
     EventReport,
     LocalVolumeReport,
     MessageKind,
@@ -61,6 +63,7 @@ from edgekube.server.hub.requests.tunnels import TunnelDirectory, TunnelRelay
 from edgekube.server.hub.sessions.leases import NodeLeases
 from edgekube.server.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.server.hub.uplink.claim_reports import ClaimReportWriter
+from edgekube.server.hub.uplink.copy_checks import CopyCheckCollector
 from edgekube.server.hub.uplink.event_reports import EventReportWriter
 from edgekube.server.hub.uplink.local_volume_reports import LocalVolumeReportWriter
 from edgekube.server.hub.uplink.mirror_pods import MirrorPodWriter
@@ -134,8 +137,9 @@ class Hub:
         self._event_reports = EventReportWriter(clients, mark_written)
         self._volume_reports = VolumeReportWriter(client, informers, mark_written)
         self._claim_reports = ClaimReportWriter(clients, informers, mark_written=mark_written, clock=clock)
+        self.copy_checks = CopyCheckCollector(asyncio.get_running_loop().time)
         self._local_volumes = LocalVolumeReportWriter(
-            client, informers, mark_written=mark_written, clock=clock
+            client, informers, mark_written=mark_written, clock=clock, copy_ages=self.copy_checks.ages
         )
         self._mirror_pods = MirrorPodWriter(clients, informers, mark_written)
 
@@ -238,6 +242,7 @@ class Hub:
         register(
             MessageKind.LOCAL_VOLUME_STATUS, LocalVolumeReport, _report_handler(self._local_volumes.enqueue)
         )
+        register(MessageKind.COPY_CHECKS, CopyChecks, self.copy_checks.received)
         register(MessageKind.EVENT, EventReport, _report_handler(self._event_reports.enqueue))
         register(
             MessageKind.NODE_STATUS,

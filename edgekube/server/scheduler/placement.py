@@ -11,7 +11,8 @@ from typing import NamedTuple
 from msgspec import structs
 
 from edgekube.api.helpers.taints import NO_SCHEDULE
-from edgekube.api.types import core_v1
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, resource_v1
 from edgekube.server.scheduler.node_info import NodeInfo, Snapshot, pod_info
 from edgekube.server.scheduler.plugins import Plugins
 from edgekube.server.scheduler.preemption import find_preemption
@@ -89,11 +90,20 @@ class Placement:
         target = next(each for each in self.snapshot.nodes if each.name == node)
         return replace(self, snapshot=self.snapshot.replace_node(target.with_changes(added=[pod_info(pod)])))
 
+    def with_claims(self, claims: Mapping[Key, resource_v1.ResourceClaim]) -> "Placement":
+        """Return the view after some ResourceClaims were created or replaced."""
+        devices = replace(self.snapshot.devices, claims={**self.snapshot.devices.claims, **claims})
+        return replace(self, snapshot=replace(self.snapshot, devices=devices))
+
     def lasting_refusal(
         self, pod: core_v1.Pod, node: core_v1.Node, *, ignoring: Collection[str] = ()
     ) -> Refusal | None:
         """Return why a node does not suit a pod, regardless of where other pods run at the moment."""
-        alone = replace(self, snapshot=replace(self.snapshot, nodes=[NodeInfo(node)], nominated={}))
+        others = (each.pods for each in self.snapshot.nodes if each.name == node.metadata.name)
+        ended = self.snapshot.ended.union(*others)
+        alone = replace(
+            self, snapshot=replace(self.snapshot, nodes=[NodeInfo(node)], nominated={}, ended=ended)
+        )
         cluster_wide = (each.name for each in self._plugins(pod).filters if each.cluster_wide)
         return alone.refusal(pod, node.metadata.name, ignoring={*ignoring, *cluster_wide})
 

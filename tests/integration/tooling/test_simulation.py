@@ -16,10 +16,6 @@ EXPECTED_FAILURES = {
     # Restores of the server
     "claim-newer-than-snapshot",
     "failover-newer-than-snapshot",
-    # Evidence and placement
-    "failover-to-old-copy",
-    "current-copy-becomes-old",
-    "confined-app-without-pod",
     # Snapshots of volumes
     "failover-of-two-volumes",
     "backup-of-two-volumes",

@@ -78,15 +78,29 @@ def volume(*, roles=(), reports=(), copy=(), **spec):
     return msgspec.convert(tree, LocalVolume)
 
 
+def confirmed_at(now):
+    """Return the ages of the copies at `now`, if the primary has not checked them since it made them."""
+    return lambda volume: {
+        copy.node: now - parse_time(copy.time)
+        for each in volume.status.nodes
+        for copy in each.standbys
+        if copy.time
+    }
+
+
 def state(current=None, *, a=(), b=(), c=(), other_pods=(), **fields):
-    """Return the state ten minutes after the last copy. `a`, `b` and `c` are the settings of the nodes."""
+    """Return the state ten minutes after the last copy. `a`, `b` and `c` are the settings of the nodes.
+
+    An offline primary was lost one minute after that copy.
+    """
     nodes = {"a": node("a", **dict(a)), "b": node("b", **dict(b)), "c": node("c", **dict(c))}
     return VolumeState(
         volume=current or volume(),
         nodes=nodes,
         placement=placement_of(nodes.values(), other_pods),
         now=parse_time(TIME) + 600,
-        **{"persistent": None} | fields,
+        **{"persistent": None, "copy_ages": confirmed_at(parse_time(TIME) + 600), "offline_seconds": 540}
+        | fields,
     )
 
 

@@ -11,6 +11,7 @@ from tests.support.controllers.placement import placement_of
 def offline_context(objects, **options):
     """Return a context without an API server. `objects` has a list of cached objects for each resource."""
     client = AsyncMock()
+    client.transport.do.return_value = b'{"metadata": {}}'
     informers = Informers(client)
     for resource, items in objects.items():
         for each in items:

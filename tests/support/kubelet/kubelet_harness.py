@@ -51,6 +51,9 @@ class RecordingReporter:
     def pod_gone(self, key, uid):
         self.gone.append(uid)
 
+    def confirm_copy(self, copy, data_at):
+        pass
+
     def local_volume_status(self, report):
         self.local_volumes.append(msgspec.json.decode(report.status))
 

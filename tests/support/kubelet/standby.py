@@ -67,6 +67,9 @@ class Handle:
     async def verify(self):
         self.directory.stat()
 
+    def confirm_copy(self, node, data_at):
+        self.last_confirmation = (node, data_at)
+
     def report_standbys(self, standbys):
         self.standbys = standbys
 

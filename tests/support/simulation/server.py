@@ -77,7 +77,7 @@ class Server(Cluster):
     def new_controllers(self, options):
         objects = ObjectChecks(self.client, self.informers)
         workloads = WorkloadController(self.informers)
-        self.volumes = VolumeSummaryController(self.informers)
+        self.volumes = VolumeSummaryController(self.informers, copy_ages=options.copy_ages)
         backups = self.backups.new_controller(self.client, self.informers)
         if self._on_failover:
             failovers = self.informers.of(core.EVENTS, fields="reason=VolumeFailover")

@@ -51,7 +51,7 @@ def cluster(tmp_path_factory, destination):
     with running_lab(tmp_path_factory.mktemp("backup") / "lab", name="backup", nodes=2, sites=1) as running:
         assert "server: saved locally" in backup(running, "add")
         rarely = ("--schedule=0 0 29 2 *", "--verify-schedule=0 0 29 2 *")
-        printed = backup(running, "configure", str(destination), *rarely)
+        printed = backup(running, "configure", str(destination), "--yes", *rarely)
         assert "edgekube backup key" in printed
         yield running
 

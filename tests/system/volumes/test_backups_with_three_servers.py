@@ -49,7 +49,7 @@ def test_new_leader_takes_and_restores_backups(tmp_path_factory):
         leader = servers.leader()
         second, third = (name for name in servers.names if name != leader)
         cluster.kubectl("exec", "app", "--", "sh", "-c", "echo first > /data/file")
-        backup(second, "configure", str(destination))
+        backup(second, "configure", str(destination), "--yes")
         first = backup(third, "run", "app").split()[-1]
         cluster.kubectl("exec", "app", "--", "sh", "-c", "echo second > /data/file")
 

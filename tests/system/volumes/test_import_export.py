@@ -132,7 +132,8 @@ def test_truncated_archive_and_power_cut_keep_the_present_data(owner):
 
 
 def test_printed_names_restore_a_deleted_claim_and_the_server(owner):
-    owner.run("mkdir disk; edgekube backup configure $PWD/disk; edgekube backup add; edgekube backup list")
+    owner.run("mkdir disk; edgekube backup configure $PWD/disk --yes")
+    owner.run("edgekube backup add; edgekube backup list")
     owner.cluster.kubectl("delete", "pod/app", "pvc/notes")
     newest = json.loads(owner.run("edgekube backup list default/notes -o json 2>/dev/null"))["items"][-1]
     assert "claim again" in owner.run("edgekube backup restore default/notes", fails=True)

@@ -171,6 +171,28 @@ def test_move_takes_both_volumes_without_loss_and_frees_the_old_disk(cluster, tm
     writer.delete()
 
 
+def test_protected_claims_are_copied_only_where_their_pod_may_run(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="confined", copies=1)
+    label = "node-restriction.kubernetes.io/trusted"
+    cluster.kubectl("label", "node", writer.old, f"{label}=yes")
+    confined = {"spec": {"replicas": 0, "template": {"spec": {"nodeSelector": {label: "yes"}}}}}
+    cluster.kubectl("patch", "statefulset", "confined", "--patch", json.dumps(confined))
+    refused = cluster.edgekube("volume", "protect", "first-confined-0", "--yes")
+    assert f"{writer.new} cannot run the pod of StatefulSet/confined" in refused.stderr
+    assert len(writer.paths()) == len(CLAIMS)
+    cluster.kubectl("label", "node", writer.new, f"{label}=yes")
+    protected = cluster.edgekube("volume", "protect", "first-confined-0")
+    assert f"second-confined-0 has a standby copy on {writer.new}" in protected.stdout, protected.stderr
+    writer.wait(
+        lambda: cluster.edgekube("volume", "list").stdout.count("current") == len(CLAIMS),
+        "the copies are current",
+    )
+    assert not any("imageError" in each for each in writer.reports())
+    cluster.edgekube("volume", "unprotect", "second-confined-0", "--yes").check_returncode()
+    writer.wait(lambda: len(writer.paths()) == len(CLAIMS), "the copies are deleted")
+    writer.delete()
+
+
 def test_node_can_be_turned_off_without_loss_as_soon_as_it_is_drained(cluster, tmp_path):
     writer = Writer(cluster, tmp_path, name="drained", interval="1h")
     cluster.kubectl("drain", writer.old, "--ignore-daemonsets", timeout=180)

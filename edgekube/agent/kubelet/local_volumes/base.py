@@ -49,8 +49,14 @@ class VolumeHandle(Protocol):
     def report_standbys(self, standbys: tuple[StandbyCopy, ...]) -> None:
         """Report the primary's copies. Their times refer to this node's wall clock."""
 
+    def confirm_copy(self, node: str, data_at: float) -> None:
+        """Report that a standby has the data of the moment `data_at` on the event loop's clock."""
+
     def report_backup(self, attempt: BackupAttempt | None) -> None:
         """Report the primary's last attempt to take a backup, or None if the server has recorded it."""
+
+    def report_images(self, error: str) -> None:
+        """Report why this standby node lacks the images of the volume's pods, or "" if nothing is wrong."""
 
     def report_copy(self, *, is_complete: bool, message: str = "") -> None:
         """Report whether this standby node has a complete copy, and why it cannot receive one."""

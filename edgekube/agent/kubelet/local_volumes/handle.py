@@ -11,6 +11,7 @@ import msgspec
 from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError, on_disk
+from edgekube.api.edge.copy_evidence import copy_id
 from edgekube.api.edge.local_volumes import (
     BackupAttempt,
     LocalVolume,
@@ -35,6 +36,7 @@ class NodeVolume:
         *,
         users: VolumeUsers,
         send: Callable[[LocalVolumeReport], None],
+        confirm_copy: Callable[[int, float], None],
     ) -> None:
         self.volume = volume
         self.placement = placement
@@ -48,6 +50,7 @@ class NodeVolume:
         """While an import waits, this takes the client's stream, and an event to set after its use."""
         self._users = users
         self._send = send
+        self._confirm_copy = confirm_copy
         self._threads = DaemonThreads(limit=1)
         self._listeners: set[asyncio.Event] = set()
 
@@ -111,9 +114,17 @@ class NodeVolume:
         """Report the primary's copies."""
         self.report(standbys=standbys)
 
+    def confirm_copy(self, node: str, data_at: float) -> None:
+        """Report that a standby has the data of the moment `data_at` on the event loop's clock."""
+        self._confirm_copy(copy_id(self.volume, node), data_at)
+
     def report_backup(self, attempt: BackupAttempt | None) -> None:
         """Report the primary's last attempt to take a backup."""
         self.report(backup=attempt)
+
+    def report_images(self, error: str) -> None:
+        """Report why this standby node lacks the images of the volume's pods, or "" if nothing is wrong."""
+        self.report(image_error=error)
 
     def report_copy(self, *, is_complete: bool, message: str = "") -> None:
         """Report whether this standby node has a complete copy."""

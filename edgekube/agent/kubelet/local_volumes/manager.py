@@ -45,6 +45,7 @@ class LocalVolumes:
         users: VolumeUsers,
         features: VolumeFeatures,
         send: Callable[[LocalVolumeReport], None],
+        confirm_copy: Callable[[int, float], None],
         is_in_sync: Callable[[], bool],
         boot_id: str,
     ) -> None:
@@ -53,6 +54,7 @@ class LocalVolumes:
         self._users = users
         self._features = features
         self._send = send
+        self._confirm_copy = confirm_copy
         self._is_in_sync = is_in_sync
         self._boot_id = boot_id.encode()
         self._marker = (config.run_dir or config.data_dir) / "synchronized-boot"
@@ -138,7 +140,7 @@ class LocalVolumes:
         volume = self._volumes.get(Key("", name))
         if volume is None or (own := placement_of(volume, self._node)) is None:
             return None
-        handle = NodeVolume(volume, own, users=self._users, send=self._send)
+        handle = NodeVolume(volume, own, users=self._users, send=self._send, confirm_copy=self._confirm_copy)
         handle.needs_check.set()
         primary = primary_of(volume)
         return VolumeWorker(

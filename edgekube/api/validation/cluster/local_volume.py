@@ -20,7 +20,7 @@ def local_volume(tree: JsonObject, errors: FieldErrors) -> None:
     if "spec" not in tree:
         errors.required("spec")
     spec = tree.get("spec", {})
-    for field, minimum in (("epoch", 1), ("copies", 1), ("copyIntervalSeconds", 0)):
+    for field, minimum in (("epoch", 1), ("copies", 1), ("copyIntervalSeconds", 0), ("maxCopyAgeSeconds", 0)):
         if spec.get(field, minimum) < minimum:
             errors.invalid(f"spec.{field}", spec[field], f"must be greater than or equal to {minimum}")
     if "request" in spec:

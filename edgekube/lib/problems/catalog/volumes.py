@@ -28,6 +28,12 @@ ENTRIES = {
         command="kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
         docs="volumes.md#a-volume-does-not-fail-over",
     ),
+    "FailoverRefused": Entry(
+        summary="does not fail over without your decision",
+        remedy="Bring the node back, which loses no data. To accept the loss and use the standby copy, run:",
+        command="edgekube volume use-standby {name} -n {namespace}",
+        docs="volumes.md#a-volume-does-not-fail-over",
+    ),
     "CopyMissing": Entry(
         summary="has too few standby copies",
         remedy="Check that another node in the same site is online and can run the volume's pod.",
@@ -42,6 +48,11 @@ ENTRIES = {
         summary="has a stale standby copy",
         remedy="Check that the standby node is online, and that a copy takes less time than copyInterval.",
         docs="volumes.md#a-standby-copy-is-missing-or-stale",
+    ),
+    "StandbyNotReady": Entry(
+        summary="has a standby node that could not run its pod",
+        remedy="Fix the cause that the message names. Until then, the app may stay down if its node fails.",
+        docs="volumes.md#a-standby-node-could-not-run-the-pod",
     ),
     "BackupDamaged": Entry(
         summary="has a damaged backup",

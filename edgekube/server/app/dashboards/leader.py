@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 
+from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
 from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE, SILENCES
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, VOLUME_SUMMARIES
@@ -52,6 +53,7 @@ class Dashboards:
         servers: ServerChecks,
         object_checks: Iterable[Check] = (),
         server_backup_time: Callable[[], str],
+        copy_ages: CopyAges = no_confirmations,
     ) -> None:
         self._api = api
         self._history_file = history_file
@@ -63,7 +65,7 @@ class Dashboards:
         self._log = InterruptionLog(boards)
         interruptions = self._log.interruptions
         workloads = WorkloadController(informers)
-        volumes = VolumeSummaryController(informers)
+        volumes = VolumeSummaryController(informers, copy_ages=copy_ages)
         self.volume_summaries = volumes.summaries
         checks = [
             *servers.checks(),

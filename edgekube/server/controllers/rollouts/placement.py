@@ -11,17 +11,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.resource_claims import EXTENDED, KIND_OF_RESOURCE, generated_claim
-from edgekube.api.resource import Key
-from edgekube.api.types import apps_v1, core_v1, meta_v1, resource_v1
+from edgekube.api.types import apps_v1, core_v1, resource_v1
 from edgekube.client.control.informer import Informer
 from edgekube.server.controllers.deployment.rollout import is_recreate
-from edgekube.server.controllers.devices.pod_claims import (
-    driver_classes,
-    extended_names,
-    extended_template,
-    request_mappings,
-)
+from edgekube.server.controllers.devices.expected_claims import with_device_claims
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts.fit import find_fit, nowhere
 from edgekube.server.controllers.rollouts.steps import Action, Step, cannot_start
@@ -107,16 +100,11 @@ class PlacementChecks:
         old = step.replica.pod
         if not old.spec.node_name:
             return Fit()
-        new, claims = self._with_device_claims(
-            _with_own_volumes(workload, admitted, old=old), await self._placement()
+        new, claims = with_device_claims(
+            _with_own_volumes(workload, admitted, old=old), await self._placement(), templates=self._templates
         )
         await precompile_selectors(claims.values())
-        placement = await self._placement()
-        devices = placement.snapshot.devices
-        devices = dataclasses.replace(devices, claims=devices.claims | claims)
-        placement = dataclasses.replace(
-            placement, snapshot=dataclasses.replace(placement.snapshot, devices=devices)
-        )
+        placement = (await self._placement()).with_claims(claims)
         owner = workload.owner
         if isinstance(owner, apps_v1.Deployment) and is_recreate(owner) and not policy_name(owner):
             # All old pods end before the first new one is created.
@@ -149,39 +137,6 @@ class PlacementChecks:
             for each in self._checks.values()
             if each.fit.is_refused and each.step.replica.node not in self._offline
         ]
-
-    def _with_device_claims(
-        self, pod: core_v1.Pod, placement: Placement
-    ) -> tuple[core_v1.Pod, dict[Key, resource_v1.ResourceClaim]]:
-        """Return a pod as it would reach the scheduler, and the ResourceClaims that would be generated."""
-        specs = {
-            entry.name: template.spec.spec
-            for entry in pod.spec.resource_claims
-            if (
-                template := self._templates.get(
-                    Key(pod.metadata.namespace, entry.resource_claim_template_name)
-                )
-            )
-        }
-        snapshot = placement.snapshot
-        classes = driver_classes(
-            pod, snapshot.devices.classes.values(), nodes=[each.node for each in snapshot.nodes]
-        )
-        if classes or extended_names(pod.spec) & KIND_OF_RESOURCE.keys():
-            specs[EXTENDED] = extended_template(pod.spec, classes).spec
-            status = core_v1.PodExtendedResourceClaimStatus(
-                resource_claim_name=generated_claim(pod, EXTENDED).name,
-                request_mappings=tuple(request_mappings(pod.spec, classes)),
-            )
-            pod = replace(pod, status=replace(pod.status, extended_resource_claim_status=status))
-        claims = {}
-        for entry_name, spec in specs.items():
-            key = generated_claim(pod, entry_name)
-            meta = meta_v1.ObjectMeta(name=key.name, namespace=key.namespace)
-            claims[key] = resource_v1.ResourceClaim(
-                metadata=meta, spec=spec or resource_v1.ResourceClaimSpec()
-            )
-        return pod, claims
 
 
 def _with_own_volumes(workload: Workload, pod: core_v1.Pod, *, old: core_v1.Pod) -> core_v1.Pod:

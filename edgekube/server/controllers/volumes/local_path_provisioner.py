@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from edgekube.api.edge.local_volumes import primary_of
+from edgekube.api.edge.volume_settings import PARAMETERS, PATH_PARAMETERS, PROVISIONERS, invalid_parameters
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
@@ -21,17 +22,10 @@ from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
-from edgekube.lib.formats.duration import parse_duration
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.volumes.plan import PROVISIONER
 
 NAME = "edgekube.io/local-path"
-PROVISIONERS = frozenset({NAME, "rancher.io/local-path"})
-"""The provisioner names that this controller serves. StorageClasses written for k3s use the second one."""
-PATH_PARAMETERS = ("path", "nodePath")
-"""The StorageClass parameters that set the parent directory. Rancher's provisioner uses the second one."""
-PARAMETERS = (*PATH_PARAMETERS, "copies", "copyInterval")
-MAX_COPIES = 5
 FINALIZER = "edgekube.io/local-path"
 STORAGE_PATH = "edgekube.io/storage-path"
 """The Node annotation that sets the parent directory of the node's local-path volumes."""
@@ -57,25 +51,6 @@ def host_affinity(node: core_v1.Node) -> core_v1.VolumeNodeAffinity:
     requirement = core_v1.NodeSelectorRequirement(key=HOSTNAME, operator="In", values=(host,))
     term = core_v1.NodeSelectorTerm(match_expressions=(requirement,))
     return core_v1.VolumeNodeAffinity(required=core_v1.NodeSelector(node_selector_terms=(term,)))
-
-
-def copy_settings(storage_class: storage_v1.StorageClass) -> tuple[int, int]:
-    """Return the number of copies that a StorageClass requests, and their interval in seconds.
-
-    Raises:
-        ValueError: A parameter is invalid.
-    """
-    copies = storage_class.parameters.get("copies", "1")
-    if copies not in map(str, range(1, MAX_COPIES + 1)):
-        raise ValueError(f"parameters.copies must be a number from 1 to {MAX_COPIES}, got {copies!r}")
-    interval = storage_class.parameters.get("copyInterval", "5m")
-    try:
-        seconds = parse_duration(interval)
-    except ValueError as error:
-        raise ValueError(f"parameters.copyInterval: {error}") from error
-    if not parse_duration("10s") <= seconds <= parse_duration("168h"):
-        raise ValueError(f"parameters.copyInterval must be between 10s and 168h, got {interval!r}")
-    return int(copies), int(seconds)
 
 
 def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_v1.Node) -> Volume:
@@ -134,10 +109,8 @@ def unsupported_reason(claim: Claim) -> str:
 def settings_refusal(storage_class: storage_v1.StorageClass) -> str:
     """Return why the provisioner cannot follow the settings of a StorageClass, or "" if it can."""
     subject = f'StorageClass "{storage_class.metadata.name}"'
-    try:
-        copy_settings(storage_class)
-    except ValueError as error:
-        return f"{subject}: {error}"
+    if mistake := next(invalid_parameters(storage_class.parameters), ""):
+        return f"{subject}: {mistake}"
     if storage_class.mount_options:
         return f"{subject}: mountOptions do not apply to a directory. Remove them, and set them for the disk"
     return ""

@@ -12,6 +12,7 @@ from edgekube.api.edge.cron_pods import CRON_PODS_PATH
 from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.api.edge.endpoints_on_demand import SUBSCRIPTIONS_PATH
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH
+from edgekube.api.edge.standby_images import downloading_nodes, image_holder
 from edgekube.api.helpers.csi import attachable, attachment_name
 from edgekube.api.helpers.persistent_volumes import is_being_reclaimed, is_bound_to_claim, is_usable_on_node
 from edgekube.api.helpers.selectors import matches
@@ -114,6 +115,9 @@ class NodeObjects:
         self._local_volumes_by_node = Index(
             informers.of(LOCAL_VOLUMES), lambda volume: [each.node for each in volume.spec.placements]
         )
+        self._local_volumes_by_reference = Index(
+            informers.of(LOCAL_VOLUMES), lambda volume: pod_references(image_holder(volume))
+        )
         self._policies = NetworkPolicyResolver(
             informers, self._versions, lambda node: node_changed(node, 0), cron_pods=cron_pods
         )
@@ -173,12 +177,14 @@ class NodeObjects:
         return desired
 
     def _stored_volumes(self, node: str) -> Iterable[ObjectRef]:
-        """Yield the volumes that a node receives because it holds their data, even if no pod uses them."""
+        """Yield the objects that a node receives because it holds the data of volumes, even without pods."""
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
                 yield ObjectRef(VOLUMES, *key_of(volume))
         for local_volume in self._local_volumes_by_node.of(node):
             yield ObjectRef(LOCAL_VOLUMES_PATH, *key_of(local_volume))
+            if node in downloading_nodes(local_volume):
+                yield from pod_references(image_holder(local_volume))
 
     def _references_of(self, pod: core_v1.Pod) -> frozenset[ObjectRef]:
         known, found = self._references.get(pod.metadata.uid, (None, frozenset()))
@@ -251,6 +257,7 @@ class NodeObjects:
         """
         users = {pod.spec.node_name for pod in self._pods_referencing(ref)}
         users.update(*map(self._nodes_of_volume, self._volumes_by_secret.of(ref)))
+        users.update(*map(downloading_nodes, self._local_volumes_by_reference.of(ref)))
         return users | self._node_names() if ref == DNS_CONFIG_MAP else users
 
     def _nodes_of_volume(self, volume: Any) -> Iterable[str]:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
 from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy, VolumeNodeStatus, placement_of
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
@@ -35,7 +36,14 @@ CLOCK_TOLERANCE_SECONDS = 10.0
 """A smaller difference between the clocks is ignored, because it may be the delay of the message."""
 
 
-def plan_status(volume: LocalVolume, node: str, *, report: LocalVolumeReport, now: float) -> LocalVolume:
+def plan_status(
+    volume: LocalVolume,
+    node: str,
+    *,
+    report: LocalVolumeReport,
+    now: float,
+    copy_ages: CopyAges = no_confirmations,
+) -> LocalVolume:
     """Return the volume with a node's report in its status, or unchanged if the report does not apply.
 
     Args:
@@ -57,7 +65,11 @@ def plan_status(volume: LocalVolume, node: str, *, report: LocalVolumeReport, no
         return volume
     entries = {each.node: each for each in volume.status.nodes}
     if placement.role == "Primary":
-        copies = tuple(_in_server_time(each, sent_at=report.sent_at, now=now) for each in entry.standbys)
+        ages = copy_ages(volume)
+        copies = tuple(
+            _in_server_time(each, sent_at=report.sent_at, now=now, age=ages.get(each.node, 0.0))
+            for each in entry.standbys
+        )
         entries[node] = _merged(volume, replace(entry, standbys=copies), earlier=entries.get(node))
     else:
         entries[node] = replace(entry, standbys=(), backup=None)
@@ -85,10 +97,12 @@ def _merged(
     )
 
 
-def _in_server_time(copy: StandbyCopy, *, sent_at: float, now: float) -> StandbyCopy:
+def _in_server_time(copy: StandbyCopy, *, sent_at: float, now: float, age: float) -> StandbyCopy:
+    """Convert the time of a copy. Its confirmed `age` applies if the node's clock was set back since."""
     seconds = parse_time(copy.time)
     offset = now - sent_at if abs(now - sent_at) > CLOCK_TOLERANCE_SECONDS else 0.0
-    return replace(copy, time=format_time(max(1.0, min(seconds + offset, now))) if seconds else "")
+    latest = now - age if seconds + offset > now - age + CLOCK_TOLERANCE_SECONDS else now
+    return replace(copy, time=format_time(max(1.0, min(seconds + offset, latest))) if seconds else "")
 
 
 @dataclass(slots=True)
@@ -102,8 +116,15 @@ class LocalVolumeReportWriter:
     """Updates `status.nodes` of LocalVolumes. Each key in the work queue names a node and a volume."""
 
     def __init__(
-        self, client: Client, informers: Informers, *, mark_written: MarkWritten, clock: Clock
+        self,
+        client: Client,
+        informers: Informers,
+        *,
+        mark_written: MarkWritten,
+        clock: Clock,
+        copy_ages: CopyAges = no_confirmations,
     ) -> None:
+        self._copy_ages = copy_ages
         self._mark_written = mark_written
         self._clock = clock
         self._volumes = informers.of(LOCAL_VOLUMES)
@@ -136,7 +157,9 @@ class LocalVolumeReportWriter:
         try:
             with contextlib.suppress(NotFound, MalformedData):
                 if (volume := self._volumes.get(Key("", name))) is not None:
-                    updated = plan_status(volume, node, report=pending.body, now=pending.received_at)
+                    updated = plan_status(
+                        volume, node, report=pending.body, now=pending.received_at, copy_ages=self._copy_ages
+                    )
                     if updated != volume:
                         await self._writer.update(updated, subresource="status")
         except PERMANENT_ERRORS as error:

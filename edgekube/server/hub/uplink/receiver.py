@@ -20,6 +20,7 @@ MAX_BYTES_BY_KIND: Mapping[int, int] = {
     MessageKind.STATS: 1 << 20,
     MessageKind.NODE_STATUS: 256 << 10,
     MessageKind.MIRROR_POD: 128 << 10,
+    MessageKind.COPY_CHECKS: 32 << 10,
     MessageKind.CLAIM_EXPANSION: 12 << 10,
 }
 """Lower size limits for messages that contain JSON, which can need 100 times its size when decoded."""

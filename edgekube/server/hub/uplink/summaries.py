@@ -2,11 +2,25 @@
 
 from collections.abc import Callable, Iterator, MutableMapping
 
+import msgspec
+
 from edgekube.api.types import core_v1
-from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.protocol.stats_delta import PackedSummary, apply_delta
 from edgekube.protocol.wire import Envelope, MessageKind, StatsDelta, StatsReport, StatsWanted
 from edgekube.server.hub.downlink.messenger import NodeMessenger
+
+
+class _Disk(msgspec.Struct, rename="camel"):
+    available_bytes: int
+
+
+class _NodeMetrics(msgspec.Struct):
+    fs: _Disk
+
+
+class _Summary(msgspec.Struct):
+    node: _NodeMetrics
 
 
 class NodeSummaries(MutableMapping[str, bytes]):
@@ -59,6 +73,13 @@ class SummaryCollector:
     def current(self, node: str) -> bytes | None:
         """Return a node's newest metrics summary, or None if the node has sent none or is offline."""
         return self.by_node.get(node) if self._is_connected(node) else None
+
+    def free_disk_bytes(self, node: str) -> int | None:
+        """Return the free space on the disk with a node's data directory, or None if it is unknown."""
+        try:
+            return decode_json(self.current(node) or b"", _Summary).node.fs.available_bytes
+        except MalformedData:
+            return None
 
     def observe(self, node: str, summary: bytes) -> None:
         """Store a node's newest metrics summary and pass it to the subscribers."""

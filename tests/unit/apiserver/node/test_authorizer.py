@@ -2,8 +2,10 @@
 
 import pytest
 
+from edgekube.api.edge.pushed_images import pushed_image_name
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import VOLUME_ATTACHMENTS
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.user import User
@@ -120,3 +122,23 @@ def test_access_ends_when_the_pod_is_replaced_by_one_without_the_secret():
     assert authorizer.allows(PI, access)
     caches.replace((core.PODS, named("pi", "a", spec={"containers": [], "nodeName": "pi"})))
     assert not authorizer.allows(PI, access)
+
+
+@pytest.mark.parametrize(
+    ("role", "namespace", "expected"), [("Standby", "a", ["get"]), ("Standby", "b", []), ("Retired", "a", [])]
+)
+def test_standby_may_download_the_pushed_images_of_the_pod(role, namespace, expected):
+    spec = {
+        "claimNamespace": "a",
+        "placements": [{"node": "pi", "path": "/v", "role": role}],
+        "standbyImages": {"id": "standby", "images": ["db"], "pullSecrets": ["pull"]},
+    }
+    authorizer = NodeAuthorizer(FixedCaches((LOCAL_VOLUMES, named("pv", spec=spec))))
+    target = {
+        "group": "edgekube.io",
+        "plural": "pushedimages",
+        "subresource": "registry",
+        "namespace": namespace,
+    }
+    requests = (AccessRequest(verb=verb, name=pushed_image_name("db"), **target) for verb in VERBS)
+    assert [each.verb for each in requests if authorizer.allows(PI, each)] == expected

@@ -25,10 +25,9 @@ def test_mistake_names_the_correct_form(kind, place, key, expected):
 def test_documented_names_are_no_mistake_and_workload_annotations_are_checked():
     for title, group in read_catalog("annotations.toml").items():
         for names, row in group["rows"].items() if title not in {"other names", "container labels"} else ():
-            meta = ObjectMeta(
-                annotations=dict.fromkeys(names.split(), "immediate" if "rotation" in names else "random")
-            )
             is_setting = title == "workload annotations" and names.startswith("edgekube.io/")
+            example = row[1].strip("`") if is_setting else "random"
+            meta = ObjectMeta(annotations=dict.fromkeys(names.split(), example))
             for kind in row[0].split(", ") if is_setting else ["Node"]:
                 assert find_mistake(kind, meta) == ""
             assert not is_setting or find_mistake("Role", meta)

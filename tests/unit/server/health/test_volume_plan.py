@@ -16,8 +16,12 @@ OLD = format_time(NOW - 86400)
 CURRENT = {"time": OLD, "isCurrent": True}
 
 
-def summarize(online=ONLINE, **state):
-    return plan_summary(msgspec.convert(local_volume(**state), LocalVolume), online, now=NOW)
+def summarize(online=ONLINE, *, confirmed=None, options=(), **state):
+    """Summarize a volume. By default, an online primary has just confirmed a current copy."""
+    if confirmed is None:
+        confirmed = {"shed": 5} if state.get("copy", {}).get("isCurrent") and online.get("barn") else {}
+    volume = msgspec.convert(local_volume(**state), LocalVolume)
+    return plan_summary(volume, online, now=NOW, copy_ages=lambda _: confirmed, **dict(options))
 
 
 @pytest.mark.parametrize(
@@ -39,6 +43,12 @@ def summarize(online=ONLINE, **state):
         ({"copy": CURRENT, "online": {"barn": True}}, "Ready", ["CopyMissing"]),
         ({"copy": CURRENT, "online": {"barn": True, "shed": False}}, "Ready", ["CopyStale"]),
         ({"backup": {"time": OLD, "dueSince": RECENT}}, "Ready", []),
+        ({"copy": CURRENT, "confirmed": {"shed": 661}}, "Ready", ["CopyStale"]),
+        ({"copy": CURRENT, "confirmed": {}}, "Ready", ["CopyStale"]),
+        ({"copy": CURRENT, "confirmed": {}, "options": {"is_starting": True}}, "Ready", []),
+        ({"copy": {"time": RECENT}, "confirmed": {"shed": 661}}, "Ready", ["CopyStale"]),
+        ({"backup": {"time": RECENT}, "options": {"backup_schedule": "0 * * * *"}}, "Ready", []),
+        ({"backup": {"time": OLD}, "options": {"backup_schedule": "0 * * * *"}}, "Ready", ["BackupOverdue"]),
         ({"backup": {"dueSince": OLD}}, "Ready", ["BackupOverdue"]),
         ({"backup": {"dueSince": OLD, "error": "refused"}}, "Ready", ["BackupFailed"]),
         ({"backup": {"damage": "bad pack", "error": "bad pack"}}, "Ready", ["BackupDamaged"]),
@@ -93,3 +103,30 @@ def test_error_of_a_standby_and_its_set_aside_data_are_shown():
         ["CopyFailed"],
         ("shed:/1", "shed:/2"),
     )
+
+
+@pytest.mark.parametrize(("age", "expected"), [(360, (True, OLD)), (400, (False, RECENT))])
+def test_current_expires_and_the_copy_then_shows_its_last_confirmation(age, expected):
+    (copy,) = summarize(copy=CURRENT, confirmed={"shed": age}).copies
+    assert (copy.is_current, copy.time) == expected
+
+
+def test_refused_failover_names_the_decision():
+    tree = local_volume(copy={"time": OLD})
+    tree["status"] |= {"needsDecision": True, "message": "The copy is too old."}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE | {"barn": False}, now=NOW).problems
+    assert (problem.reason, problem.command) == (
+        "FailoverRefused",
+        "edgekube volume use-standby db -n default",
+    )
+
+
+@pytest.mark.parametrize(("obstacle", "image_error"), [("No camera.", ""), ("", "No registry.")])
+def test_standby_that_could_not_run_the_pod_is_reported(obstacle, image_error):
+    tree = local_volume(copy={"time": RECENT})
+    tree["spec"]["standbyImages"] = {"id": "standby", "images": ["db"]}
+    tree["status"]["failoverObstacle"] = obstacle
+    tree["status"]["nodes"][1]["imageError"] = image_error
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
+    assert problem.reason == "StandbyNotReady"
+    assert problem.message.endswith(obstacle or image_error)

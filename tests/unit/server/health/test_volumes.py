@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.cli.parsing import UsageError
@@ -105,3 +105,31 @@ async def test_request_needs_confirmation_and_reports_its_result(client, served,
     await client.patch(LOCAL_VOLUMES, VOLUME, {"spec": {"request": None}})
     with pytest.raises(volume_requests.VolumeError, match="default/db: The disk is full"):
         await move
+
+
+async def test_protect_names_the_restarts_and_covers_all_claims_of_the_pod(client, served, capsys):
+    for name in ("db", "logs", "other"):
+        await add_volume(client, name, copy=COPY)
+    users = [{"workload": "Pod/app", "claims": ["db", "logs"]}]
+    await client.patch(LOCAL_VOLUMES, VOLUME, {"status": {"users": users}}, subresource="status")
+    volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "logs"}}]
+    spec = {"containers": [{"name": "app", "image": "app"}], "volumes": volumes}
+    await client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
+    await client.post(PODS, Key("default", ""), "", {"metadata": {"name": "app"}, "spec": spec})
+    await client.patch(PODS, Key("default", "app"), {"status": {"phase": "Running"}}, subresource="status")
+
+    async def copies():
+        claims = (await client.list(PERSISTENT_VOLUME_CLAIMS)).items
+        return [each.metadata.annotations.get("edgekube.io/copies", "1") for each in claims]
+
+    with pytest.raises(UsageError, match=r"restart once.*default/app"):
+        await served.edgekube("volume", "protect", "db")
+    assert await copies() == ["1", "1", "1"]
+    await served.edgekube("volume", "protect", "db", "--yes")
+    assert "default/logs has a standby copy on shed." in printed(capsys)
+    assert await copies() == ["2", "2", "1"]
+    await client.patch(LOCAL_VOLUMES, VOLUME, {"spec": {"copies": 3}})
+    with pytest.raises(volume_requests.VolumeError, match="No suitable standby node"):
+        await served.edgekube("volume", "protect", "db", "--yes", "--timeout=1s")
+    await served.edgekube("volume", "unprotect", "db", "--yes")
+    assert await copies() == ["1", "1", "1"]

@@ -118,6 +118,7 @@ class CopyScheduler:
                     state = StandbyCopy(node=state.node, time=data_time, error=str(error)[:MAX_ERROR_LENGTH])
             else:
                 failures = 0
+                handle.confirm_copy(state.node, result.data_at)
                 verified_time = format_time(time.time() - (now() - result.data_at))
                 # The report of an unchanged volume stays the same, so that the server writes nothing.
                 if not result.was_unchanged:

@@ -8,14 +8,21 @@ from edgekube.api.edge.local_volumes import LocalVolumeSpec, LocalVolumeStatus
 from edgekube.api.helpers.persistent_volumes import Volume, is_being_reclaimed, is_deleted_and_unbound
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.volumes.local_volumes.failover import plan_failover
 from edgekube.server.controllers.volumes.local_volumes.fencing import current_fencing, fencing_to_record
+from edgekube.server.controllers.volumes.local_volumes.images import standby_images
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import (
     is_ephemeral,
     new_local_volume,
     on_primary,
 )
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
-from edgekube.server.controllers.volumes.local_volumes.standbys import awaits_pod, plan_standbys, with_roles
+from edgekube.server.controllers.volumes.local_volumes.standbys import (
+    failover_obstacle,
+    plan_standbys,
+    with_roles,
+    without_forbidden_standbys,
+)
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
 from edgekube.server.controllers.volumes.local_volumes.transitions import (
     plan_transition,
@@ -25,8 +32,12 @@ from edgekube.server.controllers.volumes.local_volumes.transitions import (
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
     plan_drain,
-    plan_failover,
     plan_request,
+)
+from edgekube.server.controllers.volumes.local_volumes.users import (
+    MAX_USERS,
+    has_departing_users,
+    known_users,
 )
 
 LATE_POD_SECONDS = 10.0
@@ -67,7 +78,22 @@ def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
     status = state.volume.status
     nodes = {each.node for each in state.spec.placements}
     reports = tuple(each for each in status.nodes if each.node in nodes)
-    return replace(status, nodes=reports, result=planned.result or status.result, message=planned.message)
+    return replace(
+        status,
+        nodes=reports,
+        result=planned.result or status.result,
+        message=planned.message,
+        needs_decision=planned.needs_decision,
+        failover_obstacle=failover_obstacle(state),
+        users=tuple(known_users(state)[:MAX_USERS]),
+    )
+
+
+def sends_data_elsewhere(state: VolumeState, planned: Plan) -> bool:
+    """Return whether a plan makes a node a standby or the primary, or starts a transition."""
+    changed = set(planned.spec.placements) - set(state.spec.placements)
+    is_starting = planned.spec.transition is not None and state.spec.transition is None
+    return is_starting or any(each.role in {"Primary", "Standby"} for each in changed)
 
 
 def depends_on_time(state: VolumeState) -> bool:
@@ -79,8 +105,9 @@ def depends_on_time(state: VolumeState) -> bool:
     return (
         has_offline_node
         or is_draining
-        or awaits_pod(state)
+        or has_departing_users(state)
         or bool(step_error(state.volume))
+        or bool(state.spec.transition and state.siblings)
         or current_fencing(state) != state.spec.fencing
     )
 
@@ -108,6 +135,7 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
     spec = with_settings(state, spec)
     if spec.transition:
         return spec
+    spec = replace(without_forbidden_standbys(state, spec), standby_images=standby_images(state))
     if spec.request is None or spec.handover != spec.request.id:
         spec = replace(spec, handover="")
     if (report := state.report(state.primary)) and report.state == "Ready":

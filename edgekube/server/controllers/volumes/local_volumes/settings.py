@@ -1,19 +1,52 @@
 """Derives the protection that the owner has requested for a volume."""
 
-import contextlib
-
 from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import LocalVolumeSpec
-from edgekube.server.controllers.volumes.local_path_provisioner import copy_settings
+from edgekube.api.edge.volume_settings import (
+    ANNOTATIONS,
+    DEFAULTS,
+    annotation_mistakes,
+    parameter_mistakes,
+    parse_setting,
+)
 from edgekube.server.controllers.volumes.local_volumes.state import VolumeState
 
 
 def with_settings(state: VolumeState, spec: LocalVolumeSpec) -> LocalVolumeSpec:
     """Return a spec with the current settings for copies and backups."""
-    if state.storage_class:
-        # A StorageClass that is missing or invalid must not reduce the number of copies.
-        with contextlib.suppress(ValueError):
-            copies, interval = copy_settings(state.storage_class)
-            spec = replace(spec, copies=copies, copy_interval_seconds=interval)
-    return replace(spec, is_protected=spec.copies > 1 or (state.has_backups and not spec.is_ephemeral))
+    copies = _setting(state, "copies", previous=spec.copies)
+    interval = spec.copy_interval_seconds or DEFAULTS["copyInterval"]
+    return replace(
+        spec,
+        copies=copies,
+        copy_interval_seconds=_setting(state, "copyInterval", previous=interval),
+        max_copy_age_seconds=_setting(state, "maxCopyAge", previous=spec.max_copy_age_seconds),
+        is_protected=copies > 1 or (state.has_backups and not spec.is_ephemeral),
+    )
+
+
+def _setting(state: VolumeState, parameter: str, *, previous: int) -> int:
+    """Return the claim's own value, or else the strictest one of its class and of its pods' other claims.
+
+    A missing object or a mistake must not reduce the protection, so the previous value then counts too.
+    """
+    key = ANNOTATIONS[parameter]
+    own = state.claim.metadata.annotations if state.claim else {}
+    annotations = [own, *(each.metadata.annotations for each in state.sibling_claims)]
+    parameters = state.storage_class.parameters if state.storage_class else {}
+    texts = (parameters.get(parameter), *(each.get(key) for each in annotations))
+    try:
+        if key in own:
+            return parse_setting(parameter, own[key])
+        values = [parse_setting(parameter, text) for text in texts if text is not None]
+    except ValueError:
+        return previous
+    has_mistake = any(parameter_mistakes(parameters)) or any(
+        any(annotation_mistakes(each)) for each in annotations
+    )
+    if previous and (has_mistake or state.storage_class is None or state.claim is None):
+        values.append(previous)
+    if not values:
+        return DEFAULTS[parameter]
+    return max(values) if parameter == "copies" else min(values)

@@ -1,12 +1,12 @@
 """Selects the nodes that keep copies of a volume, and releases the copies that are no longer needed."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import LocalVolumeSpec, VolumePlacement, VolumeRole
-from edgekube.api.helpers.persistent_volumes import can_provision
+from edgekube.api.edge.local_volumes import LocalVolumeSpec, VolumePlacement, VolumeRole, report_of
+from edgekube.api.edge.volume_settings import PATH_PARAMETERS
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts.workload import without_successors
@@ -14,20 +14,20 @@ from edgekube.server.controllers.volumes.local_path_provisioner import storage_d
 from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
     VolumeState,
+    copy_on,
     primary_name,
     standby_names,
 )
+from edgekube.server.controllers.volumes.local_volumes.users import known_users, permission_refusal
 from edgekube.server.scheduler.placement import recovered
+from edgekube.server.scheduler.plugins import FILTERS
 
 REPLACE_OFFLINE_SECONDS = 600.0
 """The time after which an offline standby is replaced. A reboot must not cause a full copy."""
 SHARED_LABELS = ("topology.kubernetes.io/zone", "kubernetes.io/arch")
 """The labels that a standby shares with the primary. Images and database files depend on the architecture."""
 MAX_DIRECTORY_LENGTH = 512
-POD_GAP_SECONDS = 60.0
-"""The time in which a volume without pods gets no new standby, because its next pod may exclude nodes."""
-_IGNORED_FILTERS = ("DynamicResources",)
-"""A pod's devices are allocated on the primary. Allocatable resources still cover board devices."""
+_UNRELATED_TO_NEIGHBORS = {each.name for each in FILTERS} - {"InterPodAffinity"}
 
 
 def with_roles(state: VolumeState, roles: Mapping[str, VolumeRole]) -> LocalVolumeSpec:
@@ -53,15 +53,30 @@ def _copy_refusal(state: VolumeState, name: str) -> str:
     if not state.is_online(name):
         return "is not Ready" if name in state.nodes else "does not exist"
     node = state.nodes[name]
-    return "is cordoned" if node.spec.unschedulable else _configuration_refusal(state, node)
+    if node.spec.unschedulable:
+        return "is cordoned"
+    return _configuration_refusal(state, node) or _neighbor_refusal(state, name)
 
 
-def _room_refusal(state: VolumeState, name: str) -> str:
-    placement = state.placement.without(state.pods)
+def _replicas(state: VolumeState) -> list[core_v1.Pod]:
+    """Return the pods that would run on a new primary."""
     replicas = without_successors(state.pods)
-    for pod in list(filter(is_active, replicas)) or replicas:
+    return list(filter(is_active, replicas)) or replicas or list(state.next_pods)
+
+
+def _neighbor_refusal(state: VolumeState, name: str) -> str:
+    """Return why a required affinity to other pods excludes a node."""
+    return _room_refusal(state, name, ignoring=_UNRELATED_TO_NEIGHBORS)
+
+
+def _room_refusal(state: VolumeState, name: str, *, ignoring: Collection[str] = ()) -> str:
+    placement = state.placement.without(state.pods)
+    # A pod may require another pod of the same volume as its neighbor.
+    for pod in sorted(
+        _replicas(state), key=lambda pod: bool(pod.spec.affinity and pod.spec.affinity.pod_affinity)
+    ):
         moved = _after_move(state, pod)
-        if refusal := placement.refusal(moved, name, ignoring=_IGNORED_FILTERS):
+        if refusal := placement.refusal(moved, name, ignoring=ignoring):
             return f"cannot run the pod now ({refusal.message})"
         placement = placement.with_pod(moved, name)
     return ""
@@ -79,12 +94,10 @@ def _after_move(state: VolumeState, pod: core_v1.Pod) -> core_v1.Pod:
 
 
 def _configuration_refusal(state: VolumeState, node: core_v1.Node) -> str:
-    if state.storage_class and not can_provision(state.storage_class, node.metadata.labels):
-        return "is not in the allowedTopologies of the StorageClass"
-    # Another volume that ties the pod to its node prevents a move, but a copy still protects the data.
-    ignoring = (*_IGNORED_FILTERS, "VolumeBinding")
-    for pod in state.pods:
-        if refusal := state.placement.lasting_refusal(_after_move(state, pod), node, ignoring=ignoring):
+    if forbidden := permission_refusal(state, node.metadata.name):
+        return forbidden
+    for pod in state.pods or state.next_pods:
+        if refusal := state.placement.lasting_refusal(_after_move(state, pod), node):
             return f"cannot run the pod ({refusal.message})"
     # A node sets its own directory. An invalid one would make every update of the LocalVolume fail.
     directory = storage_directory(state.storage_class, node)
@@ -107,12 +120,16 @@ def _candidate_refusal(state: VolumeState, name: str) -> str:
 
 def candidates(state: VolumeState) -> list[str]:
     """Return the nodes that could take the volume now, with the best one first."""
+    if not known_users(state):
+        return []
     names = {name for name in state.nodes if name != state.primary and not _candidate_refusal(state, name)}
     return _ranked(state, names)
 
 
 def shortage_reason(state: VolumeState) -> str:
     """Explain why there are too few candidates, with up to three examples."""
+    if not known_users(state):
+        return "no pod has used the claim yet, so the nodes that may hold its data are unknown"
     refusals = (
         (name, _candidate_refusal(state, name)) for name in sorted(state.nodes.keys() - {state.primary})
     )
@@ -129,6 +146,7 @@ def _ranked(state: VolumeState, names: set[str]) -> list[str]:
     leader = min(group, key=lambda each: (-each.spec.copies, each.metadata.name))
     preferences = (
         {primary_name(each) for each in state.siblings},
+        {name for name in names if not _lacks_space(state, name)},
         standby_names(leader),
         standby_names(state.volume),
         {name for each in group for name in standby_names(each)},
@@ -157,13 +175,61 @@ def _can_stay(state: VolumeState, name: str) -> bool:
     return not (_configuration_refusal(state, recovered(opened)) or _label_refusal(state, name))
 
 
-def awaits_pod(state: VolumeState) -> bool:
-    """Return whether the pod of a volume with standbys may just be being replaced."""
-    return state.spec.copies > 1 and not state.pods and state.same_pods_seconds < POD_GAP_SECONDS
+def _lacks_space(state: VolumeState, name: str) -> bool:
+    """Return whether a node probably has no room for its first copy.
+
+    The metrics cover only the disk with the node's data directory, so this is a preference and no refusal.
+    """
+    own = state.report(name)
+    is_receiving = name in standby_names(state.volume) and not copy_on(state.volume, name).error
+    has_class_path = state.storage_class and state.storage_class.parameters.keys() & PATH_PARAMETERS
+    if (
+        is_receiving
+        or has_class_path
+        or (own and own.has_copy)
+        or (free := state.free_disk_bytes(name)) is None
+    ):
+        return False
+    reports = filter(None, (report_of(each, state.primary) for each in (state.volume, *state.siblings)))
+    return free < sum(each.used_bytes or 0 for each in reports)
+
+
+def without_forbidden_standbys(state: VolumeState, spec: LocalVolumeSpec) -> LocalVolumeSpec:
+    """Stop the copies to the nodes on which the pods may no longer run, even if no replacement exists."""
+    if state.is_written_off(state.primary) or state.reports(state.primary, "Missing"):
+        return spec  # No data is being sent, and the owner must see the copies that remain.
+    forbidden = {name for name in standby_names(state.volume) if permission_refusal(state, name)}
+    placements = (
+        replace(each, role="Retired") if each.node in forbidden else each for each in spec.placements
+    )
+    return replace(spec, placements=tuple(placements))
+
+
+def failover_obstacle(state: VolumeState) -> str:
+    """Return why the pods could not continue on any standby, or "". A cordon or an outage does not count."""
+    names = filter(state.is_online, standby_names(state.volume))
+    open_names = [name for name in names if not state.nodes[name].spec.unschedulable]
+    is_changing = any(each.spec.transition for each in (state.volume, *state.siblings))
+    if state.spec.copies == 1 or is_changing or not (open_names and state.is_primary_healthy):
+        return ""
+    for sibling in state.lasting_siblings:
+        spec = sibling.spec
+        others = set(standby_names(sibling))
+        if others and others.isdisjoint(standby_names(state.volume)):
+            return f"Its pod also uses the claim {spec.claim_name}, whose copies are on other nodes."
+        if spec.copies == 1:
+            return (
+                f"Its pod also uses the claim {spec.claim_name}, which has no standby copy. "
+                f"Run `edgekube volume protect {spec.claim_name} -n {spec.claim_namespace}`."
+            )
+    refusals = [target_refusal(state, name) for name in open_names]
+    return f"Node {open_names[0]} {refusals[0]}." if all(refusals) else ""
 
 
 def _new_standbys(state: VolumeState) -> set[str]:
     """Return the nodes that may receive a copy. Busy nodes are included only if there are too few others."""
+    if not known_users(state):
+        return set()
     names = set(candidates(state))
     others = set(state.nodes)
     if len(names) >= state.spec.copies - 1:
@@ -184,13 +250,16 @@ def plan_standbys(state: VolumeState) -> Plan:
     count = state.spec.copies - 1
     staying = {name for name in standby_names(state.volume) if _can_stay(state, name)}
     # Checking every node is expensive. Only another volume of the same pod can displace a useful standby.
-    is_settled = len(staying) >= count and not (count and state.siblings)
+    is_settled = sum(not _lacks_space(state, name) for name in staying) >= count and not (
+        count and state.siblings
+    )
     chosen = _ranked(state, staying if is_settled else staying | _new_standbys(state))[:count]
-    if awaits_pod(state) and not staying.issuperset(chosen):
-        return Plan(spec=state.spec, message=state.volume.status.message)
     roles: dict[str, VolumeRole] = dict.fromkeys(chosen, "Standby")
     if len(chosen) < count:
         message = f"The volume has {len(chosen)} of {count} standby nodes: {shortage_reason(state)}."
+        for each in state.volume.status.nodes:
+            if each.has_copy and permission_refusal(state, each.node):
+                message += f" Node {each.node} keeps its last copy until that is replaced."
         return Plan(spec=with_roles(state, roles), message=message)
     if all(state.is_online(name) and state.reports(name, "Ready") for name in chosen):
         surplus = (each for each in state.spec.placements if each.node not in {state.primary, *chosen})

@@ -1,8 +1,9 @@
 """Defines the input and the result of the decisions about one volume."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
 from edgekube.api.edge.local_volumes import (
     LocalVolume,
     LocalVolumeSpec,
@@ -34,8 +35,15 @@ class VolumeState:
     storage_class: storage_v1.StorageClass | None = None
     pods: Sequence[core_v1.Pod] = ()
     """The pods that use the volume's claim. A terminated pod is included only while it is being deleted."""
+    next_pods: Sequence[core_v1.Pod] = ()
+    """The pods that the claim's workloads would create now, as admission would store them."""
+    rejected_pods: Sequence[core_v1.Pod] = ()
+    """Such pods that admission does not accept at the moment. They lack the fields that it would add."""
     siblings: Sequence[LocalVolume] = ()
-    """The other volumes of those pods."""
+    """The volumes that must be on the same node, because pods use them together."""
+    sibling_claims: Sequence[Claim] = ()
+    copy_ages: CopyAges = field(default=no_confirmations)
+    free_disk_bytes: Callable[[str], int | None] = field(default=lambda _node: None)
     volume_counts: Mapping[str, int] = field(default_factory=dict)
     """The number of volumes in which each node has a role."""
     has_backups: bool = False
@@ -48,6 +56,8 @@ class VolumeState:
     """The time since the set of pods last changed, or since the controller started."""
     same_primary_seconds: float = 0.0
     """The time since the last transition ended, or since the controller started."""
+    offline_seconds: float = 0.0
+    """The time since the primary went offline, or since the controller started."""
     error_seconds: float = 0.0
     """The time for which the current step of a transition has been failing."""
 
@@ -60,6 +70,11 @@ class VolumeState:
     def primary(self) -> str:
         """The name of the primary node, or "" if the volume is being deleted."""
         return primary_name(self.volume)
+
+    @property
+    def lasting_siblings(self) -> list[LocalVolume]:
+        """The other volumes that a replacement of the pods needs."""
+        return [each for each in self.siblings if not each.spec.is_ephemeral]
 
     @property
     def next_epoch(self) -> int:
@@ -120,6 +135,8 @@ class Plan:
     result: RequestResult | None = None
     """The new `status.result`. None keeps the previous one."""
     message: str = ""
+    needs_decision: bool = False
+    """Whether the volume fails over only if the owner requests that."""
     event: EventToRecord | None = None
     """An event for the volume's claim."""
 
@@ -132,6 +149,12 @@ def primary_name(volume: LocalVolume) -> str:
 def standby_names(volume: LocalVolume) -> list[str]:
     """Return the names of a volume's standby nodes."""
     return [each.node for each in volume.spec.placements if each.role == "Standby"]
+
+
+def has_complete_copy(volume: LocalVolume, node: str) -> bool:
+    """Return whether a node is a standby, and reports a copy of the current epoch."""
+    report = report_of(volume, node)
+    return node in standby_names(volume) and report is not None and report.state == "Ready"
 
 
 def copy_on(volume: LocalVolume, node: str) -> StandbyCopy:

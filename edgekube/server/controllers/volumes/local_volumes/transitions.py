@@ -29,7 +29,14 @@ from edgekube.client.control.events import NORMAL, WARNING, EventToRecord
 from edgekube.lib.clock import format_time
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import on_primary
 from edgekube.server.controllers.volumes.local_volumes.standbys import with_roles
-from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, copy_on, primary_name
+from edgekube.server.controllers.volumes.local_volumes.state import (
+    Plan,
+    VolumeState,
+    copy_on,
+    has_complete_copy,
+    primary_name,
+)
+from edgekube.server.controllers.volumes.local_volumes.users import permission_refusal
 
 COPY_ERROR_SECONDS = 60.0
 """The time limit for retrying a copy or a promotion. A new standby needs a moment to open its port."""
@@ -70,9 +77,13 @@ def plan_transition(state: VolumeState, transition: VolumeTransition) -> Plan:
     if failure := _recorded_failure(state.volume, transition):
         return _revert(state, transition, message=failure)
     if has_switched and state.reports(target, "Ready"):
-        return Plan(spec=replace(state.spec, source=None))
+        return _commit(state, transition)
     find_failure = _target_failure if has_switched else _copy_failure
-    if failure := _cancellation(state, transition) or find_failure(state, transition):
+    if (
+        failure := _cancellation(state, transition)
+        or _forbidden_target(state, transition)
+        or find_failure(state, transition)
+    ):
         return _revert(state, transition, message=f"The volume stays on {transition.from_node}: {failure}")
     if not has_switched:
         return _plan_copy(state, transition)
@@ -83,6 +94,38 @@ def plan_transition(state: VolumeState, transition: VolumeTransition) -> Plan:
     return Plan(
         spec=state.spec, result=_result(transition, "Running", message=message or text), message=message
     )
+
+
+def _commit(state: VolumeState, transition: VolumeTransition) -> Plan:
+    """Commit a transition whose target has the data. A promotion waits for the pods' other volumes."""
+    target = transition.to_node
+    for sibling in state.lasting_siblings if transition.action in {"Failover", "UseStandby"} else ():
+        claim = f"the claim {sibling.spec.claim_name} of the same pod"
+        if primary_name(sibling) == target:
+            report = report_of(sibling, target)
+            is_expected = bool(sibling.spec.transition) and (report is None or report.state != "Ready")
+        else:
+            is_lost = primary_name(sibling) == transition.from_node and not state.is_online(
+                transition.from_node
+            )
+            is_expected = is_lost and sibling.spec.copies > 1 and has_complete_copy(sibling, target)
+            is_expected = is_expected and state.same_primary_seconds < COPY_ERROR_SECONDS
+            if not is_expected and transition.action == "Failover" and not transition.is_approved:
+                message = f"The volume stays on {transition.from_node}: {claim} cannot fail over to {target}"
+                return _revert(state, transition, message=message)
+        if is_expected:
+            return Plan(
+                spec=state.spec, result=_result(transition, "Running", message=f"Waiting for {claim}.")
+            )
+    return Plan(spec=replace(state.spec, source=None))
+
+
+def _forbidden_target(state: VolumeState, transition: VolumeTransition) -> str:
+    """Return why a target that is still receiving data must no longer get it."""
+    target = transition.to_node
+    is_receiving = state.primary != target or transition.action in {"Restore", "Import"}
+    refusal = permission_refusal(state, target) if is_receiving and target != transition.from_node else ""
+    return refusal and f"node {target} {refusal}"
 
 
 def _plan_copy(state: VolumeState, transition: VolumeTransition) -> Plan:

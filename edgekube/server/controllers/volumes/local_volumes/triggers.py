@@ -1,6 +1,5 @@
-"""Decides whether a request, a drain or the loss of a node starts a transition, and selects its target."""
+"""Decides whether a request or a drain starts a transition, and selects its target."""
 
-import math
 import zlib
 
 from msgspec.structs import replace
@@ -12,9 +11,13 @@ from edgekube.api.edge.local_volumes import (
     VolumeTransition,
     placement_of,
 )
-from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.client.control.events import WARNING, EventToRecord
-from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.volumes.local_volumes.failover import (
+    can_run_pods,
+    nodes_with_copies,
+    promote,
+    proof_instructions,
+)
 from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
     candidates,
@@ -26,10 +29,10 @@ from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
     VolumeState,
     copy_on,
-    primary_name,
     standby_names,
 )
 from edgekube.server.controllers.volumes.local_volumes.transitions import begin_move, switch
+from edgekube.server.controllers.volumes.local_volumes.users import permission_refusal
 
 
 def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
@@ -79,7 +82,7 @@ def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_
         text = f"Waiting for {target} to report its data."
         return Plan(spec=spec, result=RequestResult(id=transition.id, state="Running", message=text))
     if report.state == "Ready" or report.has_copy or state.has_newer_data(target):
-        return _promote(state, transition)
+        return promote(state, transition)
     if not is_target_named:
         message = f"Node {target} has no complete copy of the volume."
         if report.message:
@@ -148,15 +151,21 @@ def _refuse(state: VolumeState, transition_id: str, *, message: str) -> Plan:
 
 def _default_target(state: VolumeState, request: VolumeRequest) -> str:
     if request.action == "UseStandby":
-        names = _nodes_with_copies(state)
+        names = nodes_with_copies(state)
         standbys = standby_names(state.volume)
         if not all(state.is_online(name) or state.is_written_off(name) for name in standbys):
             # The offline standby may only be rebooting, and its copy is newer than that of a retired node.
             names = [name for name in names if name in standbys]
-        return next(iter(names), "")
-    if request.action != "Move" and state.is_online(state.primary):
+        return min(names, key=lambda name: bool(permission_refusal(state, name)), default="")
+    if request.action != "Move" and state.is_online(state.primary) and not _is_misplaced(state):
         return state.primary
     return next(iter(candidates(state)), "")
+
+
+def _is_misplaced(state: VolumeState) -> bool:
+    """Return whether new data must not go to the primary, because no pod runs or may start there."""
+    is_in_use = any(pod.spec.node_name == state.primary for pod in state.pods)
+    return not is_in_use and bool(permission_refusal(state, state.primary))
 
 
 def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
@@ -168,7 +177,9 @@ def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
         )
         return "" if state.is_primary_healthy else text
     if not state.is_online(primary):
-        return "" if have_pods_stopped(state) else _proof_instructions(primary)
+        return "" if have_pods_stopped(state) else proof_instructions(primary)
+    if action != "UseStandby" and _is_misplaced(state):
+        return ""
     has_outdated_data = action == "UseStandby" and state.has_newer_data(target)
     if target == primary or state.reports(primary, "Missing") or has_outdated_data:
         return ""
@@ -180,96 +191,16 @@ def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
 
 def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -> str:
     if action == "UseStandby":
-        if target in _nodes_with_copies(state):
-            return ""
+        if target in nodes_with_copies(state):
+            return f"Node {target} {refusal}." if (refusal := permission_refusal(state, target)) else ""
         if not target or placement_of(state.volume, target):
             subject = f"Node {target} is not a" if target else "The volume has no"
             return f"{subject} standby node that is Ready."
     if not target:
         return f"No other node can take the volume: {shortage_reason(state)}."
-    if target == state.primary and state.is_online(target):
+    if target == state.primary and state.is_online(target) and not _is_misplaced(state):
         return ""
     return f"Node {target} {refusal}." if (refusal := target_refusal(state, target)) else ""
-
-
-def _proof_instructions(node: str) -> str:
-    return (
-        f"Node {node} is not Ready, but its pods may still be running. If it is powered off, run `kubectl "
-        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube node remove {node}`."
-    )
-
-
-def _nodes_with_copies(state: VolumeState) -> list[str]:
-    """Return the online nodes that may have a copy, with the best one first.
-
-    A node that does not report Ready may still have a copy from an earlier epoch. A retired node may no
-    longer be trusted, so no report can rank it above a standby that has a copy.
-    """
-    standbys = standby_names(state.volume)
-    names = [each.node for each in state.spec.placements if each.role in {"Standby", "Retired"}]
-    if (report := state.report(state.primary)) and report.state == "Missing" and report.has_copy:
-        # The server was restored from a snapshot that was taken before this node became a standby.
-        names.append(state.primary)
-    return sorted(
-        (name for name in names if state.is_online(name)),
-        key=lambda name: (
-            not (name in standbys and state.has_newer_data(name)),
-            not (name in standbys and state.reports(name, "Ready")),
-            not ((report := state.report(name)) and report.has_copy),
-            name not in standbys,
-            not _can_run_pods(state, name),
-            name not in map(primary_name, state.siblings),
-            -parse_time(copy_on(state.volume, name).time),
-        ),
-    )
-
-
-def _can_run_pods(state: VolumeState, node: str) -> bool:
-    """Return whether a node accepts the volume's pods and also holds their other volumes."""
-    has_siblings = all(node in {primary_name(each), *standby_names(each)} for each in state.siblings)
-    return has_siblings and not target_refusal(state, node)
-
-
-def plan_failover(state: VolumeState) -> Plan:
-    """Promote a standby of a volume whose primary is not Ready, or explain what prevents that."""
-    if not have_pods_stopped(state):
-        return Plan(spec=state.spec, message=_proof_instructions(state.primary))
-    standbys = (name for name in _nodes_with_copies(state) if name in standby_names(state.volume))
-    target = next((name for name in standbys if state.reports(name, "Ready")), "")
-    if not target:
-        message = "The volume cannot fail over, because no Ready node reports a complete copy."
-        return Plan(spec=state.spec, message=message)
-    # A fenced node may return with all its data, so a loss is accepted only if a pod can then run.
-    if not state.is_written_off(state.primary) and not (state.pods and _can_run_pods(state, target)):
-        message = f"The volume does not fail over, because it has no pod that could run on {target}."
-        return Plan(spec=state.spec, message=message)
-    return _promote(state, VolumeTransition(action="Failover", from_node=state.primary, to_node=target))
-
-
-def _promote(state: VolumeState, transition: VolumeTransition) -> Plan:
-    target = transition.to_node
-    source = VolumeSource(type="Standby", epoch=state.spec.epoch + 1)
-    loss = "That node has the newest data." if state.has_newer_data(target) else _describe_loss(state, target)
-    text = f"The volume fails over from {state.primary} to {target}. {loss}"
-    event = EventToRecord(WARNING, "VolumeFailover", text)
-    return Plan(spec=switch(state, transition, source=source), event=event)
-
-
-def _describe_loss(state: VolumeState, target: str) -> str:
-    copy = copy_on(state.volume, target)
-    if not (copied_at := parse_time(copy.time)):
-        return "The age of the copy is unknown. All changes since it was made are lost."
-    lost_at = state.now if state.is_online(state.primary) else state.readiness_changed_at(state.primary)
-    seconds = lost_at - copied_at
-    # A primary that has lost its data no longer checks the copy, although its pods may still write.
-    if copy.is_current and not copy.error and state.reports(state.primary, "Ready"):
-        seconds = min(seconds, state.spec.copy_interval_seconds)
-    minutes = max(1, math.ceil(seconds / 60))
-    unit = "minute" if minutes == 1 else "minutes"
-    text = f"Up to {minutes} {unit} of data may be lost. The copy is from {copy.time}."
-    if state.is_online(state.primary):
-        return text
-    return f"{text} Anything that pods wrote after {state.primary} went offline is lost too."
 
 
 def follow_sibling(state: VolumeState) -> Plan | None:
@@ -297,7 +228,7 @@ def plan_drain(state: VolumeState) -> Plan | None:
     )
     if state.spec.copies == 1 or not is_drained or not state.nodes[state.primary].spec.unschedulable:
         return None
-    target = next((name for name in candidates(state) if _can_run_pods(state, name)), "")
+    target = next((name for name in candidates(state) if can_run_pods(state, name)), "")
     if not target:
         return None
     # A failed move is repeated only for another pod, for another target, or after the target was offline.

@@ -43,7 +43,7 @@ class Node:
         self.may_stop.set()
         self.is_copying = False
         self.users = Mock(stop=lambda _volume: self.may_stop.wait())
-        self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock())
+        self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock(), confirm_copy=Mock())
         self.file = self.handle.directory / "rows"
         self.file.parent.mkdir(parents=True)
         self.file.touch()
@@ -200,6 +200,7 @@ async def test_container_may_use_only_the_directory_that_a_worker_has_checked(tm
         users=node.users,
         features=VolumeFeatures(),
         send=Mock(),
+        confirm_copy=Mock(),
         is_in_sync=lambda: True,
         boot_id="1",
     )

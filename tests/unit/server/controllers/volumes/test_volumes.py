@@ -21,8 +21,8 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.server.controllers.volumes.local_path_provisioner import (
-    copy_settings,
     needs_finalizer,
+    settings_refusal,
     unsupported_reason,
 )
 from edgekube.server.controllers.volumes.plan import plan_claim, plan_volume
@@ -454,13 +454,11 @@ def test_data_source_needs_a_provisioner_and_binds_to_the_volume_that_it_creates
     [("copies", "0"), ("copies", "6"), ("copies", "two"), ("copyInterval", "9s"), ("copyInterval", "5")],
 )
 def test_invalid_copy_parameter_is_refused(name, value):
-    def settings(**parameters):
-        return copy_settings(msgspec.structs.replace(classes()["fast"], parameters=parameters))
+    def refusal(**parameters):
+        return settings_refusal(msgspec.structs.replace(classes()["fast"], parameters=parameters))
 
-    assert settings() == (1, 300)
-    assert settings(copies="2", copyInterval="10s") == (2, 10)
-    with pytest.raises(ValueError, match=f"parameters.{name}"):
-        settings(**{name: value})
+    assert refusal() == refusal(copies="2", copyInterval="10s") == ""
+    assert f"parameters.{name}" in refusal(**{name: value})
 
 
 async def test_refused_claim_is_provisioned_when_its_storage_class_is_corrected(control_plane):

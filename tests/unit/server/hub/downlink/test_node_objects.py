@@ -74,3 +74,19 @@ async def test_deleted_volume_is_sent_only_to_the_node_with_its_data(holder, exp
     assert (
         sent(NodeObjects(informers, Mock(), cron_pods=ObjectCache()), "pi", "persistentvolumes") == expected
     )
+
+
+@pytest.mark.parametrize(("role", "expected"), [("Standby", {"a/pull"}), ("Retired", set())])
+async def test_standby_gets_only_the_pull_secrets_of_the_pod(role, expected):
+    spec = {
+        "claimNamespace": "a",
+        "placements": [{"node": "pi", "path": "/v", "role": role}],
+        "standbyImages": {"id": "standby", "images": ["db"], "pullSecrets": ["pull"]},
+    }
+    secrets = [(SECRETS, named(name, namespace)) for name in ("pull", "nas") for namespace in "ab"]
+    objects = NodeObjects(
+        FixedObjects(*secrets, (LOCAL_VOLUMES, named("pv", spec=spec))).informers(),
+        Mock(),
+        cron_pods=ObjectCache(),
+    )
+    assert (sent(objects, "pi", "secrets"), sent(objects, "other", "secrets")) == (expected, set())

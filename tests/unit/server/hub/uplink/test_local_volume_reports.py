@@ -1,15 +1,18 @@
 """Test how LocalVolumes reach nodes, and how the reports of nodes reach their status."""
 
+import asyncio
+import time
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from edgekube.api.edge.copy_evidence import copy_id
 from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy
 from edgekube.api.errors import Conflict
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import format_time, parse_time
 from edgekube.protocol.wire import LocalVolumeReport
 from edgekube.server.hub.uplink import local_volume_reports
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH, plan_status
@@ -145,3 +148,16 @@ async def test_number_and_size_of_the_reports_of_a_node_are_limited(monkeypatch,
     writer.enqueue("n1", (2, 0), report(state="Missing"))
     await writer.reconcile(("n1", "pv1"))
     assert update.call_args.args[0].status.nodes[0].state == "Missing"
+
+
+async def test_confirmation_corrects_the_time_from_a_clock_that_was_set_back(cluster):
+    created = await cluster.client.create(LOCAL_VOLUMES, {"metadata": {"name": "pv1"}, "spec": SPEC})
+    key = Key("", "pv1")
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: link.cache.local_volumes.get(key) and cluster.settled("n1"))
+        link.reporter.confirm_copy(copy_id(created, "n3"), asyncio.get_running_loop().time() - 86400)
+        copy = {"node": "n3", "time": format_time(time.time())}
+        link.reporter.local_volume_status(report(uid=created.metadata.uid, standbys=[copy]))
+        await until(lambda: not link.unconfirmed)
+        (stored,) = (await cluster.client.get(LOCAL_VOLUMES, key)).status.nodes[0].standbys
+        assert parse_time(stored.time) < parse_time(copy["time"]) - 80000

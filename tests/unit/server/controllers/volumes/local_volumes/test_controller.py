@@ -116,7 +116,9 @@ async def test_transition_ends_only_after_all_its_other_writes(writer):
 
 
 async def test_failover_reports_its_loss_on_the_claim(writer):
-    context = offline_context(OBJECTS | {NODES: [node("a", **WRITTEN_OFF), node("b")], PODS: []})
+    context = offline_context(
+        OBJECTS | {NODES: [node("a", **WRITTEN_OFF), node("b")], PODS: []}, copy_ages=lambda _: {"b": 5}
+    )
     (created,) = persistent = context.informers.of(PERSISTENT_VOLUMES)
     persistent.set(replace(created, metadata=replace(created.metadata, annotations={})))
     await controller.LocalVolumeReconciler(context).reconcile(KEY)
@@ -153,4 +155,4 @@ async def test_change_of_any_related_object_or_of_a_possible_standby_causes_a_re
     watches = (
         call.args for call in controller.build(with_backups(offline_context(objects), b"")).watch.mock_calls
     )
-    assert [set(keys_of(obj)) for (obj,), keys_of in watches] == [{KEY}] * (len(objects) + 1)
+    assert [set(keys_of(obj)) for cache, keys_of in watches for obj in cache] == [{KEY}] * (len(objects) + 1)

@@ -24,6 +24,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
 from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
 from edgekube.server.controllers.volumes.local_volumes.state import VolumeState, primary_name, standby_names
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH
+from tests.support.controllers.local_volumes import confirmed_at
 from tests.support.controllers.placement import ALLOCATABLE, placement_of
 
 START = 1_800_000_000
@@ -52,6 +53,7 @@ class Cluster:
         self.volumes = {}
         self.persistent = {}
         self.classes = {}
+        self.claims = {}
         self.disks = {}
         self.errors = {}
         self.events = []
@@ -63,6 +65,7 @@ class Cluster:
         for index, count in enumerate(copies):
             meta = meta_v1.ObjectMeta(name=f"data{index}", namespace="default", uid=str(index))
             claim = core_v1.PersistentVolumeClaim(metadata=meta, spec=core_v1.PersistentVolumeClaimSpec())
+            self.claims[index] = claim
             self.classes[index] = storage_v1.StorageClass(
                 metadata=meta, provisioner="edgekube.io/local-path", parameters={"copies": str(count)}
             )
@@ -148,6 +151,8 @@ class Cluster:
             nodes=self.nodes,
             placement=placement_of(self.nodes.values()),
             storage_class=self.classes.get(index),
+            claim=self.claims[index],
+            copy_ages=confirmed_at(self.times["now"]),
             pods=self.pods,
             siblings=[each for other, each in self.volumes.items() if other != index],
             **self.times,
@@ -429,6 +434,16 @@ def test_failover_needs_proof_and_the_old_data_is_kept(make, proof):
     assert cluster.disk("a").set_aside == ["latest"]
 
 
+def test_owners_decision_for_one_volume_applies_to_the_others_of_its_pod(make):
+    cluster = make(copies=[2, 2])
+    cluster.times["now"] += 6000
+    cluster.write_off("a")
+    cluster.settle()
+    assert cluster.served(0) == cluster.served(1) == ("a", "latest")
+    assert cluster.request("UseStandby").state == "Succeeded"
+    assert cluster.served(0) == cluster.served(1) == ("b", "copied")
+
+
 def test_taint_on_a_ready_node_is_no_proof(make):
     cluster = make()
     cluster.set_node("a", taint=OUT_OF_SERVICE)
@@ -476,7 +491,7 @@ def test_failover_waits_for_an_offline_standby(make, has_started):
     if has_started:
         cluster.settle(lambda: cluster.spec.transition)
     cluster.set_node("b", ready=False)
-    cluster.settle(now=START + 9999)
+    cluster.settle(now=START + 9999, offline_seconds=9999)
     assert "Ready" in cluster.status.message
     cluster.set_node("b")
     cluster.settle()
@@ -599,6 +614,8 @@ def test_loss_is_not_limited_to_one_interval_after_the_primary_has_stopped_check
     cluster.times["now"] += 6000
     cluster.write_off("a")
     cluster.settle()
+    assert cluster.status.needs_decision
+    cluster.request("UseStandby")
     assert "Up to 100 minutes" in cluster.events[0]
 
 

@@ -110,9 +110,9 @@ def test_standby_with_a_complete_copy_stays_when_fewer_copies_are_required():
 
 @pytest.mark.parametrize(("status", "is_replaced"), [("True", False), ("Unknown", True)])
 def test_cordoned_standby_is_replaced_only_after_a_long_outage(status, is_replaced):
-    found = state(same_pods_seconds=600, b={"unschedulable": True})
+    found = state(pods=[pod()], b={"unschedulable": True})
     ready = core_v1.NodeCondition(type="Ready", status=status, last_transition_time="2025-01-01T00:00:00Z")
-    found.nodes["b"] = replace(found.nodes["b"], status=core_v1.NodeStatus(conditions=(ready,)))
+    found.nodes["b"] = replace(found.nodes["b"], status=replace(found.nodes["b"].status, conditions=(ready,)))
     assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced
 
 
@@ -135,10 +135,21 @@ def test_standby_is_replaced_after_an_administrator_has_tainted_it(key, is_repla
     assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced
 
 
-@pytest.mark.parametrize(("seconds", "roles"), [(5, 1), (600, 2)])
-def test_no_standby_is_chosen_in_the_gap_between_two_pods(seconds, roles):
+@pytest.mark.parametrize(("next_pods", "roles"), [([], 1), ([pod("")], 2)])
+def test_no_standby_is_chosen_until_a_pod_is_known(next_pods, roles):
     alone = volume(placements=volume().spec.placements[:1])
-    assert len(plan_standbys(state(alone, same_pods_seconds=seconds)).spec.placements) == roles
+    planned = plan_standbys(state(alone, next_pods=next_pods, same_pods_seconds=600))
+    assert (len(planned.spec.placements), "no pod has used" in planned.message) == (roles, not next_pods)
+
+
+@pytest.mark.parametrize(
+    ("free", "copy", "is_replaced"),
+    [(99, {"error": "full"}, True), (100, {"error": "x"}, False), (99, {}, False)],
+)
+def test_standby_without_room_for_its_first_copy_is_replaced(free, copy, is_replaced):
+    current = volume(copy=copy, reports={"a": {"usedBytes": 100}, "b": {"state": "Pending"}})
+    found = state(current, pods=[pod()], free_disk_bytes={"b": free, "c": 500}.get)
+    assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced
 
 
 def test_busy_node_keeps_its_copy_but_cannot_take_the_pod():
@@ -149,4 +160,6 @@ def test_busy_node_keeps_its_copy_but_cannot_take_the_pod():
     found = state(pods=[user], other_pods=[other])
     assert "free ports" in target_refusal(found, "b")
     assert target_refusal(found, "c") == ""
+    assert "free ports" in planned_status(found, Plan(spec=found.spec)).failover_obstacle
+    assert not planned_status(state(pods=[user]), Plan(spec=found.spec)).failover_obstacle
     assert roles_in(plan_standbys(found).spec) == {"a": "Primary", "b": "Standby"}

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import VolumeRequest
 from edgekube.api.types import core_v1
+from edgekube.server.controllers.volumes.local_volumes.failover import plan_failover
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
     plan_drain,
-    plan_failover,
     plan_request,
 )
 from tests.support.controllers.local_volumes import (
@@ -23,7 +23,10 @@ from tests.support.controllers.local_volumes import (
 from tests.support.tables import cases
 
 CORDONED = {"unschedulable": True}
-TWO_STANDBYS = {"roles": {"c": "Standby"}}
+TWO_STANDBYS = {
+    "roles": {"c": "Standby"},
+    "reports": {"a": {"standbys": [{"node": name, "time": TIME} for name in "bc"]}},
+}
 NEWER_ON_C = {"a": {"standbys": [{"node": "b", "time": TIME}, {"node": "c", "time": "2026-01-01T00:05:00Z"}]}}
 MOVE = {"id": "move", "action": "Move", "fromNode": "a", "toNode": "b"}
 

@@ -1,0 +1,40 @@
+"""Tests how the annotations of claims and the parameters of a class combine."""
+
+from msgspec.structs import replace
+
+from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
+from tests.support.controllers.local_volumes import (
+    CLAIM,
+    state,
+    storage_class,
+)
+from tests.support.tables import cases
+
+
+def claim(settings):
+    annotations = {f"edgekube.io/{name}": value for name, value in settings.items()}
+    return replace(CLAIM, metadata=replace(CLAIM.metadata, annotations=annotations))
+
+
+@cases(
+    "own, sibling, parameters, expected",
+    {
+        "nothing": ({}, {}, {}, (1, 300)),
+        "claim": ({"copies": "3", "copy-interval": "10s"}, {}, {}, (3, 10)),
+        "claim before all others": ({"copies": "1"}, {"copies": "3"}, {"copies": "3"}, (1, 300)),
+        "other claim of the pod": ({}, {"copies": "3", "copy-interval": "1h"}, {}, (3, 3600)),
+        "other claim cannot reduce": ({}, {"copies": "1"}, {"copies": "3"}, (3, 300)),
+        "invalid value": ({"copies": "two"}, {}, {}, (2, 60)),
+        "misspelled annotation": ({"copys": "2"}, {}, {}, (2, 60)),
+        "misspelled parameter": ({}, {}, {"copys": "2"}, (2, 60)),
+        "deleted claim": (None, {}, {}, (2, 60)),
+    },
+)
+def test_settings_apply_and_a_mistake_keeps_the_protection(own, sibling, parameters, expected):
+    found = state(
+        claim=None if own is None else claim(own),
+        sibling_claims=[claim(sibling)],
+        storage_class=storage_class(parameters=parameters),
+    )
+    spec = with_settings(found, found.spec)
+    assert (spec.copies, spec.copy_interval_seconds) == expected
