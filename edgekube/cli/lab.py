@@ -40,6 +40,7 @@ SUBCOMMANDS = (
     Command("cable", "disconnect or reconnect the network cable of a simulated machine", needs=NOTHING),
     Command("loss", "drop some of the packets of a simulated machine", needs=NOTHING),
     Command("latency", "delay the packets of a simulated machine", needs=NOTHING),
+    Command("limits", "give a simulated machine a slow SD card and little memory", needs=NOTHING),
     Command("exec", "run a command on a simulated machine", needs=NOTHING),
 )
 
@@ -255,6 +256,24 @@ def add_latency(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="the delay to add. A plain number means milliseconds",
     )
+
+
+def add_limits(parser: argparse.ArgumentParser) -> None:
+    """Describe `edgekube lab limits` and add its arguments."""
+    describe(
+        parser,
+        """
+        The machine's disk then reads 20 MB/s and writes 10 MB/s. Its programs, its pods and their page cache
+        share 512 MiB of memory.
+        """,
+        examples="""
+        # Limit a node, and remove the limits
+        sudo edgekube lab limits node1 on
+        sudo edgekube lab limits node1 off
+        """,
+    )
+    _add_machine(parser, "limits")
+    parser.add_argument("state", choices=("on", "off"), help="whether the limits apply")
 
 
 def add_exec(parser: argparse.ArgumentParser) -> None:
@@ -518,6 +537,11 @@ def run_loss(options: argparse.Namespace) -> None:
 def run_latency(options: argparse.Namespace) -> None:
     """Set the latency of a simulated machine."""
     _lab_of_machine(options).latency(options.machine, round(options.delay * 1000, 6))
+
+
+def run_limits(options: argparse.Namespace) -> None:
+    """Apply or remove the limits on a simulated machine's disk and memory."""
+    _lab_of_machine(options).limits(options.machine, options.state)
 
 
 def _lab_of_machine(options: argparse.Namespace) -> Lab:

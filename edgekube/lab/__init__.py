@@ -5,7 +5,7 @@ Each simulated machine is a group of processes in its own Linux namespaces (see
 are servers, nodes and clients, and each node has its own podman. A router connects the LANs if there are
 several. No machine has a route to the outside unless the `online` option is set. Each machine has its own
 ext4 file system (`disk`), so a simulated power cut (`power`) loses the data that its programs have not
-synced.
+synced. `limits` gives a machine the disk speed and the memory of a small board.
 
 `topology` computes the machines and addresses from the options, `machines` starts them, and `machine_links`
 connects them and injects network faults. Read `lab` first, because its class `Lab` is the interface to all of

@@ -4,6 +4,7 @@ The disk is mounted on the host, so the machine's files can be read and edited l
 uses `Disk.shut_down` to lose the writes that a real power cut would lose.
 """
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -14,6 +15,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.lab.loop_devices import release_loop_devices
 from edgekube.lab.topology import DISK_BYTES, LabError
 from edgekube.lib.filesystem.files import opened_folder
 from edgekube.lib.filesystem.mounts import is_mounted
@@ -25,6 +27,25 @@ RELEASE_TIMEOUT_SECONDS = 2.0
 # With these options, a new image of any size takes only a few megabytes on the host.
 MKFS_OPTIONS = ("-m0", "-b4096", "-Jsize=16", "-O^resize_inode", "-Elazy_itable_init=1,lazy_journal_init=1")
 MOUNT_OPTIONS = "loop,discard,noinit_itable"
+NESTED_RELEASE_TIMEOUT_SECONDS = 30.0
+"""The time to wait for the kernel to unmount the file systems in image files on the disk."""
+SECTOR_BYTES = 512
+V1_READ_LIMITS = Path("/sys/fs/cgroup/blkio/blkio.throttle.read_bps_device")
+V1_WRITE_LIMITS = V1_READ_LIMITS.with_name("blkio.throttle.write_bps_device")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskTraffic:
+    """The bytes that a disk has transferred, including metadata and the journal."""
+
+    read_bytes: int
+    written_bytes: int
+
+    def __sub__(self, earlier: "DiskTraffic") -> "DiskTraffic":
+        return DiskTraffic(
+            read_bytes=self.read_bytes - earlier.read_bytes,
+            written_bytes=self.written_bytes - earlier.written_bytes,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +74,8 @@ class Disk:
             self.folder.rename(loose_files)
         self.folder.mkdir(parents=True, exist_ok=True)
         _run("mount", "-t", "ext4", "-o", MOUNT_OPTIONS, self.image, self.folder)
+        # A lab that was killed may have left limits on this loop device.
+        self.set_v1_limits(read=0, write=0)
         if loose_files.exists():
             _run("cp", "--archive", "--no-target-directory", loose_files, self.folder)
             self.sync()
@@ -61,6 +84,34 @@ class Disk:
     def sync(self) -> None:
         """Make all writes to the mounted disk durable, so that they survive `shut_down`."""
         _run("sync", "--file-system", self.folder)
+
+    def device_number(self) -> str:
+        """Return the mounted disk's loop device as MAJOR:MINOR. It can change with each mount."""
+        if not is_mounted(self.folder):
+            raise LabError(f"no simulated disk is mounted at {self.folder}")
+        device = self.folder.stat().st_dev
+        return f"{os.major(device)}:{os.minor(device)}"
+
+    def traffic(self) -> DiskTraffic:
+        """Return the disk's counters. Subtract two results that have no power cut between them."""
+        fields = Path("/sys/dev/block", self.device_number(), "stat").read_text().split()
+        return DiskTraffic(
+            read_bytes=int(fields[2]) * SECTOR_BYTES, written_bytes=int(fields[6]) * SECTOR_BYTES
+        )
+
+    def set_v1_limits(self, *, read: int, write: int) -> None:
+        """Limit the mounted disk's bytes per second in the root cgroup of cgroup v1. Zero removes a limit."""
+        if not is_mounted(self.folder):
+            return
+        device = self.device_number()
+        for file, limit in ((V1_READ_LIMITS, read), (V1_WRITE_LIMITS, write)):
+            if limit or (file.exists() and device in file.read_text().split()):
+                file.write_text(f"{device} {limit}")
+
+    def bypass_host_cache(self) -> None:
+        """Access the image with direct I/O until the next mount, if the host's file system supports that."""
+        with contextlib.suppress(LabError):
+            _run("losetup", "--direct-io=on", self._device_path())
 
     def shut_down(self) -> None:
         """Stop the file system at once, without writing its dirty pages or committing its journal.
@@ -78,13 +129,28 @@ class Disk:
     def unmount(self) -> None:
         """Unmount the disk in all mount namespaces, which also releases its loop device.
 
-        No data is lost unless `shut_down` was called before.
+        The file systems in image files on the disk are released too. No data is lost unless `shut_down` was
+        called before.
         """
-        if is_mounted(self.folder):
-            if not self._is_shut_down():
-                # An open file can delay the end of a lazy unmount, and with it the final sync.
-                self.sync()
+        if not is_mounted(self.folder):
+            self._remove_mount_point()
+            return
+        # The limits would otherwise apply to the next user of the loop device.
+        self.set_v1_limits(read=0, write=0)
+        if not self._is_shut_down():
+            # An open file can delay the end of a lazy unmount, and with it the final sync.
+            self.sync()
+        device = self.folder.stat().st_dev
+        # While the device is open, its number cannot pass to another disk.
+        with self._device_path().open("rb", buffering=0):
             _run("umount", "--lazy", self.folder)
+            self._remove_mount_point()
+            release_loop_devices(device, seconds=NESTED_RELEASE_TIMEOUT_SECONDS)
+
+    def _device_path(self) -> Path:
+        return Path("/dev", Path("/sys/dev/block", self.device_number()).resolve().name)
+
+    def _remove_mount_point(self) -> None:
         # Every mount namespace that was created while the disk was mounted has its own copy of the mount.
         # Removing the mount point detaches all of those (mount_namespaces(7)).
         if self.folder.exists() and not any(self.folder.iterdir()):

@@ -238,7 +238,7 @@ class Lab:
             "--node-interface",
             NODE_INTERFACE,
             "--cgroup-root",
-            self._machines.cgroup(node),
+            f"{self._machines.cgroup(node)}/edgekube",
             *SHARED_DISK_FLAGS,
             *self.options.agent_flags,
         )
@@ -294,9 +294,17 @@ class Lab:
         with self._links.edit(machine) as faults:
             faults.latency = milliseconds
 
+    def limits(self, machine: str, state: str) -> None:
+        """Turn the limits of a small board `on` or `off`. They also apply after a power cut.
+
+        A limited machine has 512 MiB of memory, and its disk reads 20 MB/s and writes 10 MB/s.
+        """
+        self._machines.set_limited(machine, is_limited=state == "on")
+
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` on a simulated machine."""
-        return sandbox.enter(self._machines.handle(machine), command)
+        line = sandbox.enter(self._machines.handle(machine), command)
+        return self._machines.limits(machine).command(line) if self.machine(machine).is_limited else line
 
     def run(
         self, machine: str, command: Sequence[str], *, timeout: float = 60

@@ -20,6 +20,7 @@ from pathlib import Path
 from edgekube.install.local import sandbox
 from edgekube.lab import power
 from edgekube.lab.disk import Disk
+from edgekube.lab.limits import MachineLimits
 from edgekube.lab.state import MachineState, StateFile, initial_state
 from edgekube.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
 from edgekube.lib.filesystem import mounts
@@ -105,6 +106,17 @@ class Machines:
         with self.file.edit(name) as state:
             state.handle = handle
             state.plugged = False
+        if state.is_limited:
+            self.limits(name).apply(handle.pid)
+
+    def set_limited(self, name: str, *, is_limited: bool) -> None:
+        """Apply or remove a machine's limits, now and for its later starts."""
+        if not is_limited:
+            self.limits(name).remove()
+        elif self.running(name) and not self.state(name).is_limited:
+            self.limits(name).apply(self.pid(name))
+        with self.file.edit(name) as state:
+            state.is_limited = is_limited
 
     def cut_power(self, name: str, disconnect: Callable[[], None]) -> None:
         """Cut the power of a simulated machine. Do nothing if it is not running.
@@ -113,10 +125,16 @@ class Machines:
             name: The name of the machine.
             disconnect: A function that disconnects the machine's network.
         """
+
+        def isolate() -> None:
+            disconnect()
+            # A process cannot exit while it waits for the slow disk.
+            self.limits(name).remove()
+
         if self.running(name):
             handle = self.handle(name)
             processes = partial(power.namespace_processes, handle.pid)
-            power.cut_power(self.disk(name), processes, disconnect=disconnect)
+            power.cut_power(self.disk(name), processes, disconnect=isolate)
             sandbox.wait_for_exit(handle, power.EXIT_TIMEOUT_SECONDS)
         with self.file.edit(name) as state:
             state.handle = None
@@ -131,6 +149,8 @@ class Machines:
             state = self.file.read()
         except LabError:
             state = None
+        for name in self.topology:
+            self.limits(name).remove()
         known = state.machines.values() if state is not None else ()
         with ThreadPoolExecutor(MAX_PARALLEL) as pool:
             list(pool.map(sandbox.kill, [machine.handle for machine in known if machine.handle is not None]))
@@ -212,6 +232,10 @@ class Machines:
         image = self.options.directory / DISKS / f"{name}.img"
         return Disk(image=image, folder=self.folder(name), size_bytes=self.options.disk_bytes)
 
+    def limits(self, name: str) -> MachineLimits:
+        """Return the object that limits a simulated machine's disk and memory."""
+        return MachineLimits(cgroup=self.cgroup(name), disk=self.disk(name))
+
     def cgroup(self, name: str) -> str:
-        """Return the parent cgroup of all pods on a simulated machine."""
+        """Return the cgroup that contains all other cgroups of a simulated machine."""
         return f"/{self.options.name}-{name}"

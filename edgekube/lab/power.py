@@ -8,7 +8,8 @@ The order of the steps in `cut_power` matters:
    file systems, and that syncs the disk.
 3. The network is disconnected. Otherwise the kernel would close the TCP connections of the killed processes,
    and their peers would notice the failure at once.
-4. The processes are killed, and the disk is mounted again.
+4. The processes are killed, and the disk is mounted again. This unmounts the file systems in image files on
+   the disk. They lose their unsynced data too, because the disk no longer accepts their writes.
 
 The disk keeps every write that the kernel has sent to it. Torn sectors and a card's volatile cache are not
 simulated.

@@ -29,6 +29,8 @@ class MachineState(msgspec.Struct, omit_defaults=True):
     """The delay added to each frame in each direction, in milliseconds."""
     relay: int = 0
     """The PID of the relay process that delays the link's frames, or 0 if there is none."""
+    is_limited: bool = False
+    """Whether the machine has the disk speed and the memory of a small board."""
 
 
 class LabState(msgspec.Struct):

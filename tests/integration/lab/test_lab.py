@@ -166,6 +166,27 @@ def test_power_cut_loses_only_unsynced_data_and_other_machines_see_the_remaining
     assert len(loop_devices(lab.disk("client2").image)) == 1
 
 
+@pytest.mark.parametrize("attach", ["-o loop image", "$(losetup --find --show --direct-io=on image)"])
+def test_file_system_in_an_image_is_released_with_its_machine_and_not_synced_by_a_power_cut(lab, attach):
+    def shell(script):
+        result = lab.run("client1", ["sh", "-ec", f"cd {lab.disk('client1').folder}; {script}"])
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    mount = f"mount {attach} inner; cd inner"
+    shell("mkdir inner; truncate -s 1G image; mkfs.btrfs -q image; sync -f .")
+    shell(f"{mount}; echo synced > a; sync a; echo lost > b")
+    lab.power("client1", "off")
+    lab.power("client1", "on")
+    assert shell(f"{mount}; cat *; echo stopped > c") == "synced\n"
+    lab.down(keep=True)
+    lab.start(["client1"])
+    assert shell(f"{mount}; cat *") == "synced\nstopped\n"
+    lab.down(keep=False)
+    # A nested loop device would keep the device of its disk in use.
+    eventually(lambda: not loop_devices(lab.options.directory), "the loop devices are released")
+
+
 @pytest.mark.parametrize(("fault", "expected"), [("kill", "closed"), ("power cut", "open")])
 def test_peer_notices_a_killed_program_but_not_a_power_cut(lab, fault, expected):
     serve = "import socket; s = socket.create_server(('', 9)); print(flush=True); c = s.accept(); input()"
