@@ -63,9 +63,9 @@ async def simulate(scenario, folder, *, records, is_verbose=False):
     trace = hashlib.sha256()
     world.server.broker.taps.append(lambda _, message: trace.update(f"{now()} {message.topic}".encode()))
     await world.start()
+    world.start_task(owner.follow_remedies(world))
     async with asyncio.TaskGroup() as group:
         checking = group.create_task(oracle.run())
-        attending = group.create_task(owner.follow_remedies(world))
         for phase in (
             _wait_for_apps,
             _perform_steps,
@@ -76,8 +76,7 @@ async def simulate(scenario, folder, *, records, is_verbose=False):
             if not oracle.violations:
                 await phase(world, oracle)
         checking.cancel()
-        attending.cancel()
-    for part in (world.server, *world.nodes.values()):
+    for part in (world, world.server, *world.nodes.values()):
         for task in part.tasks:
             if task.done() and not task.cancelled():
                 task.result()

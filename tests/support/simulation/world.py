@@ -40,6 +40,7 @@ class World:
         self.claims = {claim.name: claim for app in self.apps.values() for claim in app.ledger.claims}
         self.nodes = {}
         self.page_cache = PageCache()
+        self.tasks = []
         self.history = []
         self.counts = Counter()
         self._true_since = {}
@@ -64,6 +65,11 @@ class World:
             await self.server.backups.configure()
         for app in self.apps.values():
             await app.install()
+
+    def start_task(self, work):
+        """Start work that may outlast its step. The runner raises its exception at the end."""
+        self.tasks.append(asyncio.create_task(work))
+        return self.tasks[-1]
 
     def record(self, text):
         self.history.append((now(), text.replace(str(self.server.folder), "")))

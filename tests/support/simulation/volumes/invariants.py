@@ -168,6 +168,15 @@ def primary_boots_without_the_server(world, app):
 # Everything resumes.
 
 
+@invariant(When.PERIODICALLY)
+def request_ends_or_is_reported(world, app):
+    for claim in app.ledger.claims:
+        request = claim.volume and (claim.volume.spec.request or claim.volume.spec.transition)
+        is_hidden = request and world.server.is_up and not evidence.is_reported(world, app)
+        if world.duration(("request", claim.name), is_hidden) > REPORT_SECONDS:
+            yield f"The action {request.action} of {claim.name} has lasted two minutes without a problem."
+
+
 def missing_protection(world):
     """Yield each protection that does not work, although the cluster has enough nodes for it."""
     for app in world.apps.values():

@@ -5,6 +5,7 @@ import shutil
 from dataclasses import replace
 
 from tests.support.simulation import actions
+from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import WRITE_BACK_SECONDS, cut_power, on_nodes, stop_server
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.volumes import owner
@@ -13,9 +14,9 @@ VOLUME_STEPS = StepKinds()
 MAIN_APP = "db"
 LATE_APP = "notes"
 """An app that has no claim and no pod until a step starts it."""
+REQUEST_SECONDS = 200
 FAILOVER_SECONDS = 180
 """An outage of this length is long enough for a failover."""
-REQUEST_SECONDS = 3000
 
 
 def _claims(world):
@@ -33,17 +34,21 @@ def _other(world, step):
     return next(holders, names[0])
 
 
+async def _request(world, claims, **fields):
+    """Request an action. The step ends even if the action must wait for a node that stays offline."""
+    requests = [world.start_task(owner.request(world, each, **fields)) for each in claims]
+    await asyncio.wait(requests, timeout=REQUEST_SECONDS)
+
+
 @VOLUME_STEPS.add(weight=5)
 async def move_volume(world, step):
-    async with asyncio.timeout(REQUEST_SECONDS):
-        await owner.request(world, _claims(world)[0], action="Move", node=_other(world, step))
+    await _request(world, _claims(world)[:1], action="Move", node=_other(world, step))
 
 
 @VOLUME_STEPS.add(weight=3)
 async def restore_volumes(world, _step):
     require(world.scenario.has_backups)
-    async with asyncio.timeout(REQUEST_SECONDS):
-        await asyncio.gather(*(owner.request(world, each, action="Restore") for each in _claims(world)))
+    await _request(world, _claims(world), action="Restore")
 
 
 @VOLUME_STEPS.add(weight=2)
@@ -115,6 +120,9 @@ async def lose_only_the_peers(world, step):
 @VOLUME_STEPS.add(weight=2)
 async def primary_dies_with_old_copy(world, step):
     """Let the copies fail for a long time first. The server may be off, so that it receives no report."""
+    if period := world.apps[MAIN_APP].storage.idle_seconds:
+        # Just before the app writes again, its copy is `current`.
+        await asyncio.sleep(-(now() + 5) % (2 * period))
     seconds = FAILOVER_SECONDS + 2 * step.seconds
     async with asyncio.TaskGroup() as group:
         if len(step.nodes) % 2:
