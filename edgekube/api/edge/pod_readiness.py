@@ -14,6 +14,8 @@ from edgekube.api.edge.node_conditions import AGENT_STOPPED, NODE_NOT_READY
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 
+WAITING_FOR_DATA = "WaitingForData"
+"""The cause for which a container waits while its node withholds a local-path volume."""
 SUSPENDED = "PodSuspended"
 """The reason of the Ready condition of a pod that its own node has stopped, for example to move a volume."""
 

@@ -6,6 +6,7 @@ from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, IMAGE
 from edgekube.agent.kubelet.common.pod_spec import all_containers
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.rollouts.plan import Trial
+from edgekube.api.edge.pod_readiness import WAITING_FOR_DATA
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
 
@@ -68,7 +69,8 @@ class TrialMeter:
     ) -> Trial:
         """Return the state of the trial. Call this after every change of the pod's status.
 
-        No time passes while the pod is suspended, or while a container of the old version is still stopping.
+        No time passes while the pod is suspended or waits for the data of a volume, or while a container of
+        the old version is still stopping.
 
         Args:
             pod: The new version of the pod.
@@ -76,7 +78,9 @@ class TrialMeter:
             now: The time on the monotonic clock.
         """
         outdated = outdated_containers(pod, infos)
-        if worker.suspensions or any(info.phase is ContainerPhase.RUNNING for info in outdated):
+        failure = worker.state.sandbox
+        is_held = worker.suspensions or (failure is not None and failure.cause == WAITING_FOR_DATA)
+        if is_held or any(info.phase is ContainerPhase.RUNNING for info in outdated):
             self.reset()
             return Trial()
         attempts = {name: attempt_of(info.labels) for name, info in newest_containers(infos).items()}

@@ -25,6 +25,7 @@ from edgekube.agent.kubelet.volumes.pod_namespaces import create_pod_namespaces,
 from edgekube.agent.kubelet.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.agent.kubelet.volumes.volume_types import KINDS, READ_ONLY, kind_of
 from edgekube.agent.state.cluster_cache import ClusterCache, NotLoaded
+from edgekube.api.edge.pod_readiness import WAITING_FOR_DATA
 from edgekube.api.helpers.csi import RegisteredDriver
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
@@ -185,7 +186,7 @@ class VolumeManager:
         for name, key, path in claim.local_paths(self._cache, pod):
             volume = self._cache.local_volumes.get(key)
             if self._guard and volume and (problem := self._guard().refusal(volume, path)):
-                raise _setup_error(name, problem)
+                raise _setup_error(name, problem, reason=WAITING_FOR_DATA)
 
     def data_path(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
         """Return the path of a volume's data on the node. Raise ConfigError if its claim is not bound."""
@@ -437,8 +438,8 @@ class VolumeManager:
         _remove_with_retries(lambda: remove_tree(target), target)
 
 
-def _setup_error(name: str, problem: str) -> VolumeError:
-    return VolumeError(f'MountVolume.SetUp failed for volume "{name}" : {problem}')
+def _setup_error(name: str, problem: str, *, reason: str = "") -> VolumeError:
+    return VolumeError(f'MountVolume.SetUp failed for volume "{name}" : {problem}', problem_reason=reason)
 
 
 def _make_nested_mount_points(

@@ -279,6 +279,12 @@ ENTRIES = {
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-container-cannot-start",
     ),
+    "WaitingForData": Entry(
+        summary="waits for the data of a volume",
+        remedy="The pod starts when the volume is ready. Show the volume's state and its problems:",
+        command="edgekube volume list -n {namespace}",
+        docs="pods.md#a-container-cannot-start",
+    ),
     "VolumeMountFailed": Entry(
         summary="cannot mount a volume",
         remedy="Check the path, disk or file server that the message names. Show the pod's events:",

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from edgekube.api.edge.pod_readiness import is_marked_not_ready, is_suspended
+from edgekube.api.edge.pod_readiness import WAITING_FOR_DATA, is_marked_not_ready, is_suspended
 from edgekube.api.edge.pod_rollouts import COMMITTED
 from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.helpers.conditions import has_condition
@@ -125,7 +125,7 @@ def _can_run(pod: core_v1.Pod, node: core_v1.Node) -> bool:
     is_closed = node.spec.unschedulable or has_condition(node.status.conditions, "DiskPressure")
     is_drained = is_closed and not pod.spec.node_name
     is_hindered = is_drained or is_marked_not_ready(pod) or is_suspended(pod) or _must_await_image(pod)
-    return is_node_ready(node) and not is_hindered
+    return is_node_ready(node) and not is_hindered and WAITING_FOR_DATA not in container_causes(pod)
 
 
 def _must_await_image(pod: core_v1.Pod) -> bool:

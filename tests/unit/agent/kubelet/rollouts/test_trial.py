@@ -27,14 +27,15 @@ def container(attempt=0, *, image="new", phase="RUNNING"):
     )
 
 
-def measure(meter, now, *, ready=True, suspensions=(), sidecars=(), **fields):
+def measure(meter, now, *, ready=True, suspensions=(), sidecars=(), cause="", **fields):
     info = container(**fields)
     main, *others = (
         SimpleNamespace(container_id=f"podman://{each}", state=SimpleNamespace(running=True))
         for each in (info.id, *sidecars)
     )
     status = SimpleNamespace(container_statuses=[main], init_container_statuses=others)
-    worker = SimpleNamespace(ready=ready, suspensions=suspensions, state=SimpleNamespace(status=status))
+    state = SimpleNamespace(status=status, sandbox=SimpleNamespace(cause=cause) if cause else None)
+    worker = SimpleNamespace(ready=ready, suspensions=suspensions, state=state)
     return meter.measure(worker, POD, infos=[info], now=now)
 
 
@@ -47,6 +48,8 @@ def measure(meter, now, *, ready=True, suspensions=(), sidecars=(), **fields):
         "sidecar has stopped": ({"sidecars": ["gone"]}, Trial(5, None), Trial(9, 0)),
         "restarts unnoticed": ({"attempt": 1}, Trial(5, 0), Trial(9, 0)),
         "suspended": ({"suspensions": {"switch"}}, Trial(), Trial(0, 0)),
+        "data is missing": ({"ready": False, "cause": "WaitingForData"}, Trial(), Trial(0, 0)),
+        "mount fails": ({"ready": False, "cause": "VolumeMountFailed"}, Trial(5, None), Trial(9, 0)),
         "old version runs": ({"image": "old"}, Trial(), Trial(0, 0)),
     },
 )

@@ -130,11 +130,12 @@ def test_lost_node_does_not_hold_the_volume_of_another_node():
     "cause, volume, phase, steps",
     {
         "outage": ("RegistryUnreachable", CLAIM, "Progressing", {}),
+        "volume is unavailable": ("WaitingForData", CLAIM, "Progressing", {}),
         "mistyped tag": ("ImageNotFound", CLAIM, "RolledBack", {"a": "RECREATE"}),
         "no data": ("RegistryUnreachable", DEVICE, "Progressing", {"a": "RECREATE"}),
     },
 )
-def test_outage_of_a_registry_does_not_start_the_old_version_on_newer_data(cause, volume, phase, steps):
+def test_outage_does_not_start_the_old_version_on_newer_data(cause, volume, phase, steps):
     condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
     subject = pod("a", "new", waiting="ImagePullBackOff", spec=volume, conditions=[condition])
     result = plan(observe([subject], age=100))
