@@ -8,7 +8,9 @@ from tests.support.dashboards import until
 STORAGE = {"storage": "2Gi"}
 
 
-def local_volume(claim="db", *, node="barn", copy=None, standby_state="Ready", backup=None, **report):
+def local_volume(
+    claim="db", *, node="barn", copy=None, standby_state="Ready", standby=(), backup=None, **report
+):
     """Return a LocalVolume as a dict. With `copy`, it has a standby on the node `shed`."""
     path = f"/data/pvc-{claim}_default_{claim}"
     placements = [{"node": node, "path": path, "role": "Primary"}]
@@ -16,7 +18,7 @@ def local_volume(claim="db", *, node="barn", copy=None, standby_state="Ready", b
     if copy is not None:
         placements.append({"node": "shed", "path": path, "role": "Standby"})
         reports[0]["standbys"] = [{"node": "shed", **copy}]
-        reports.append({"node": "shed", "epoch": 1, "state": standby_state})
+        reports.append({"node": "shed", "epoch": 1, "state": standby_state, **dict(standby)})
     return {
         "metadata": {"name": f"pvc-{claim}"},
         "spec": {

@@ -4,7 +4,7 @@
 in this module do no I/O.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -98,7 +98,12 @@ def plan_summary(
     if volume.status.backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
         messages.update(_backup_problems(volume.status.backup, report, schedule=schedule, now=now))
-    problems = (_describe(kind, summary, message=messages[kind]) for kind in ENTRIES if kind in messages)
+    recovery = _recovery(summary, [each for each in volume.status.nodes if each.node in online])
+    problems = (
+        _describe(kind, summary, recovery=recovery, message=messages[kind])
+        for kind in ENTRIES
+        if kind in messages
+    )
     return msgspec.structs.replace(summary, problems=tuple(problems))
 
 
@@ -238,11 +243,11 @@ def _backup_problems(
         yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {reason}"
 
 
-def _describe(reason: str, summary: VolumeSummary, *, message: str) -> Problem:
+def _describe(reason: str, summary: VolumeSummary, *, recovery: tuple[str, str], message: str) -> Problem:
     meta = summary.metadata
     values = {"node": summary.node}
     if reason in {"DataMissing", "DataStranded"}:
-        advice, command = _recovery(summary)
+        advice, command = recovery
         values |= {
             "recovery": advice,
             "recovery_command": command.format(claim=f"{meta.name} -n {meta.namespace}"),
@@ -257,17 +262,23 @@ def _describe(reason: str, summary: VolumeSummary, *, message: str) -> Problem:
     )
 
 
-def _recovery(summary: VolumeSummary) -> tuple[str, str]:
+def _recovery(summary: VolumeSummary, reports: Sequence[VolumeNodeStatus]) -> tuple[str, str]:
     """Return the advice and the command that recover the newest data of a lost volume."""
     if any(not each.time or each.time >= summary.backup_time for each in summary.copies):
         return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
-    if summary.backup_time:
+    has_copy = any(each.has_copy for each in reports)
+    if summary.backup_time and (summary.copies or not has_copy):
         flag = " --discard-standby" if summary.copies else ""
         return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
-    if summary.standby_nodes:
+    inspected = {each.node for each in reports if not each.message}
+    if has_copy or not inspected.issuperset(summary.standby_nodes):
         return (
             "Otherwise, try the standby node, which may have an older copy:",
             "edgekube volume use-standby {claim}",
         )
-    advice = "No standby copy and no backup is known. To continue without the data, run:"
-    return advice, "edgekube volume start-empty {claim}"
+    advice = "No standby copy and no backup is known."
+    if holder := next(
+        (each.node for each in reports if each.set_aside_paths and each.node != summary.node), ""
+    ):
+        advice += f" To try the data that {holder} has set aside, run `use-standby` with `--to {holder}`."
+    return f"{advice} To continue without the data, run:", "edgekube volume start-empty {claim}"

@@ -12,6 +12,7 @@ from tests.support.volume_states import local_volume
 NOW = 1_800_000_000
 ONLINE = {"barn": True, "shed": True}
 RECENT = format_time(NOW - 400)
+INCOMPLETE = {"copy": {}, "standby_state": "Pending"}
 OLD = format_time(NOW - 86400)
 CURRENT = {"time": OLD, "isCurrent": True}
 
@@ -63,7 +64,10 @@ def test_status_and_problems(state, status, problems):
     ("state", "command"),
     [
         ({}, "volume start-empty"),
-        ({"copy": {}, "standby_state": "Pending"}, "volume use-standby"),
+        (INCOMPLETE, "volume start-empty"),
+        (INCOMPLETE | {"standby": {"message": "no disk is mounted"}}, "volume use-standby"),
+        (INCOMPLETE | {"standby": {"hasCopy": True}}, "volume use-standby"),
+        (INCOMPLETE | {"standby": {"hasCopy": True}, "backup": {"time": OLD}}, "volume use-standby"),
         ({"backup": {"time": OLD}}, "backup restore"),
         ({"backup": {"time": OLD}, "copy": {"time": RECENT}}, "volume use-standby"),
         ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore --discard-standby"),
