@@ -333,6 +333,7 @@ async def restored_afterward(world):
     async with world.owner("takes a snapshot of the server"):
         snapshot = await server.store.list("")
         saved = [(app, app.release, app.replicas, app.stable, app.is_aborted) for app in world.apps.values()]
+        storages = {app: app.storage for app in world.apps.values()}
         opens_at = {app.name: app.window_closed[1] for app in world.apps.values()}
     yield
     async with world.owner("has restored the snapshot"):
@@ -345,6 +346,7 @@ async def restored_afterward(world):
                 app.revised_at = now()
                 app.replicas = replicas
                 app.stable = stable
+                app.storage = storages[app]
                 app.completed.clear()
                 app.pins.clear()
                 app.is_aborted = is_aborted

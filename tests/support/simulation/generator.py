@@ -93,6 +93,7 @@ def _app_with_storage(random, name, nodes):
         volumes=random.choice((1, 1, 2)),
         copies=min(random.choice((1, 2, 2, 2, 2, 3)), len(nodes)),
         interval=random.choice((30, 60, 60)),
+        max_copy_age=random.choice((0, 0, 150)),
         is_fenced=random.random() < 0.45,
         idle_seconds=random.choice((0, 0, 100, 200)),
     )

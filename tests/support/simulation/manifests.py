@@ -54,10 +54,11 @@ def policy_spec(policy):
 
 
 def storage_class(storage):
+    limit = {"maxCopyAge": f"{storage.max_copy_age}s"} if storage.max_copy_age else {}
     return {
         "provisioner": "edgekube.io/local-path",
         "volumeBindingMode": "WaitForFirstConsumer",
-        "parameters": {"copies": str(storage.copies), "copyInterval": f"{storage.interval}s"},
+        "parameters": {"copies": str(storage.copies), "copyInterval": f"{storage.interval}s", **limit},
     }
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from edgekube.agent.app.local_volumes import volume_features
 from edgekube.agent.kubelet.common.container_labels import CONTAINER_NAME, IMAGE, POD_UID
-from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
 from edgekube.config.paths import AgentPaths
 from edgekube.testing.board import STATS
@@ -85,10 +84,6 @@ class Node(Board):
 
     def reaches(self, other):
         return all(node.has_network and not node.faults["peer-link"] for node in (self, other))
-
-    @property
-    def is_shown_offline(self):
-        return self.cluster.informers.of(NODES).get(self.key) is None or self.condition()[0] != "True"
 
     @property
     def has_network(self):

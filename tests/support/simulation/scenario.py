@@ -35,6 +35,8 @@ class Storage:
     volumes: int = 1
     copies: int = 2
     interval: int = 30
+    max_copy_age: int = 0
+    """The loss that the owner allows in an automatic failover, or 0 for the default."""
     is_fenced: bool = False
     """Whether the pod has `when-offline: stop`."""
     idle_seconds: int = 0

@@ -78,7 +78,9 @@ class World:
         claim = self.claims[event.involved_object.name]
         self.record(f"{claim.name}: {event.message}")
         self.expect_moves()
-        is_automatic = not any(each.ended_at > now() for each in claim.decisions) and not any(
+        (app,) = (each for each in self.apps.values() if claim in each.ledger.claims)
+        decisions = (each for sibling in app.ledger.claims for each in sibling.decisions)
+        is_automatic = not any(each.ended_at > now() for each in decisions) and not any(
             f"from {node.name} " in event.message and (node.is_removed or node.is_unplugged)
             for node in self.nodes.values()
         )

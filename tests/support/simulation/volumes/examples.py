@@ -44,7 +44,7 @@ EXAMPLES = {
     "claim-newer-than-snapshot": _example("restore_after_new_claim", copies=1),
     "failover-newer-than-snapshot": _example("restore_after_failover"),
     "failover-to-old-copy": _example(
-        "primary_dies_with_old_copy", seconds=400, nodes=("n0", "n1"), is_fenced=True
+        "primary_dies_with_old_copy", seconds=100, nodes=("n0", "n1"), is_fenced=True
     ),
     "current-copy-becomes-old": _example("primary_dies_with_old_copy", at=170, idle_seconds=100),
     "failover-of-two-volumes": _example("primary_dies", at=30, volumes=2),

@@ -8,9 +8,9 @@ from edgekube.lib.clock import parse_time
 from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
 from tests.support.simulation.invariants import BOOT_SECONDS, REPORT_SECONDS, When, invariant
+from tests.support.simulation.manifests import EVICTION_SECONDS
 from tests.support.simulation.volumes.backups import BACKUP_SECONDS
 
-ALLOWED_LOSS_SECONDS = 300
 CLOCK_SECONDS = 12
 """The precision of a time that a node reports."""
 
@@ -44,19 +44,23 @@ def _failovers(app, run):
 def reported_loss_covers_the_real_loss(_world, app, run):
     for lost, failovers in _failovers(app, run):
         text = " ".join(each.message for each in failovers)
-        if "is unknown" in text or "All later changes are lost" in text:
-            continue
-        has_caveat = "went offline is lost too" in text
-        seconds = app.ledger.span([n for n in lost if not (has_caveat and app.ledger.rows[n].was_offline)])
-        if seconds > 60 * sum(map(int, re.findall(r"[Uu]p to (\d+) minute", text))):
+        times = map(parse_time, re.findall(r"(?:since|is from) (\S+Z)", text))
+        minutes = re.findall(r"Up to (\d+) minute", text)
+        seconds = app.ledger.span(lost)
+        starts_earlier = START_TIME + app.ledger.times[min(lost)] < min(times, default=0) - CLOCK_SECONDS
+        is_longer = "may be lost" not in text or (
+            len(minutes) == len(failovers) and seconds > 60 * sum(map(int, minutes))
+        )
+        if (starts_earlier or is_longer) and " are lost." not in text:
             yield f"The rows of {seconds:.0f} s are lost, but the event is: {text}"
 
 
 @invariant(When.CONTAINER_STARTED)
 def automatic_failover_loses_no_more_than_allowed(_world, app, run):
     for lost, failovers in _failovers(app, run):
+        allowed = app.storage.max_copy_age or 2 * app.storage.interval + 120 + EVICTION_SECONDS
         seconds = app.ledger.span(lost)
-        if all(each.is_automatic for each in failovers) and seconds > ALLOWED_LOSS_SECONDS:
+        if all(each.is_automatic for each in failovers) and seconds > allowed:
             yield f"A failover to {run.node} has lost the rows of {seconds:.0f} s without the owner."
 
 

@@ -20,12 +20,6 @@ ROWS = "rows"
 WRITE_SECONDS = 3
 
 
-class Row(NamedTuple):
-    at: float
-    was_offline: bool
-    """Whether the server showed the writer's node as offline."""
-
-
 @dataclass(kw_only=True)
 class Decision:
     """A request of the owner, or a failover that the server has announced. Either may discard rows."""
@@ -106,7 +100,8 @@ class Ledger:
 
     def __init__(self, spec, server):
         self.claims = [Claim(name, server) for name in spec.claims]
-        self.rows = []
+        self.times = []
+        """The time of each row."""
         self.openings = {}
         self._storage = spec.storage
 
@@ -127,12 +122,12 @@ class Ledger:
         while not node.faults["power"]:
             is_idle = period and now() // period % 2
             if run.is_serving and not is_idle and run.pod_uid not in FROZEN_SINCE:
-                self._write(node, folders)
+                self._write(folders)
             await asyncio.sleep(WRITE_SECONDS)
 
-    def _write(self, node, folders):
-        number = len(self.rows)
-        self.rows.append(Row(now(), node.is_shown_offline))
+    def _write(self, folders):
+        number = len(self.times)
+        self.times.append(now())
         for claim, folder in folders.items():
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
             with closing_descriptor(os.open(ROWS, flags, dir_fd=folder)) as file:
@@ -143,9 +138,9 @@ class Ledger:
 
     def span(self, numbers):
         """Return the seconds between the first and the last of some rows."""
-        return self.rows[max(numbers)].at - self.rows[min(numbers)].at if numbers else 0
+        return self.times[max(numbers)] - self.times[min(numbers)] if numbers else 0
 
     def lag(self, claim, copies):
         """Return the age of the oldest row that even the best of some copies lacks."""
         missing = (claim.rows - each for each in (frozenset(), *copies))
-        return min(now() - self.rows[min(each)].at if each else 0 for each in missing)
+        return min(now() - self.times[min(each)] if each else 0 for each in missing)

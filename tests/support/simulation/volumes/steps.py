@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from dataclasses import replace
 
+from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from tests.support.simulation import actions
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import WRITE_BACK_SECONDS, cut_power, on_nodes, stop_server
@@ -49,6 +50,43 @@ async def move_volume(world, step):
 async def restore_volumes(world, _step):
     require(world.scenario.has_backups)
     await _request(world, _claims(world), action="Restore")
+
+
+@VOLUME_STEPS.add(weight=5)
+async def interrupt_request(world, step):
+    """Cut a node's power or its connection in the first seconds of a move or a restore."""
+    name = _writer(world) if len(step.nodes) % 2 else _other(world, step)
+
+    async def disconnect():
+        await asyncio.sleep(WRITE_BACK_SECONDS)
+        with on_nodes(world, [name], "server-link"):
+            await asyncio.sleep(step.seconds)
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(cut_power(world, name, step.seconds) if step.index % 2 else disconnect())
+        await asyncio.sleep(WRITE_BACK_SECONDS - step.at % 5)
+        await (restore_volumes if world.scenario.has_backups and step.at % 2 < 1 else move_volume)(
+            world, step
+        )
+
+
+@VOLUME_STEPS.add(weight=3)
+async def change_copies(world, _step):
+    """Give the claims another copy, or only one if each node already has one."""
+    app = world.apps[MAIN_APP]
+    copies = app.storage.copies % len(world.nodes) + 1
+    async with world.owner(f"requests {copies} copies for {app.name}") as client:
+        if app.storage.copies == 1:
+            world.expect_moves()  # The node stops the pods to put their data into a disk image.
+        app.storage = replace(app.storage, copies=copies)
+        for claim in app.ledger.claims:
+            patch = {"metadata": {"annotations": {"edgekube.io/copies": str(copies)}}}
+            await client.patch(PERSISTENT_VOLUME_CLAIMS, claim.key, patch)
+
+
+@VOLUME_STEPS.add(weight=2)
+async def remove_primary(world, step):
+    await actions.remove_node(world, replace(step, nodes=(_writer(world),)))
 
 
 @VOLUME_STEPS.add(weight=2)
