@@ -12,7 +12,7 @@ EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/
 TEST_LOCKS := requirements/build.txt requirements/runtime.txt requirements/test.txt
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv \
-                 slirp4netns haproxy nftables curl ca-certificates e2fsprogs docker-registry xdelta3 rsync restic rclone \
+                 slirp4netns haproxy nftables curl ca-certificates e2fsprogs docker-registry xdelta3 btrfs-progs rsync restic rclone \
                  apprise
 TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps mount lz4 zstd etcd-server \
                  git gpg gpg-agent gpgv strace openssh-client

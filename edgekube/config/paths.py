@@ -13,6 +13,7 @@ log = logging.getLogger(__name__)
 
 DEFAULT = Path("/var/lib/edgekube")
 RUN = Path("/run/edgekube")
+DISK_IMAGE_MOUNTS = Path("/run/edgekube-node/disk-images")
 NODE_RUN = Path("/run/edgekube-node")
 """The directory for agent files that are kept only until the next boot."""
 LABS = Path("/var/lib/edgekube-lab")

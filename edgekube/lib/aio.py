@@ -91,6 +91,17 @@ async def open_in_thread(
         raise
 
 
+async def finish_in_thread(work: Callable[[], T]) -> T:
+    """Call `work` in a thread. A cancellation waits for it, because the next step may use the same files."""
+    future = asyncio.get_running_loop().run_in_executor(None, work)
+    try:
+        return await asyncio.shield(future)
+    finally:
+        while not future.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([future])
+
+
 class DaemonThreads:
     """Runs blocking calls that may hang forever, such as I/O on a failed disk, in daemon threads.
 

@@ -11,12 +11,14 @@ from edgekube.agent.kubelet.status.budget import BudgetMeter
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key
-from edgekube.config.paths import AgentPaths
+from edgekube.config.paths import DISK_IMAGE_MOUNTS, AgentPaths
 from edgekube.host.runtime.base import ClusterServers
+from edgekube.lib.aio import finish_in_thread
 
 if TYPE_CHECKING:
     from edgekube.agent.kubelet.local_volumes.backups.service import BackupService
     from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeHandle
+    from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
     from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
     from edgekube.agent.kubelet.local_volumes.standby.receiver import Receiver
     from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
@@ -28,8 +30,9 @@ def volume_features(
     """Return the tasks and the data sources for the workers of this node's volumes."""
     from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
 
-    copies = _StandbyCopies(cache, paths, freezer=freezer)
-    backups = _Backups(servers, budget, freezer=freezer)
+    snapshots = _Snapshots(freezer)
+    copies = _StandbyCopies(cache, paths, snapshots=snapshots)
+    backups = _Backups(servers, budget, snapshots=snapshots)
     return VolumeFeatures(
         tasks=(
             VolumeTask(name="send-copies", role="Primary", run=copies.send, is_needed=_has_standby),
@@ -37,6 +40,7 @@ def volume_features(
             VolumeTask(name="back-up", role="Primary", run=backups.take, is_needed=_has_backup_request),
         ),
         sources={"Standby": copies.promote, "Backup": backups.restore},
+        images=lambda: snapshots.snapshotter.images,
     )
 
 
@@ -48,11 +52,23 @@ def _has_backup_request(volume: LocalVolume) -> bool:
     return bool(volume.spec.backup_request)
 
 
+class _Snapshots:
+    def __init__(self, freezer: Freezer) -> None:
+        self._freezer = freezer
+
+    @cached_property
+    def snapshotter(self) -> "Snapshotter":
+        from edgekube.agent.kubelet.local_volumes.disk_images.btrfs import BtrfsImages
+        from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
+
+        return Snapshotter(BtrfsImages(DISK_IMAGE_MOUNTS), self._freezer)
+
+
 class _Backups:
-    def __init__(self, servers: ClusterServers, budget: BudgetMeter, *, freezer: Freezer) -> None:
+    def __init__(self, servers: ClusterServers, budget: BudgetMeter, *, snapshots: _Snapshots) -> None:
         self._servers = servers
         self._budget = budget
-        self._freezer = freezer
+        self._snapshots = snapshots
 
     async def take(self, handle: "VolumeHandle") -> None:
         await self._service.follow_requests(handle)
@@ -67,16 +83,16 @@ class _Backups:
 
         return BackupService(
             partial(open_repository, self._servers),
-            freezer=self._freezer,
+            snapshotter=self._snapshots.snapshotter,
             budget_obstacle=lambda: self._budget.status.pulls_wait,
         )
 
 
 class _StandbyCopies:
-    def __init__(self, cache: ClusterCache, paths: AgentPaths, *, freezer: Freezer) -> None:
+    def __init__(self, cache: ClusterCache, paths: AgentPaths, *, snapshots: _Snapshots) -> None:
         self._cache = cache
         self._paths = paths
-        self._freezer = freezer
+        self._snapshots = snapshots
 
     async def send(self, handle: "VolumeHandle") -> None:
         await self._scheduler.run(handle)
@@ -84,22 +100,22 @@ class _StandbyCopies:
     async def receive(self, handle: "VolumeHandle") -> None:
         await self._receiver.run(handle)
 
-    async def promote(self, handle: "VolumeHandle", scratch: Path) -> Path:
-        from edgekube.agent.kubelet.local_volumes.standby.receiver import promote
+    async def promote(self, handle: "VolumeHandle", _scratch: Path) -> Path:
+        from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 
-        return await promote(handle, scratch)
+        return await finish_in_thread(Intake(handle, self._snapshots.snapshotter.images).promote)
 
     @cached_property
     def _scheduler(self) -> "CopyScheduler":
         from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 
-        return CopyScheduler(self._peers(), self._freezer)
+        return CopyScheduler(self._peers(), self._snapshots.snapshotter)
 
     @cached_property
     def _receiver(self) -> "Receiver":
         from edgekube.agent.kubelet.local_volumes.standby.receiver import Receiver
 
-        return Receiver(self._peers())
+        return Receiver(self._peers(), self._snapshots.snapshotter.images)
 
     def _peers(self) -> "Peers":
         from edgekube.agent.kubelet.local_volumes.standby.peers import Peers

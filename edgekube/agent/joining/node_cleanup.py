@@ -21,7 +21,7 @@ from edgekube.config import membership
 from edgekube.config.kubelet import MOUNT_RECORDS, PODS
 from edgekube.config.membership import ClusterFacts, NotJoined
 from edgekube.config.node_options import KUBELET_DEFAULTS
-from edgekube.config.paths import NODE_RUN, AgentPaths
+from edgekube.config.paths import DISK_IMAGE_MOUNTS, NODE_RUN, AgentPaths
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.firewall.linux import LinuxFirewall
 from edgekube.host.network.nftables.policy_rules import NftablesPolicyRules
@@ -29,7 +29,7 @@ from edgekube.host.network.nftables.service_layout import ClusterCidrs
 from edgekube.host.network.nftables.service_rules import NftablesServiceRules
 from edgekube.host.network.pods.linux import LinuxPodNetwork
 from edgekube.host.runtime.cgroups import slice_of
-from edgekube.lib.filesystem.mounts import unmount_below
+from edgekube.lib.filesystem.mounts import unmount_below, unmount_file_system
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
 """The time to wait for the processes of pods to exit after they are killed."""
@@ -50,6 +50,8 @@ def clear_node(paths: AgentPaths, cgroup: str, *, root_dir: Path = KUBELET_DEFAU
     # Another Kubernetes installation may have its own pods in `root_dir`.
     for folder in (paths.root / PODS).glob("*"):
         remove_pod_directory(root_dir, PodFolder(folder).uid)
+    for folder in DISK_IMAGE_MOUNTS.glob("*"):
+        unmount_file_system(folder)
     for folder in (paths.root, NODE_RUN):
         unmount_below(folder)
     with contextlib.suppress(NotJoined):

@@ -204,6 +204,10 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The directories with data that the node has set aside, oldest first."""
     has_snapshots: bool = False
     """Whether the data is in an image that supports snapshots, and not in a plain directory."""
+    disk_image_error: str = ""
+    """The reason why the node cannot create or maintain the disk image of a protected volume."""
+    is_damaged: bool = False
+    """Whether the node's disk image has a block that is unreadable or has a wrong checksum."""
     has_copy: bool = False
     """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
     handover: str = ""

@@ -61,8 +61,8 @@ def add_add(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        The pods keep running. If they write during the backup, they are frozen for at most 30 seconds while
-        the changed files are read again. A node that is offline or over its data budget takes its backups
+        The pods keep running. They are frozen only for the moment in which the node takes a snapshot of
+        their volumes. A node that is offline or over its data budget takes its backups
         later, even if this command has ended.
         """,
         examples="""

@@ -283,3 +283,11 @@ def remove_tree(folder: Path) -> None:
             pass
     if process.returncode:
         raise OSError(errno.ENOTEMPTY, first.decode(errors="replace").strip() or "rm failed", str(folder))
+
+
+def remove_path(path: Path) -> None:
+    """Remove a tree, a file or a symbolic link if it exists. Raise OSError if that fails."""
+    if path.is_dir() and not path.is_symlink():
+        remove_tree(path)
+    else:
+        path.unlink(missing_ok=True)

@@ -122,10 +122,54 @@ def unmount_below(folder: Path) -> None:
     inside = os.fsencode(folder.resolve()) + b"/"
     for name in reversed(_mount_points()):
         if name.startswith(inside):
-            # A shared mount may have disappeared already, together with its peer.
-            result = libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
-            if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
-                check_result(result, Path(os.fsdecode(name)))
+            _detach(name)
+
+
+def unmount_file_system(folder: Path) -> None:
+    """Unmount the file system at `folder` and all its bind mounts, and remove their empty mount points.
+
+    Removing a mount point also detaches the copies of the mount in other namespaces (mount_namespaces(7)).
+    """
+    table = _mountinfo()
+    name = os.fsencode(folder.resolve())
+    devices = {fields[2] for fields in table if _unescaped(fields[4]) == name}
+    _remove_mounts([fields for fields in table if fields[2] in devices])
+
+
+def unmount_images(path: Path) -> None:
+    """Like `unmount_file_system`, but for each loop device whose file is or was at or below `path`."""
+    path = path.resolve()
+    found = []
+    for fields in _mountinfo():
+        if fields[-2].startswith(b"/dev/loop"):
+            with contextlib.suppress(FileNotFoundError):
+                file = Path(
+                    "/sys/block", Path(os.fsdecode(fields[-2])).name, "loop/backing_file"
+                ).read_bytes()
+                if Path(os.fsdecode(file[:-1].removesuffix(b" (deleted)"))).is_relative_to(path):
+                    found.append(fields)
+    _remove_mounts(found)
+
+
+def _remove_mounts(table: Sequence[list[bytes]]) -> None:
+    for fields in reversed(table):
+        name = _unescaped(fields[4])
+        _detach(name)
+        with contextlib.suppress(OSError):
+            Path(os.fsdecode(name)).rmdir()
+
+
+def _detach(name: bytes) -> None:
+    # A shared mount may have disappeared already, together with its peer.
+    result = libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
+    if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
+        check_result(result, Path(os.fsdecode(name)))
+
+
+def source_of(folder: Path) -> str:
+    """Return the device that is mounted at `folder`, or "" if that is not a mount point."""
+    sources = {_unescaped(fields[4]): fields[-2] for fields in _mountinfo()}
+    return os.fsdecode(sources.get(os.fsencode(folder.resolve()), b""))
 
 
 def is_mounted(path: Path) -> bool:

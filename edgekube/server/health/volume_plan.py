@@ -88,6 +88,7 @@ def plan_summary(
         ),
     )
     messages = dict(_data_problems(volume, summary, report=report))
+    messages.update(_disk_image_problems(volume, online))
     if summary.status == "Ready":
         messages.update(
             _copy_problems(volume, summary, report=report, online=online, now=now, is_starting=is_starting)
@@ -229,6 +230,19 @@ def _due_since(backup: VolumeBackupStatus, schedule: str) -> float | None:
     if backup.due_since:
         return parse_time(backup.due_since)
     return cron.parse(schedule).next(parse_time(backup.time)) if schedule and backup.time else None
+
+
+def _disk_image_problems(volume: LocalVolume, online: Mapping[str, bool]) -> Iterator[tuple[str, str]]:
+    # The primary comes last, so that its message replaces that of a standby.
+    for placement in sorted(volume.spec.placements, key=lambda each: each.role == "Primary"):
+        report = report_of(volume, placement.node)
+        if report is None or report.node not in online:
+            continue
+        if report.is_damaged:
+            what = "the data that the pods use" if placement.role == "Primary" else "its standby copy"
+            yield "DataDamaged", f"{report.node} cannot read a part of {what}."
+        if report.disk_image_error and volume.spec.is_protected:
+            yield "DiskImageFailed", f"{report.node} reports: {report.disk_image_error}"
 
 
 def _backup_problems(

@@ -17,7 +17,6 @@ EXPECTED_FAILURES = {
     "claim-newer-than-snapshot",
     "failover-newer-than-snapshot",
     # Snapshots of volumes
-    "failover-of-two-volumes",
     "backup-of-two-volumes",
     # Offline starts
     "boot-without-server",

@@ -121,7 +121,8 @@ def frames(sent):
 
 STANDBY_MESSAGES = (
     protocol.Hello("pvc-1", 1),
-    protocol.Directory("a", "b"),
+    protocol.Stored("a", is_outdated=True),
+    protocol.Snapshot(id=f"copy-{'0' * 16}-{'0' * 16}", siblings=("pvc-2",)),
     protocol.Begin(),
     protocol.Pass(bytes(16), 5, bytes(16)),
     protocol.Data(b"data"),

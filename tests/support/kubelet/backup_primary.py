@@ -3,9 +3,7 @@
 import asyncio
 import contextlib
 
-from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.backups.service import BackupService
-from edgekube.host.runtime.cgroups import ROOT
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.supervisor import Component, supervise
 from tests.support.kubelet.standby import Handle
@@ -33,9 +31,7 @@ class Primary(Handle):
 
     @contextlib.asynccontextmanager
     async def running(self):
-        service = BackupService(
-            self.open_repository, freezer=Freezer(ROOT), budget_obstacle=lambda: self.obstacle
-        )
+        service = BackupService(self.open_repository, snapshotter=None, budget_obstacle=lambda: self.obstacle)
         task = asyncio.create_task(supervise(Component("back-up", lambda: service.follow_requests(self))))
         try:
             yield self

@@ -1,4 +1,4 @@
-"""A primary and a standby on the loopback interface, with real TLS and rsync but without agents.
+"""A primary and a standby on the loopback interface, with real TLS but without agents.
 
 As a program, this module runs the standby in its own process, whose power a test can cut.
 """
@@ -16,12 +16,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.containers.freeze import Freezer
+from edgekube.agent.kubelet.local_volumes.disk_images.btrfs import BtrfsImages
+from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
 from edgekube.agent.kubelet.local_volumes.standby.receiver import Receiver
 from edgekube.agent.kubelet.local_volumes.standby.sender import Sender
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement, VolumeTransition
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.runtime.cgroups import ROOT, Cgroups
 from edgekube.lib import pki
@@ -45,11 +47,22 @@ class Handle:
         self.directory = folder / name
         self.private_dir = folder / f"{name}.edgekube"
         self.private_dir.mkdir(parents=True, exist_ok=True)
+        self.image = self.private_dir / "image"
+        self.has_snapshots = False
+        self.is_converting = False
         self.pods = {}
         self.standbys = ()
         self.is_complete = None
         self.message = ""
         self._events = []
+
+    def protect(self, images):
+        images.create(self.image)
+        images.attach(self.image, self.directory)
+        self.has_snapshots = True
+
+    def siblings(self):
+        return []
 
     def update(self, **fields):
         self.volume = replace(self.volume, spec=replace(self.volume.spec, **fields))
@@ -79,9 +92,14 @@ class Handle:
 
 
 class Pair:
-    """The nodes `primary` and `standby` of one volume, and a third node named `other`."""
+    """The nodes `primary` and `standby` of one volume, and a third node named `other`.
 
-    def __init__(self, folder, standby_folder, *, port=0):
+    Without `images`, the volume is a plain directory at the end of a move.
+    """
+
+    def __init__(self, folder, standby_folder, *, port=0, images=None):
+        self.images = images
+        self.snapshotter = Snapshotter(images, Freezer(ROOT))
         self.folder = folder
         self.port = port or free_port()
         self.nodes = {name: self._node(name) for name in ("primary", "standby", "other")}
@@ -89,8 +107,13 @@ class Pair:
         self.standby = Handle(standby_folder)
         self.data = self.primary.directory
         self.data.mkdir(exist_ok=True)
+        if images is None:
+            move = VolumeTransition(action="Move", from_node="primary", to_node="standby")
+            self.primary.update(handover="move", transition=move)
+        elif not self.primary.image.exists():
+            self.primary.protect(images)
         self.store = CopyStore(self.standby.private_dir)
-        self.receiver = Receiver(self.peers("standby"))
+        self.receiver = Receiver(self.peers("standby"), images)
         self.sender = self.new_sender()
 
     def _node(self, name):
@@ -110,12 +133,15 @@ class Pair:
         file = self.folder / f"{name}.pem"
         return Peers(certificate=file, key=file, find_node=self.nodes.get, port=self.port)
 
-    def new_sender(self, name="primary"):
-        return Sender(self.primary, "standby", peers=self.peers(name), freezer=Freezer(ROOT))
+    def new_sender(self, name="primary", *, handle=None, to="standby"):
+        return Sender(handle or self.primary, to, peers=self.peers(name), snapshotter=self.snapshotter)
 
     @property
     def newest(self):
-        return self.store.copies()[-1].path
+        """The directory with the files of the newest copy."""
+        copy = self.store.newest()
+        image = self.store.newest_image()
+        return self.images.mount(image) / "snapshots" / copy.id if image else self.store.path_of(copy)
 
     async def is_listening(self):
         try:
@@ -189,7 +215,9 @@ def overwrite(file, data):
 
 
 async def _run_standby(folder, standby_folder, port):
-    pair = Pair(Path(folder), Path(standby_folder), port=int(port))
+    pair = Pair(
+        Path(folder), Path(standby_folder), port=int(port), images=BtrfsImages(Path(folder, "mounts"))
+    )
     await pair.receiver.run(pair.standby)
 
 

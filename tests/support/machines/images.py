@@ -18,7 +18,7 @@ BASE = (
 )
 RUNTIME = (
     *("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv"),
-    *("docker-registry", "xdelta3", "rsync", "restic", "rclone", "apprise"),
+    *("docker-registry", "xdelta3", "btrfs-progs", "rsync", "restic", "rclone", "apprise"),
 )
 # The packages that apt can install on a test machine.
 OFFERED = (

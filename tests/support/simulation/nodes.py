@@ -51,6 +51,7 @@ class Node(Board):
         self.key = Key("", name)
         self.public_key = hashlib.sha256(name.encode()).hexdigest()
         self.storage = self.folder / "storage"
+        self.disk_images = self.folder / "disk-images"
         self.faults = Counter()
         self.restrictions = {}
         self.downloads = []

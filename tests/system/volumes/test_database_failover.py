@@ -5,21 +5,26 @@ lock there, which reveals a second writer on another node. The old node stays of
 checked. It then returns, at first without a network, and becomes the standby for the next round.
 """
 
+import contextlib
 import json
 import os
 import random
+import re
 import secrets
 import shutil
 import statistics
 import time
+from pathlib import Path
 
+import psutil
 import pytest
 
+from edgekube.lib.clock import parse_time
 from tests.support.e2e.harness import running_lab
-from tests.support.registry import REGISTRY, Registry
+from tests.support.registry import Registry
 from tests.support.waiting import eventually
-from tests.system.apps.real_programs.images import Contents, Recipe, build_image
-from tests.system.outages.offline.observations import processes
+from tests.system.apps.real_programs.images import build_image
+from tests.system.volumes.databases import RECIPE, Databases, stateful_set
 
 CUTS = int(os.environ.get("CUTS") or 30)
 INTERVAL_SECONDS = 15
@@ -27,9 +32,6 @@ MAX_ROWS_PER_SECOND = 5
 FAILOVER_SECONDS = 120
 OFFLINE_BOOT_SECONDS = 15
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
-RECIPE = Recipe(
-    contents=Contents(packages=("postgresql-17", "sqlite3")), entrypoint=("bash", "-ec"), user="postgres"
-)
 
 LOCK = """
 exec 9> /witness/$NAME.lock
@@ -71,83 +73,6 @@ STORAGE_CLASS = {
 }
 
 
-def stateful_set(name, witness):
-    container = {
-        "name": name,
-        "image": f"{REGISTRY}/databases:1",
-        "args": [LOCK + DATABASES[name] + WRITER],
-        "env": [
-            {"name": "NAME", "value": name},
-            {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
-        ],
-        "volumeMounts": [{"name": each, "mountPath": f"/{each}"} for each in ("data", "witness")],
-    }
-    pod = {"containers": [container], "volumes": [{"name": "witness", "hostPath": {"path": str(witness)}}]}
-    claim = {
-        "storageClassName": "standby",
-        "accessModes": ["ReadWriteOnce"],
-        "resources": {"requests": {"storage": "1Gi"}},
-    }
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "metadata": {"name": name},
-        "spec": {
-            "selector": {"matchLabels": {"app": name}},
-            "template": {"metadata": {"labels": {"app": name}}, "spec": pod},
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
-        },
-    }
-
-
-class Databases:
-    """A lab with two nodes, one of which runs both databases."""
-
-    def __init__(self, cluster, witness):
-        self.cluster = cluster
-        self.witness = witness
-
-    def lines(self, file):
-        path = self.witness / file
-        return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
-
-    def volumes(self):
-        return self.cluster.api.json("GET", "/apis/edgekube.io/v1/localvolumes")["items"]
-
-    def wait(self, condition, what, *, seconds=300):
-        try:
-            eventually(condition, what, seconds=seconds, interval=0.25)
-        except pytest.fail.Exception:
-            print(*self.volumes(), self.cluster.kubectl("get", "pods,events"), self.cluster.logs(), sep="\n")
-            raise
-
-    def wait_for_start(self, count, *, seconds):
-        self.wait(
-            lambda: all(len(self.lines(f"{name}.starts")) == count for name in DATABASES),
-            f"both databases have started {count} times",
-            seconds=seconds,
-        )
-
-    def wait_for_copies(self, standby):
-        def copies():
-            return [
-                copy
-                for volume in self.volumes()
-                for report in volume["status"].get("nodes", ())
-                if report.get("epoch") == volume["spec"].get("epoch", 1)
-                for copy in report.get("standbys", ())
-                if copy["node"] == standby and "time" in copy
-            ]
-
-        self.wait(lambda: len(copies()) == len(DATABASES), f"{standby} has a copy of both volumes")
-
-    def take_committed_rows(self, name):
-        """Return the commit time of each row that the last writer has logged, and clear its log."""
-        rows = {int(number): float(moment) for number, moment in self.lines(f"{name}.rows")}
-        (self.witness / f"{name}.rows").unlink()
-        return rows
-
-
 @pytest.fixture
 def databases(tmp_path):
     witness = tmp_path / "witness"
@@ -160,7 +85,13 @@ def databases(tmp_path):
         Registry(cluster.lab).running(tmp_path) as registry,
     ):
         registry.push("databases", config=config, layer=layer)
-        items = [STORAGE_CLASS, *(stateful_set(name, witness) for name in DATABASES)]
+        items = [
+            STORAGE_CLASS,
+            *(
+                stateful_set(name, witness, script=LOCK + script + WRITER, storage_class="standby")
+                for name, script in DATABASES.items()
+            ),
+        ]
         cluster.kubectl("cordon", "node2")
         cluster.kubectl(
             "apply", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
@@ -173,13 +104,29 @@ def databases(tmp_path):
 
 
 def cut_power(lab, node, *, generator, waits_for_copy):
-    """Cut a node's power at a random moment, and return whether rsync was running just before."""
+    """Cut a node's power, and return whether it was certainly taking or sending a snapshot."""
+    init = psutil.Process(lab.machine(node).handle.pid)
+    (agent, *_) = (each for each in init.children(recursive=True) if "agent" in each.cmdline())
+
+    def stop_btrfs():
+        # The program runs for only milliseconds. Once it is stopped, the copy cannot end before the power.
+        with contextlib.suppress(psutil.NoSuchProcess, OSError):
+            children = "".join(
+                each.read_text() for each in Path(f"/proc/{agent.pid}/task").glob("*/children")
+            )
+            for process in map(psutil.Process, map(int, children.split())):
+                if process.name() == "btrfs" and step in process.cmdline():
+                    process.suspend()
+                    return process.status() != psutil.STATUS_ZOMBIE
+        return False
+
     if waits_for_copy:
-        eventually(lambda: processes(lab, node, "rsync"), "a copy has started", interval=0.02)
-    time.sleep(generator.uniform(0, 1 if waits_for_copy else INTERVAL_SECONDS))
-    is_copying = bool(processes(lab, node, "rsync"))
+        step = generator.choice(("snapshot", "send", "send"))
+        eventually(stop_btrfs, "a copy has started", seconds=20 * INTERVAL_SECONDS, interval=0.002)
+    else:
+        time.sleep(generator.uniform(0, INTERVAL_SECONDS))
     lab.cut_power(node)
-    return is_copying
+    return waits_for_copy
 
 
 def check_database(databases, name, *, node, committed):
@@ -189,6 +136,12 @@ def check_database(databases, name, *, node, committed):
     assert count == last, f"{name} has a gap in its rows"
     assert max(committed) - int(last) <= INTERVAL_SECONDS * MAX_ROWS_PER_SECOND
     lost = [moment for number, moment in committed.items() if number > int(last)]
+    events = databases.cluster.kubectl("get", "events", f"--field-selector=involvedObject.name=data-{name}-0")
+    reports = re.findall(r"Up to (\d+) minutes? of data may be lost. The copy is from (\S+Z)", events)
+    minutes, copied_at = max(reports, key=lambda each: each[1])
+    if lost:
+        assert parse_time(copied_at) <= min(lost)
+        assert max(lost) - min(lost) <= int(minutes) * 60
     return max(lost) - min(lost) if lost else 0.0
 
 
@@ -205,7 +158,7 @@ def test_databases_fail_over_intact_and_never_have_two_writers(databases):
     for number in range(CUTS):
         primary, standby = ("node2", "node1") if number % 2 else ("node1", "node2")
         databases.wait_for_copies(standby)
-        interrupted_copies += cut_power(lab, primary, generator=generator, waits_for_copy=number % 3 == 1)
+        interrupted_copies += cut_power(lab, primary, generator=generator, waits_for_copy=number % 3 != 0)
         committed = {name: databases.take_committed_rows(name) for name in DATABASES}
 
         decided_at = time.monotonic()
@@ -232,5 +185,6 @@ def test_databases_fail_over_intact_and_never_have_two_writers(databases):
     databases.wait_for_copies(primary)
     assert databases.lines("second-writers") == []
     print(f"{interrupted_copies} of {CUTS} power cuts interrupted a copy.")
+    assert interrupted_copies >= CUTS / 2
     for title, values in (("Failover", durations), ("Lost rows", losses)):
         print(f"{title}: median {statistics.median(values):.1f} s, maximum {max(values):.1f} s")

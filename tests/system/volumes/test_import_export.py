@@ -10,9 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.config.paths import DISK_IMAGE_MOUNTS
 from tests.support.e2e.harness import BIN, IMAGE, running_lab
 from tests.support.pods import pod_manifest
 from tests.support.waiting import eventually
+from tests.system.volumes.node_files import copied_files, inside, read_set_aside
 
 pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
 
@@ -62,11 +64,12 @@ class Owner:
         command = ("exec", "app", "--", "sh", "-c", ": >> /data/todo && cat /data/todo")
         wait(lambda: self.cluster.kubectl(*command, check=False) == f"{text}\n", f"the app reads {text}")
 
-    def private_dir(self, role):
+    def placement(self, role):
         (volume,) = self.cluster.api.json("GET", "/apis/edgekube.io/v1/localvolumes")["items"]
-        return next(
-            Path(f"{each['path']}.edgekube") for each in volume["spec"]["placements"] if each["role"] == role
-        )
+        return next(each for each in volume["spec"]["placements"] if each["role"] == role)
+
+    def private_dir(self, role):
+        return Path(f"{self.placement(role)['path']}.edgekube")
 
 
 def wait(condition, what):
@@ -109,9 +112,11 @@ def test_new_claim_is_filled_for_an_app_without_root_and_exported_again(owner):
 def test_import_replaces_the_standby_copy_and_keeps_the_previous_data(owner):
     owner.run("echo eggs > copy/todo; tar -czC copy . | edgekube volume import notes - --yes")
     owner.expect("eggs")
-    assert [each.read_text() for each in owner.private_dir("Primary").glob("set-aside/*/todo")] == ["milk\n"]
+    lab = owner.cluster.lab
+    image = max(owner.private_dir("Primary").glob("set-aside/*"))
+    assert read_set_aside(lab, "node1", image, name="todo") == "milk\n"
     wait(
-        lambda: any(each.read_text() == "eggs\n" for each in owner.private_dir("Standby").glob("**/todo")),
+        lambda: copied_files(lab, owner.placement("Standby")).get("todo") == b"eggs\n",
         "the standby has the new data",
     )
     assert "set aside" in owner.run("edgekube volume list default/notes")
@@ -122,7 +127,8 @@ def test_truncated_archive_and_power_cut_keep_the_present_data(owner):
     owner.expect("eggs")
     with owner.start("exec edgekube volume import notes - -y", stdin=subprocess.PIPE) as process:
         process.stdin.write((owner.folder / "old.tar").read_bytes()[: 1 << 20])
-        wait((owner.private_dir("Primary") / "incoming/photo").exists, "the upload has begun")
+        mounts = inside(owner.cluster.lab, "node1", DISK_IMAGE_MOUNTS)
+        wait(lambda: any(mounts.glob("*/incoming/photo")), "the upload has begun")
         owner.cluster.lab.power("node1", "off")
         owner.cluster.lab.power("node1", "on")
         owner.expect("eggs")

@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.e2e.harness import IMAGE, running_lab
 from tests.support.waiting import eventually
+from tests.system.volumes.node_files import read_set_aside
 
 pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
 
@@ -137,7 +138,9 @@ class Writer:
             assert lines[-1] == f"{self.old} stopped"
 
     def assert_failover(self):
-        for lines in self.surviving_lines():
+        first, second = self.surviving_lines()
+        assert abs(len(first) - len(second)) <= 1, "the volumes are from different moments"
+        for lines in (first, second):
             assert lines
             assert lines == self.written()[: len(lines)]
         events = self.cluster.kubectl(
@@ -205,7 +208,7 @@ def test_node_can_be_turned_off_without_loss_as_soon_as_it_is_drained(cluster, t
     cluster.lab.wait_ready([writer.old])
     cluster.kubectl("uncordon", writer.old)
     writer.wait(lambda: writer.count_reports("state", "Ready") == 2 * len(CLAIMS), "the old node has copies")
-    # The final copy of this move is written into the directory that the old node has handed over.
+    # The final copy of this move is written into the image that the old node has handed over.
     cluster.edgekube("volume", "move", "first-drained-0", "--to", writer.old).check_returncode()
     writer.wait(
         lambda: writer.written().count(f"{writer.old} 1") == 2, "the pod writes on the old node again"
@@ -230,9 +233,8 @@ def test_fenced_pod_fails_over_and_the_returning_node_sets_its_data_aside(cluste
         return reports if len(reports) == len(CLAIMS) else None
 
     for report in writer.wait(set_aside, "the old node is the standby"):
-        assert Path(report["setAsidePaths"][-1], "lines").read_text().splitlines() == writer.old_lines(
-            writer.written()
-        )
+        text = read_set_aside(cluster.lab, writer.old, report["setAsidePaths"][-1], name="lines")
+        assert text.splitlines() == writer.old_lines(writer.written())
     writer.assert_failover()
     writer.delete()
 
@@ -243,7 +245,8 @@ def test_standby_takes_over_lost_data_only_after_the_running_pod_has_stopped(clu
     # As after a lazy unmount, the container keeps writing to a directory that the node cannot find.
     for volume in writer.volumes():
         (path,) = (Path(each["path"]) for each in volume["spec"]["placements"] if each["node"] == writer.old)
-        path.rename(path.with_name(f"hidden-{path.name}"))
+        Path(f"{path}.edgekube/image").rename(path.with_name(f"hidden-{path.name}"))
+        cluster.lab.run(writer.old, ["umount", "--lazy", str(path)]).check_returncode()
     writer.wait(lambda: writer.count_reports("state", "Missing") == len(CLAIMS), "the loss is reported")
     refused = cluster.edgekube("volume", "start-empty", "first-lost-0", "--yes")
     assert f"Node {writer.new} has a standby copy" in refused.stderr

@@ -8,8 +8,10 @@ import psutil
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
+from tests.support.disks import fill_disk
 from tests.support.e2e.harness import IMAGE, running_lab
 from tests.support.waiting import eventually
+from tests.system.volumes.node_files import copied_files, inside
 
 pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
 
@@ -64,37 +66,44 @@ def test_busy_volume_is_copied_and_a_lost_copy_of_an_idle_volume_is_replaced(tmp
         def wait(condition, what):
             eventually(condition, what, seconds=150, interval=0.5)
 
-        def sizes(folder):
-            return [(folder / name).stat().st_size for name in ("first", "second")]
+        def copied():
+            return copied_files(cluster.lab, standby)
 
+        def has_several_copies():
+            files = copied()
+            if files.keys() == {"first", "second"}:
+                sizes.add((len(files["first"]), len(files["second"])))
+            return len(sizes) >= 5
+
+        sizes = set()
         create_app(cluster)
         wait(lambda: "Standby" in placements(), "the volume has a standby")
         primary, standby = (placements()[role] for role in ("Primary", "Standby"))
         store = CopyStore(Path(f"{standby['path']}.edgekube"))
-        wait(lambda: any(copy.number >= 7 for copy in store.copies()), "several copies are complete")
-        first, second = sizes(store.copies()[-1].path)
-        assert 0 < second <= first <= second + 1
+        wait(has_several_copies, "several copies are complete")
+        assert all(second <= first <= second + 1 for first, second in sizes)
         assert ":8474 " in cluster.lab.run(standby["node"], ["ss", "-ltn"]).stdout
         assert ":8474 " not in cluster.lab.run(primary["node"], ["ss", "-ltn"]).stdout
 
         cluster.kubectl("exec", "app", "--", "sh", "-c", ": > /idle")
         wait(lambda: "isCurrent" in str(volumes()[0]["status"]), "the copy is current")
         shutil.rmtree(store.partial.parent)
-        wait(store.copies, "the standby has a new copy")
-        assert sizes(store.copies()[-1].path) == sizes(Path(primary["path"]))
+        wait(copied, "the standby has a new copy")
+        data = inside(cluster.lab, primary["node"], primary["path"])
+        assert copied() == {each.name: each.read_bytes() for each in data.iterdir()}
         pod = cluster.api.json("GET", "/api/v1/namespaces/default/pods/app")
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0
         assert "Unhealthy" not in cluster.kubectl("get", "events")
 
 
-def kill_agent_during_a_copy(private_dir):
-    """Kill the agent that is receiving a copy into `private_dir`. Return False if no copy is in progress."""
-    for process in psutil.process_iter():
+def kill_agent_during_a_copy(lab, node):
+    """Kill the agent that is receiving a copy on a node. Return False if no copy is in progress."""
+    for process in psutil.Process(lab.machine(node).handle.pid).children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
             command = process.cmdline()
-            if command[:1] == ["rsync"] and f"--config={private_dir}/" in " ".join(command):
+            if command[:1] == ["btrfs"] and "receive" in command:
                 agent = next(each for each in process.parents() if "agent" in each.cmdline())
-                process.suspend()  # The pass can no longer finish.
+                process.suspend()  # The copy can no longer finish.
                 agent.kill()
                 return True
     return False
@@ -112,12 +121,9 @@ def test_copying_resumes_after_the_standby_restarts_during_a_copy_and_after_its_
         def wait(condition, what, interval=0.5):
             eventually(condition, what, seconds=150, interval=interval)
 
-        def on_standby(script):
-            return cluster.lab.run(standby["node"], ["sh", "-c", script]).returncode == 0
-
         def check_that_a_new_file_is_copied(name):
-            Path(primary["path"], name).touch()
-            wait(lambda: on_standby(f"ls {copies}/complete-*/{name}"), f"the file {name} is copied")
+            inside(cluster.lab, primary["node"], Path(primary["path"], name)).touch()
+            wait(lambda: name in copied_files(cluster.lab, standby), f"the file {name} is copied")
             wait(lambda: "'error'" not in str(volumes()[0]["status"]), "no error is reported")
             assert "had to be restarted" not in str(cluster.api.json("GET", "/api/v1/nodes"))
 
@@ -126,17 +132,19 @@ def test_copying_resumes_after_the_standby_restarts_during_a_copy_and_after_its_
         primary, standby = (placements()[role] for role in ("Primary", "Standby"))
         private_dir = Path(f"{standby['path']}.edgekube")
         store = CopyStore(private_dir)
-        copies = store.partial.parent
-        wait(store.copies, "the standby has a copy")
+        wait(store.newest, "the standby has a copy")
 
-        wait(lambda: kill_agent_during_a_copy(private_dir), "a copy is interrupted", interval=0.05)
+        wait(
+            lambda: kill_agent_during_a_copy(cluster.lab, standby["node"]),
+            "a copy is interrupted",
+            interval=0.005,
+        )
         check_that_a_new_file_is_copied("after-restart")
 
-        assert on_standby(f"mount -t tmpfs -o size=8m small {copies}")
-        check_that_a_new_file_is_copied("on-small-disk")
-        assert not on_standby(f"head -c 9M /dev/zero > {copies}/filler")
+        filler = cluster.lab.disk(standby["node"]).folder / "filler"
+        fill_disk(filler)
         wait(lambda: "disk is too full" in str(volumes()[0]["status"]), "the full disk is reported")
-        assert on_standby(f"rm {copies}/filler")
+        filler.unlink()
         check_that_a_new_file_is_copied("after-full-disk")
 
         pod = cluster.api.json("GET", "/api/v1/namespaces/default/pods/app")

@@ -12,6 +12,8 @@ import pytest
 from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
 from edgekube.lab.power import cut_power
 from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.filesystem.mounts import unmount_images
+from tests.support.kubelet.disk_images import real_images
 from tests.support.kubelet.standby import Pair, describe, overwrite
 from tests.support.waiting import until
 
@@ -34,21 +36,31 @@ async def standby_until_power_cut(pair, disk):
         await until(pair.is_listening, seconds=120, interval=0.1)
         yield
     finally:
-        cut_power(disk, lambda: {each.pid for each in (agent, *agent.children(recursive=True))})
+        cut_power(
+            disk,
+            lambda: {each.pid for each in (agent, *agent.children(recursive=True))},
+            disconnect=lambda: unmount_images(disk.folder),
+        )
         await process.wait()
 
 
+@pytest.fixture
+def images(tmp_path):
+    with real_images(tmp_path / "mounts") as images:
+        yield images
+
+
 @pytest.mark.timeout(900)
-async def test_newest_copy_is_always_intact_and_the_next_copy_repairs_the_other(tmp_path, simulated_disk):
+async def test_newest_copy_is_always_intact_and_copying_resumes(tmp_path, simulated_disk, images):
     choices = random.Random(1)
-    pair = Pair(tmp_path, simulated_disk.folder)
+    pair = Pair(tmp_path, simulated_disk.folder, images=images)
     files = [pair.data / str(number) for number in range(20)]
     for file in files:
         file.write_bytes(choices.randbytes(1 << 20))
     interrupted = 0
     for number in range(CUTS):
         async with standby_until_power_cut(pair, simulated_disk):
-            (pair.data / "round").write_text(str(number))
+            (pair.data / "round").write_bytes(choices.randbytes(10 << 20))
             started_at = time.monotonic()
             await pair.sender.copy()
             copy_seconds = time.monotonic() - started_at

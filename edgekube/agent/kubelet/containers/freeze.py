@@ -51,10 +51,13 @@ class Freezer:
             FreezeError: The pods cannot be frozen, or the time limit was reached.
         """
         files = {Path(path).name.removeprefix("pod"): self._control_file(path) for path in cgroups if path}
+        if not files:
+            yield
+            return
         await self._thawed.until(lambda: self._frozen_uids.isdisjoint(files))
         self._frozen_uids.update(files)
         self._freeze_counts.update({uid: self._freeze_counts.get(uid, 0) + 1 for uid in files})
-        limit = time_limit(limit_seconds if files else None)
+        limit = time_limit(limit_seconds)
         try:
             async with self._guarded(files.values(), limit_seconds + GUARD_MARGIN_SECONDS), limit:
                 for file in files.values():
@@ -64,10 +67,7 @@ class Freezer:
         except TimeoutError as error:
             if not limit.expired():
                 raise
-            raise FreezeError(
-                f"the changed files could not be read within the {limit_seconds:g} seconds for which a pod "
-                "may be frozen. Use a faster disk or network, or keep the files that change smaller"
-            ) from error
+            raise FreezeError(f"a pod may be frozen for only {limit_seconds:g} seconds") from error
         finally:
             self._frozen_uids.difference_update(files)
             self._thawed.notify()

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from edgekube.agent.kubelet.common.socket_relay import BLOCK_BYTES
-from edgekube.agent.kubelet.local_volumes.backups import sandbox
+from edgekube.agent.kubelet.local_volumes import sandbox
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.agent.kubelet.volumes.ownership import apply_fs_group
@@ -121,7 +121,7 @@ async def _run_tar(
     )
     with closing(await open_in_thread(partial(sandbox.open_sandbox, directory, is_writable=extracts))) as box:
         tar = await asyncio.create_subprocess_exec(
-            *(*sandbox.DROP_PRIVILEGES, "nice", *TAR, *ATTRIBUTES, *action),
+            *(*sandbox.drop_privileges(), "nice", *TAR, *ATTRIBUTES, *action),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -1,12 +1,13 @@
 """Defines the interfaces between a volume's worker and the features that copy or restore its data."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
 from edgekube.api.edge.local_volumes import BackupAttempt, LocalVolume, StandbyCopy
 
 
@@ -26,11 +27,26 @@ class VolumeHandle(Protocol):
         """A directory on the same file system that no pod can reach. It is deleted with the volume."""
 
     @property
+    def image(self) -> Path:
+        """The disk image that is mounted at `directory`, if `has_snapshots` is true."""
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether the primary's data is in a disk image. The tasks are restarted when this changes."""
+
+    @property
+    def is_converting(self) -> bool:
+        """Whether the volume is about to get a disk image, and nothing has prevented that so far."""
+
+    @property
     def standbys(self) -> tuple[StandbyCopy, ...]:
         """The copies that were last passed to `report_standbys`."""
 
     def changes(self) -> AbstractContextManager[asyncio.Event]:
         """Provide an event that is set when the object or its pods change. The caller clears it."""
+
+    def siblings(self) -> Sequence["VolumeHandle"]:
+        """Return the other volumes of this volume's pods, and theirs, of which this node is the primary."""
 
     def running_pods(self) -> Mapping[str, str]:
         """Return the cgroup of each pod that uses the volume and may have a running container, by pod UID.
@@ -63,10 +79,10 @@ class VolumeHandle(Protocol):
 
 
 PrepareData = Callable[[VolumeHandle, Path], Awaitable[Path]]
-"""Prepares the data that `spec.source` names, and returns its directory, which is below `private_dir`.
+"""Prepares the data that `spec.source` names, and returns its directory or its disk image.
 
-The second argument is an empty scratch directory, which the function may use. The worker syncs the result,
-and renames it to `directory`. After an EdgekubeError or OSError, the worker reports the message and retries.
+The result is in the empty scratch directory of the second argument, or below `private_dir`. The worker syncs
+it, and moves it into place. After an EdgekubeError or OSError, the worker reports the message and retries.
 """
 
 
@@ -92,3 +108,5 @@ class VolumeFeatures:
     tasks: tuple[VolumeTask, ...] = ()
     sources: Mapping[str, PrepareData] = field(default_factory=dict)
     """The functions for the source types Standby and Backup."""
+    images: Callable[[], DiskImages] | None = None
+    """Returns the implementation of disk images. Without it, all volumes are plain directories."""

@@ -4,8 +4,9 @@ The private directory `DIR.edgekube` is next to the volume's directory `DIR`, so
 their disk. Nothing is stored inside `DIR`, because pods can change it and PostgreSQL requires it to be empty.
 
 - `identity/volume` records the volume and the epoch that `DIR` belongs to.
-- `incoming` is scratch space for new data.
-- `set-aside/NUMBER` holds data that was replaced. It is deleted only with the node's other data.
+- `image` holds the data of a protected volume. `DIR` is then only its mount point.
+- `incoming` and `new-image` are scratch space for new data.
+- `set-aside/NUMBER` is a replaced directory or image. It is deleted only with the node's other data.
 - `copies` holds the standby copies, which `CopyStore` manages.
 """
 
@@ -13,23 +14,25 @@ import contextlib
 import fcntl
 import os
 import struct
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
-from edgekube.agent.kubelet.volumes.base import private_dir_of
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, DiskImageError, DiskImages
+from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
+from edgekube.agent.kubelet.volumes.base import image_of, private_dir_of
 from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS
-from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import (
-    opened_folder,
+    closing_descriptor,
     private_folder,
     sync_file_system,
     sync_folder,
 )
-from edgekube.lib.filesystem.mounts import missing_mount
+from edgekube.lib.filesystem.mounts import missing_mount, unmount_bind, unmount_images
 
 NEW_VOLUME_MODE = 0o777
 """As with local-path-provisioner, a container can write to a new volume as any user."""
@@ -44,6 +47,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     epoch: int
     inodes: tuple[str, str] = ("", "")
     """The inodes of the volume's directory and of the private directory. A copy changes both."""
+    has_image: bool = False
     incoming: str = ""
     """The complete data of this epoch, while it is being moved into place."""
     previous: "Identity | None" = None
@@ -59,11 +63,16 @@ class DiskState:
     identity: Identity | None = None
     is_identity_damaged: bool = False
     has_directory: bool = False
+    """Whether the volume's directory or its disk image exists."""
+    has_image: bool = False
+    has_new_image: bool = False
+    needs_mount: bool = False
+    """Whether the directory does not show the disk image, or the image has become read-only."""
     has_private_dir: bool = False
     was_copied: bool = False
     """Whether the directories have other inodes than the identity records."""
     was_recreated: bool = False
-    """Whether only the volume's directory has another inode, and is empty."""
+    """Whether only the volume's directory has another inode, or it has lost its image, and it is empty."""
     can_take_back: bool = False
     has_copy: bool = False
     """Whether a complete standby copy exists."""
@@ -87,10 +96,13 @@ class DiskState:
 class VolumeDisk:
     """The directories of one volume. Each change can be repeated after a power cut."""
 
-    def __init__(self, name: str, directory: Path) -> None:
+    def __init__(self, name: str, directory: Path, *, images: Callable[[], DiskImages] | None = None) -> None:
         self._name = name
+        self._load_images = images
         self.directory = directory
         self.private_dir = private_dir_of(directory)
+        self.image = image_of(directory)
+        self.new_image = self.private_dir / "new-image"
         self._scratch = self.private_dir / "incoming"
         self._set_aside = self.private_dir / "set-aside"
         self._store = CopyStore(self.private_dir)
@@ -101,22 +113,31 @@ class VolumeDisk:
         identity = file.load()
         if identity is not None and identity.volume != self._name:
             identity = None
-        has_directory = self.directory.is_dir()
+        has_image = self.image.is_file()
+        has_directory = has_image or self.directory.is_dir()
+        copy = self._store.newest()
         recorded = identity.inodes if identity else ("", "")
         inodes = self._inodes() if identity and has_directory else recorded
         moved_to = identity.moved_to if identity and not has_directory else ""
         incoming = identity.incoming if identity and has_directory else ""
+        had_image = identity is not None and identity.has_image
+        is_replaced = not has_image and inodes != recorded and (had_image or inodes[1] == recorded[1])
+        # Data that has become a standby copy is overwritten by the next copy.
+        is_overwritten = copy and copy.id and self._store.path_of(copy) == self.private_dir / moved_to
         paths = tuple(f"{self._set_aside}/{number}" for number in self._set_aside_numbers())
         return DiskState(
             identity=identity,
             is_identity_damaged=file.was_damaged,
             has_directory=has_directory,
+            has_image=has_image,
+            has_new_image=self.new_image.exists(),
+            needs_mount=has_image and not self._is_attached(),
             has_private_dir=self.private_dir.is_dir(),
             was_copied=inodes != recorded,
-            was_recreated=inodes != recorded and inodes[1] == recorded[1] and _is_empty(self.directory),
-            can_take_back=bool(moved_to) and (self.private_dir / moved_to).is_dir(),
-            has_copy=bool(self._store.copies()),
-            can_cancel_install=bool(incoming) and (self.private_dir / incoming).is_dir(),
+            was_recreated=is_replaced and _is_empty(self.directory),
+            can_take_back=bool(moved_to) and (self.private_dir / moved_to).exists() and not is_overwritten,
+            has_copy=copy is not None,
+            can_cancel_install=bool(incoming) and (self.private_dir / incoming).exists(),
             set_aside_paths=paths if len(paths) <= MAX_SET_ASIDE_PATHS else (str(self._set_aside),),
             unmounted=missing_mount(self.directory),
         )
@@ -140,26 +161,57 @@ class VolumeDisk:
     def adopt(self, epoch: int) -> None:
         """Record that the volume's directory holds the data of an epoch."""
         # An abandoned restore may have filled the disk.
-        _remove(self._scratch)
+        self.remove_scratch()
         self.create_private_dir()
-        self._identity_file().save(Identity(volume=self._name, epoch=epoch, inodes=self._inodes()))
+        self._identity_file().save(
+            Identity(volume=self._name, epoch=epoch, inodes=self._inodes(), has_image=self.image.exists())
+        )
 
-    def new_scratch(self) -> Path:
-        """Return an empty directory for new data."""
+    def mount(self) -> None:
+        """Mount the disk image at the volume's directory. No pod may run."""
+        self._remove_mount_point()
+        self._images.attach(self.image, self.directory)
+
+    def new_scratch(self, *, is_protected: bool = False) -> Path:
+        """Return an empty directory for new data. If possible, that of a protected volume is in an image."""
         self.create_private_dir()
-        _remove(self._scratch)
-        self._scratch.mkdir()
-        self._scratch.chmod(NEW_VOLUME_MODE)
-        return self._scratch
+        self.remove_scratch()
+        scratch = self._scratch
+        if is_protected:
+            # Without an image, the pods can still run. The conversion retries, and reports the cause.
+            with contextlib.suppress(DiskImageError):
+                scratch = self._images.create(self.new_image) / scratch.name
+        scratch.mkdir()
+        scratch.chmod(NEW_VOLUME_MODE)
+        return scratch
 
     def remove_scratch(self) -> None:
         """Delete incomplete new data."""
-        _remove(self._scratch)
+        remove_path(self._scratch)
+        self.remove_new_image()
+
+    def remove_new_image(self) -> None:
+        """Delete an incomplete disk image."""
+        if self.new_image.exists():
+            unmount_images(self.new_image)
+            self.new_image.unlink()
+
+    def finish_conversion(self) -> None:
+        """Replace the directory with `new_image`, which is synced. `adopt` then deletes the old files."""
+        remove_path(self._scratch)
+        _move(self.new_image, self.image)
+        _move(self.directory, self._scratch)
 
     def begin_install(self, data: Path, epoch: int) -> None:
-        """Record that a directory below the private directory has the complete data of a new epoch."""
+        """Record that the result of a `PrepareData` function is the complete data of a new epoch."""
+        if not data.is_relative_to(self.private_dir):
+            self._images.fill(self._images.mount(self.new_image) / DATA, data)
+            data = self.new_image
         # Syncing a whole file system can take long, for example during an image pull.
-        (sync_folder if _is_empty(data) else sync_file_system)(data)
+        if data.is_dir():
+            (sync_folder if _is_empty(data) else sync_file_system)(data)
+        else:
+            sync_folder(data.parent)
         incoming = str(data.relative_to(self.private_dir))
         file = self._identity_file()
         file.save(Identity(volume=self._name, epoch=epoch, incoming=incoming, previous=file.load()))
@@ -172,10 +224,11 @@ class VolumeDisk:
         """Set the old data aside, and move the data that `begin_install` has recorded into place."""
         data = self.private_dir / identity.incoming
         if data.exists():
-            if self.directory.exists():
-                _move(self.directory, self._next_set_aside())
-            _move(data, self.directory)
-        if self.directory.exists():
+            self._remove_mount_point()
+            if self._data().exists():
+                _move(self._data(), self._next_set_aside())
+            self._move_in(data)
+        if self._data().exists():
             self.adopt(identity.epoch)
         else:
             self._identity_file().save(Identity(volume=self._name, epoch=identity.epoch))
@@ -186,31 +239,67 @@ class VolumeDisk:
         Data that the new primary has received completely becomes this node's standby copy.
         """
         self.create_private_dir()
-        target = self._store.next_copy(epoch) if is_handed_over else self._next_set_aside()
+        self._remove_mount_point()
+        self.remove_new_image()
+        if is_handed_over:
+            target = self._store.new_location()
+            sync_file_system(self.private_dir)
+            self._store.commit(Copy(id="", epoch=epoch, location=target.name))
+        else:
+            target = self._next_set_aside()
         moved_to = str(target.relative_to(self.private_dir))
         identity = Identity(volume=self._name, epoch=epoch, inodes=self._inodes(), moved_to=moved_to)
         self._identity_file().save(identity)
-        _move(self.directory, target)
+        _move(self._data(), target)
 
     def take_back(self, identity: Identity) -> None:
         """Undo `set_aside`."""
-        _move(self.private_dir / identity.moved_to, self.directory)
+        self._move_in(self.private_dir / identity.moved_to)
 
     def discard_copies(self) -> None:
         """Delete the standby copies."""
-        self._store.discard(self._store.copies())
+        self._store.discard()
 
     def delete(self) -> None:
         """Delete all data of the volume."""
-        _remove(self.directory)
-        _remove(self.private_dir)
+        unmount_images(self.private_dir)
+        remove_path(self.directory)
+        remove_path(self.private_dir)
         sync_folder(self.directory.parent)
+
+    @property
+    def _images(self) -> DiskImages:
+        if self._load_images is None:
+            raise DiskImageError("this node does not support disk images")
+        return self._load_images()
+
+    def _data(self) -> Path:
+        return self.image if self.image.exists() else self.directory
+
+    def _is_attached(self) -> bool:
+        if not (self._load_images and self.directory.exists() and self._images.is_working(self.image)):
+            return False
+        return self.directory.samefile(self._images.mount(self.image) / DATA)
+
+    def _remove_mount_point(self) -> None:
+        """Unmount the image, even if its file was deleted. Set aside any files that it would have hidden."""
+        unmount_images(self.image)
+        if not self.image.exists():
+            return
+        unmount_bind(self.directory)
+        if self.directory.is_symlink() or not self.directory.exists() or _is_empty(self.directory):
+            remove_path(self.directory)
+        else:
+            _move(self.directory, self._next_set_aside())
+
+    def _move_in(self, data: Path) -> None:
+        _move(data, self.directory if data.is_dir() else self.image)
 
     def _identity_file(self) -> StateFile[Identity]:
         return StateFile(self.private_dir / "identity/volume", Identity, is_mirrored=True)
 
     def _inodes(self) -> tuple[str, str]:
-        return _inode(self.directory), _inode(self.private_dir)
+        return _inode(self._data()), _inode(self.private_dir)
 
     def _set_aside_numbers(self) -> list[int]:
         return sorted(int(each.name) for each in self._set_aside.glob("*") if each.name.isdecimal())
@@ -221,9 +310,9 @@ class VolumeDisk:
         return self._set_aside / str(max(self._set_aside_numbers(), default=0) + 1)
 
 
-def _inode(folder: Path) -> str:
-    """Return the number and the generation of a directory's inode. ext4 reuses a number immediately."""
-    with opened_folder(folder) as descriptor:
+def _inode(path: Path) -> str:
+    """Return the number and the generation of an inode. ext4 reuses a number immediately."""
+    with closing_descriptor(os.open(path, os.O_RDONLY)) as descriptor:
         generation = b""
         with contextlib.suppress(OSError):  # Some file systems have no generations.
             generation = fcntl.ioctl(descriptor, FS_IOC_GETVERSION, bytes(8))
@@ -239,10 +328,3 @@ def _move(source: Path, target: Path) -> None:
     source.rename(target)
     sync_folder(target.parent)
     sync_folder(source.parent)
-
-
-def _remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        remove_tree(path)
-    else:
-        path.unlink(missing_ok=True)

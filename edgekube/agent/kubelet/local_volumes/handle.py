@@ -1,7 +1,7 @@
 """Holds the state of one volume that its worker and its features share, and reports it to the server."""
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
+from edgekube.agent.kubelet.local_volumes.plan import needs_conversion
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError, on_disk
 from edgekube.api.edge.copy_evidence import copy_id
@@ -37,12 +39,15 @@ class NodeVolume:
         users: VolumeUsers,
         send: Callable[[LocalVolumeReport], None],
         confirm_copy: Callable[[int, float], None],
+        images: Callable[[], DiskImages] | None = None,
+        neighbors: Callable[[], Iterable["NodeVolume"]] = tuple,
     ) -> None:
         self.volume = volume
         self.placement = placement
-        self.disk = VolumeDisk(volume.metadata.name, Path(placement.path))
+        self.disk = VolumeDisk(volume.metadata.name, Path(placement.path), images=images)
         self.directory = self.disk.directory
         self.private_dir = self.disk.private_dir
+        self.image = self.disk.image
         self.status = VolumeNodeStatus(node=placement.node, epoch=volume.spec.epoch)
         self.needs_check = asyncio.Event()
         """Wakes the worker."""
@@ -51,6 +56,8 @@ class NodeVolume:
         self._users = users
         self._send = send
         self._confirm_copy = confirm_copy
+        self._neighbors = neighbors
+        self._last_pods: frozenset[str] = frozenset()
         self._threads = DaemonThreads(limit=1)
         self._listeners: set[asyncio.Event] = set()
 
@@ -64,6 +71,31 @@ class NodeVolume:
     def standbys(self) -> tuple[StandbyCopy, ...]:
         """The copies that were last passed to `report_standbys`."""
         return self.status.standbys
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether the primary's data is in a disk image."""
+        return self.status.has_snapshots
+
+    @property
+    def is_converting(self) -> bool:
+        """Whether the volume is about to get a disk image, and nothing has prevented that so far."""
+        is_needed = needs_conversion(self.volume.spec, has_image=self.has_snapshots)
+        return is_needed and not (self.status.disk_image_error or self.status.message)
+
+    def siblings(self) -> list["NodeVolume"]:
+        """Return the volumes that are connected to this one through pods."""
+        pods = {each: each.last_pods() for each in self._neighbors() if each.placement.role == "Primary"}
+        group = [self]
+        for member in group:
+            shared = pods.get(member, frozenset())
+            group.extend([each for each in pods if each not in group and shared & pods[each]])
+        return group[1:]
+
+    def last_pods(self) -> frozenset[str]:
+        """Return the UIDs of the volume's pods, or those of its previous pods while it has none."""
+        self._last_pods = self._users.pod_uids(self.volume) or self._last_pods
+        return self._last_pods
 
     @contextmanager
     def changes(self) -> Iterator[asyncio.Event]:
@@ -106,6 +138,9 @@ class NodeVolume:
             state = await on_disk(DaemonThreads(limit=1), self.directory, self.disk.inspect)
         except OSError:
             state = DiskState()
+        if state.needs_mount:
+            self.needs_check.set()
+            raise VolumeError(f"the disk image {self.image} must be mounted again")
         if not state.holds(self.volume.spec.epoch):
             self.needs_check.set()
             raise VolumeError(f"the volume's data is missing from {self.directory}")

@@ -140,7 +140,15 @@ class LocalVolumes:
         volume = self._volumes.get(Key("", name))
         if volume is None or (own := placement_of(volume, self._node)) is None:
             return None
-        handle = NodeVolume(volume, own, users=self._users, send=self._send, confirm_copy=self._confirm_copy)
+        handle = NodeVolume(
+            volume,
+            own,
+            users=self._users,
+            send=self._send,
+            confirm_copy=self._confirm_copy,
+            images=self._features.images,
+            neighbors=lambda: [each.handle for each in self._workers.values()],
+        )
         handle.needs_check.set()
         primary = primary_of(volume)
         return VolumeWorker(

@@ -15,6 +15,8 @@ class Step(Enum):
     """A change to the disk. The disk is inspected again after each step."""
 
     ADOPT = auto()
+    MOUNT = auto()
+    CONVERT = auto()
     INSTALL = auto()
     FINISH_INSTALL = auto()
     CANCEL_INSTALL = auto()
@@ -40,7 +42,9 @@ def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) 
         is_abandoned = disk.epoch < spec.epoch or placement.role == "Deleted"
         return Step.CANCEL_INSTALL if is_abandoned and disk.can_cancel_install else Step.FINISH_INSTALL
     if placement.role == "Primary":
-        return _plan_primary(spec, placement.path, disk=disk)
+        step = _plan_primary(spec, placement.path, disk=disk)
+        is_usable = step.is_active if isinstance(step, Outcome) else step is Step.ADOPT
+        return Step.MOUNT if is_usable and disk.needs_mount else step
     if disk.has_directory and disk.epoch > spec.epoch:
         # The server was restored from a snapshot that was taken before this node became the primary.
         message = f"{placement.path} is newer than the server's record of the volume, so the node keeps it"
@@ -89,6 +93,11 @@ def _loss_reason(disk: DiskState) -> str:
     if disk.identity is not None:
         return "holds an outdated version of the data"
     return f"exists, but its identity file is {'damaged' if disk.is_identity_damaged else 'missing'}"
+
+
+def needs_conversion(spec: LocalVolumeSpec, *, has_image: bool) -> bool:
+    """Return whether an active primary must move its data into a disk image. A transition comes first."""
+    return spec.is_protected and not (has_image or spec.transition or spec.handover or spec.source)
 
 
 def has_obsolete_copies(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> bool:

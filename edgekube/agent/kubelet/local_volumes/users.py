@@ -39,6 +39,10 @@ class VolumeUsers:
         }
         return found | dict.fromkeys(self._orphans(volume) if volume.spec.handover else (), "")
 
+    def pod_uids(self, volume: LocalVolume) -> frozenset[str]:
+        """Return the UIDs of all pods that use a volume."""
+        return frozenset(worker.pod.metadata.uid for worker in self._of(volume))
+
     def fs_groups(self, volume: LocalVolume) -> set[int]:
         """Return the fsGroup of each pod that uses a volume and has one."""
         contexts = (worker.pod.spec.security_context for worker in self._of(volume))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
 from edgekube.agent.kubelet.local_volumes.disk import DiskState
@@ -14,6 +15,7 @@ from edgekube.agent.kubelet.local_volumes.plan import (
     Outcome,
     Step,
     has_obsolete_copies,
+    needs_conversion,
     plan,
     refusal,
     size_to_report,
@@ -26,6 +28,9 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.supervisor import Component, LoopGroup
+
+if TYPE_CHECKING:
+    from edgekube.agent.kubelet.local_volumes.disk_images.conversion import Conversion
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +68,7 @@ class VolumeWorker:
         self._outcome = Outcome("Pending")
         self._last_refusal: str | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._conversion: Conversion | None = None
         self._superseded = asyncio.Event()
         self._interrupted = asyncio.Event()
         """Cancels a slow step that the spec may no longer require."""
@@ -157,6 +163,8 @@ class VolumeWorker:
             if self._interrupted.is_set():
                 return
             step = plan(handle.volume.spec, handle.placement, disk=state)
+            if isinstance(step, Outcome) and step.is_active and self._is_conversion_prepared():
+                step = Step.CONVERT
             if isinstance(step, Outcome):
                 self._set_outcome(step, state)
                 break
@@ -164,6 +172,7 @@ class VolumeWorker:
                 self._outcome = Outcome("Pending", self._outcome.message)
                 await self._update_tasks(group)
                 await self._perform(step, state)
+                self._last_refusal = None
             elif not await self._adopt(state):
                 break
         else:
@@ -172,6 +181,9 @@ class VolumeWorker:
         await self._release()
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()
+        if state.has_new_image and self._outcome.is_active and "conversion" not in self._tasks:
+            with suppress(VolumeError):
+                await handle.on_disk(handle.disk.remove_new_image)
 
     async def _discard_copies(self) -> None:
         """Delete the copies on a primary. A failure must not make its data count as missing."""
@@ -203,7 +215,7 @@ class VolumeWorker:
             return False
         return True
 
-    async def _perform(self, step: Step, state: DiskState) -> None:
+    async def _perform(self, step: Step, state: DiskState) -> None:  # noqa: C901 - one case for each step
         """Perform a step. A change to the disk is never canceled, because its thread would continue."""
         handle = self.handle
         disk = handle.disk
@@ -211,6 +223,10 @@ class VolumeWorker:
         if self._interrupted.is_set():
             return
         match step:
+            case Step.MOUNT:
+                await self._mount()
+            case Step.CONVERT if self._conversion:
+                await run_until_event(self._interrupted, self._conversion.finish())
             case Step.INSTALL:
                 await self._install()
             case Step.FINISH_INSTALL if state.identity:
@@ -229,6 +245,13 @@ class VolumeWorker:
                 await handle.on_disk(disk.delete)
                 log.info("deleted this node's data of the volume %s", handle.volume.metadata.name)
 
+    async def _mount(self) -> None:
+        try:
+            await self.handle.on_disk(self.handle.disk.mount)
+        except EdgekubeError as error:
+            text = f"cannot mount {self.handle.image}. If its disk is full, free some space: {error}"
+            raise VolumeError(text) from error
+
     async def _stop_users(self) -> None:
         had_users = bool(self.handle.running_pods())
         await run_until_event(self._interrupted, self._users.stop(self.handle.volume))
@@ -237,7 +260,9 @@ class VolumeWorker:
 
     async def _install(self) -> None:
         handle = self.handle
-        scratch = await handle.on_disk(handle.disk.new_scratch)
+        spec = handle.volume.spec
+        needs_image = spec.is_protected and not (spec.source and spec.source.type == "Standby")
+        scratch = await handle.on_disk(partial(handle.disk.new_scratch, is_protected=needs_image))
         try:
             data, _ = await run_until_event(self._interrupted, self._prepare(scratch))
         except (EdgekubeError, OSError):
@@ -270,6 +295,7 @@ class VolumeWorker:
             fields |= {"state": outcome.state, "message": outcome.message}
         if state is not None:
             fields |= {"set_aside_paths": state.set_aside_paths, "has_copy": state.has_copy}
+            fields["has_snapshots"] = state.has_image
             if handle.placement.role == "Primary" or state.has_directory:
                 fields["epoch"] = max(handle.volume.spec.epoch, state.epoch)
         self._outcome = outcome
@@ -284,9 +310,31 @@ class VolumeWorker:
                     needed[task.name] = partial(task.run, handle)
             if handle.placement.role == "Primary":
                 needed["volume-size"] = self._measure_size
+            needed |= self._image_tasks()
         await group.stop(*(self._tasks.pop(name) for name in self._tasks.keys() - needed.keys()))
         for name in needed.keys() - self._tasks.keys():
             self._tasks[name] = group.start(Component(name, needed[name]))
+
+    def _needs_conversion(self) -> bool:
+        return needs_conversion(self.handle.volume.spec, has_image=self.handle.has_snapshots)
+
+    def _is_conversion_prepared(self) -> bool:
+        return self._conversion is not None and self._conversion.is_prepared and self._needs_conversion()
+
+    def _image_tasks(self) -> dict[str, Loop]:
+        handle = self.handle
+        has_image = handle.has_snapshots or handle.placement.role == "Standby"
+        if self._features.images is None or not (has_image or self._needs_conversion()):
+            return {}
+        from edgekube.agent.kubelet.local_volumes.disk_images import (  # noqa: PLC0415 - only for protected volumes
+            conversion,
+            maintenance,
+        )
+
+        if has_image:
+            return {"disk-image": maintenance.Maintenance(handle, self._features.images()).run}
+        self._conversion = self._conversion or conversion.Conversion(handle, self._features.images())
+        return {"conversion": self._conversion.run}
 
     async def _measure_size(self) -> None:
         """Report the size of the data at growing intervals, because measuring it reads every inode."""

@@ -49,6 +49,11 @@ def private_dir_of(directory: Path) -> Path:
     return directory.parent / (directory.name[: MAX_FILE_NAME_LENGTH - len(suffix)] + suffix)
 
 
+def image_of(directory: Path) -> Path:
+    """Return the disk image that is mounted at the directory of a protected volume."""
+    return private_dir_of(directory) / "image"
+
+
 def unmounted_message(mount_point: Path) -> str:
     """Describe a volume's disk that is not mounted, and the remedy."""
     return f"no disk is mounted at {mount_point}. Mount it, or remove it from /etc/fstab if it is gone"

@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.volumes.base import (
     MountedVolume,
     VolumeContext,
     VolumeError,
+    image_of,
     on_disk,
     unmounted_message,
 )
@@ -253,6 +254,8 @@ def path_problem(path: Path, *, is_block: bool) -> str:
     if not is_block and path.is_block_device():
         # The kubelet would format and mount the device. A bind mount would only expose the device file.
         return f'path "{path}" is a block device. Mount it in /etc/fstab, and use the mount point as the path'
+    if image_of(path).is_file() and not path.is_mount():
+        return f"its data is in a disk image. Run: sudo mount -m -o loop,subvol=data {image_of(path)} {path}"
     return "" if path.exists() else f'path "{path}" does not exist'
 
 

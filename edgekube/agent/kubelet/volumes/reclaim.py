@@ -13,6 +13,7 @@ from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.types import core_v1
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.files import sync_folder
+from edgekube.lib.filesystem.mounts import unmount_images
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,7 @@ class VolumeReclaimer:
 
 
 def _remove_folder(path: Path) -> None:
+    unmount_images(private_dir_of(path))
     for folder in (path, private_dir_of(path)):
         if folder.is_dir() and not folder.is_symlink():
             remove_tree(folder)

@@ -17,6 +17,16 @@ ENTRIES = {
         command="{recovery_command}",
         docs="volumes.md#a-volumes-data-is-missing",
     ),
+    "DataDamaged": Entry(
+        summary="has a damaged block",
+        remedy="The disk may be failing. Replace the damaged file, or use an intact standby copy or backup.",
+        docs="volumes.md#a-volume-has-a-damaged-block",
+    ),
+    "DiskImageFailed": Entry(
+        summary="has no working disk image for its copies and backups",
+        remedy="Fix the cause on that node, which keeps retrying.",
+        docs="volumes.md#a-volume-has-no-working-disk-image",
+    ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",
         remedy="Fix the cause on the volume's node, which keeps retrying.",

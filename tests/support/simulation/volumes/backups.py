@@ -1,7 +1,7 @@
 """Connects the agents to the server's real backup schedule and gateway, without restic, rclone and HTTP."""
 
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +19,7 @@ from edgekube.server.backups.records import parse_records
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import VolumeSchedule
 from tests.support.memory_backups import CONFIGURATION, MemoryDestination
+from tests.support.simulation.determinism import START_TIME
 from tests.support.simulation.volumes import host
 from tests.support.simulation.volumes.ledger import ROWS, parse_rows
 
@@ -69,14 +70,16 @@ class Backups:
 
 class Repository(NamedTuple):
     node: object
-    volume: str
+    gateway: gateway.Gateway
     access: RepositoryAccess
+    clock_offset: float = START_TIME
 
 
 def install():
     gateway.open_repository = _open_repository
-    transfer.back_up = _back_up
-    transfer.restore = _restore
+    transfer.open_restic = lambda repository, directory, **_options: nullcontext(
+        _Restic(repository, directory)
+    )
 
 
 @contextmanager
@@ -93,21 +96,32 @@ async def _open_repository(node, volume, *, purpose):
     with _request(node) as backups:
         server = backups.gateway
         handler = server._open_for_backup if purpose == OPEN_FOR_BACKUP else server._open_for_restore
-        return Repository(node, volume, await handler(volume, node.name))
+        return Repository(
+            node, gateway.Gateway(server="", volume=volume, tls=None), await handler(volume, node.name)
+        )
 
 
-async def _back_up(repository, directory, *, verify, **_options):
-    await verify()
-    data = host.pack(directory)
-    await host.transfer_delay()
-    await verify()
-    with _request(repository.node) as backups:
-        await backups.gateway._require_backup(repository.volume, repository.node.name)
-        return backups.add(repository.volume, data)
+class _Restic:
+    """Stands for both restic and its relay."""
 
+    def __init__(self, repository, directory):
+        self.relay = self
+        self._node = repository.node
+        self._volume = repository.gateway.volume
+        self._directory = directory
+        self._data = b""
 
-async def _restore(repository, scratch):
-    await host.transfer_delay()
-    with _request(repository.node) as backups:
-        host.unpack(backups.read(repository.volume, repository.access.backup), scratch)
-    return scratch
+    async def run(self, command, backup, *_options):
+        await host.transfer_delay()
+        with _request(self._node) as backups:
+            if command == "backup":
+                self._data = host.pack(self._directory)
+            else:
+                (self._directory / "data").mkdir()
+                host.unpack(backups.read(self._volume, backup), self._directory / "data")
+        return ""
+
+    async def commit(self):
+        with _request(self._node) as backups:
+            await backups.gateway._require_backup(self._volume, self._node.name)
+            return backups.add(self._volume, self._data)

@@ -2,18 +2,18 @@
 
 import asyncio
 import random
-import shutil
 from contextlib import asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import msgspec
 
 from edgekube.agent.kubelet.containers.freeze import Freezer
-from edgekube.agent.kubelet.local_volumes.standby import receiver, rsync
+from edgekube.agent.kubelet.local_volumes.disk_images import btrfs
+from edgekube.agent.kubelet.local_volumes.standby import directories, rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Data, Exited
 from edgekube.lib.filesystem import changes
 from edgekube.lib.libc import libc
+from tests.support.kubelet.disk_images import FakeDiskImages
 from tests.support.simulation.determinism import now
 
 FROZEN_SINCE = {}
@@ -21,9 +21,33 @@ FROZEN_SINCE = {}
 MAX_TRANSFER_SECONDS = 3
 
 
+class _Images(FakeDiskImages):
+    """Keeps the contents of each image on the disk of its node, where a power cut affects them."""
+
+    def __init__(self, world):
+        super().__init__(None)
+        self._beside = lambda image: FakeDiskImages(world.node_at(image).disk_images)
+
+    def create(self, image):
+        return self._beside(image).create(image)
+
+    def mount(self, image):
+        return self._beside(image).mount(image)
+
+    def is_working(self, image):
+        return self._beside(image).is_working(image)
+
+    async def send(self, snapshot, parent, *, write):
+        await transfer_delay()
+        await super().send(snapshot, parent, write=write)
+
+
 def install(world):
     def syncfs(descriptor):
-        world.page_cache.write_back(world.node_at(Path(f"/proc/self/fd/{descriptor}").readlink()).storage)
+        path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        node = world.node_at(path)
+        roots = (each for each in (path, *path.parents) if each.parent == node.disk_images)
+        world.page_cache.write_back(next(roots, node.storage))
         return 0
 
     FROZEN_SINCE.clear()
@@ -34,7 +58,8 @@ def install(world):
     rsync.require_rsync = lambda _role: None
     rsync.send = _send
     rsync.receive = _receive
-    receiver.run_program = _copy
+    directories.copy_locally = _copy_locally
+    btrfs.BtrfsImages = lambda _mounts: _Images(world)
 
 
 async def transfer_delay():
@@ -76,6 +101,7 @@ async def _receive(channel, directory):
     return Exited(0, "")
 
 
-async def _copy(*command, **_options):
-    shutil.copytree(*command[-2:])
-    return SimpleNamespace(exit_code=0)
+async def _copy_locally(source, target, **_options):
+    data = pack(source)
+    await transfer_delay()
+    unpack(data, target)

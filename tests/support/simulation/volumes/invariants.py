@@ -10,7 +10,9 @@ from tests.support.simulation.determinism import START_TIME, now
 from tests.support.simulation.invariants import BOOT_SECONDS, REPORT_SECONDS, When, invariant
 from tests.support.simulation.manifests import EVICTION_SECONDS
 from tests.support.simulation.volumes.backups import BACKUP_SECONDS
+from tests.support.simulation.volumes.host import FROZEN_SINCE
 
+PAUSE_SECONDS = 2
 CLOCK_SECONDS = 12
 """The precision of a time that a node reports."""
 
@@ -144,6 +146,16 @@ def missing_copy_is_reported(world, app, claim, disks):
     is_hidden = is_missing and claim.volume and world.server.is_up and not evidence.is_reported(world, app)
     if world.duration(("unprotected", claim.name), is_hidden) > REPORT_SECONDS:
         yield f"{claim.name} has lacked a recent copy for two minutes without a problem."
+
+
+# edgekube does not harm the apps.
+
+
+@invariant(When.PERIODICALLY)
+def pause_is_short(_world, app):
+    for run in app.working():
+        if now() - FROZEN_SINCE.get(run.pod_uid, now()) > PAUSE_SECONDS:
+            yield f"A pod on {run.node} has been frozen for over {PAUSE_SECONDS} s."
 
 
 # A node that boots alone runs what it ran before.

@@ -80,12 +80,17 @@ class Claim:
         return self.server.volumes.summaries.get(self.key)
 
     def stored_on(self, node):
-        """Return the rows in each directory of a node's disk that has data of this claim."""
-        return {
-            parent: read_rows(parent)
-            for parent, _, names in os.walk(node.storage)
-            if ROWS in names and f"_default_{self.name}" in parent
-        }
+        """Return the rows in each directory or disk image of this claim on a node's disk, by its path."""
+        found = {}
+        for parent, _, names in os.walk(node.storage):
+            for name in names if f"_default_{self.name}" in parent else ():
+                if name == ROWS:
+                    found[parent] = read_rows(parent)
+                elif name.endswith("image") or parent.endswith(("/copies", "/set-aside")):
+                    root = node.disk_images / (Path(parent, name).read_text() or "damaged")
+                    copies = (read_rows(each) for each, _, files in os.walk(root) if ROWS in files)
+                    found[f"{parent}/{name}"] = frozenset().union(*copies)
+        return {path: rows for path, rows in found.items() if rows}
 
     def open(self, directory):
         found = read_rows(directory)

@@ -134,3 +134,16 @@ def test_standby_that_could_not_run_the_pod_is_reported(obstacle, image_error):
     (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
     assert problem.reason == "StandbyNotReady"
     assert problem.message.endswith(obstacle or image_error)
+
+
+@pytest.mark.parametrize("node", [0, 1])
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [({"isDamaged": True}, "DataDamaged"), ({"diskImageError": "no space"}, "DiskImageFailed")],
+)
+def test_problem_with_the_disk_image_of_any_node_is_reported(node, fields, reason):
+    volume = local_volume(copy={"time": RECENT})
+    volume["spec"]["isProtected"] = True
+    volume["status"]["nodes"][node] |= fields
+    (problem,) = plan_summary(msgspec.convert(volume, LocalVolume), ONLINE, now=NOW).problems
+    assert (problem.reason, problem.message.split()[0]) == (reason, list(ONLINE)[node])

@@ -11,8 +11,6 @@ import re
 import socket
 from http import HTTPStatus
 
-import msgspec
-
 from edgekube.agent.kubelet.local_volumes.backups.gateway import (
     MAX_MESSAGE_BYTES,
     BackupError,
@@ -28,7 +26,6 @@ MAX_REFUSALS = 8
 _PATH = re.compile(r"config|(data|index|keys|locks|snapshots)/([0-9a-f]{64})?")
 _HEADERS = frozenset({"accept", "content-length", "content-range", "content-type", "range"})
 _CLOSE = (("Connection", "close"),)
-_LISTING = "application/vnd.x.restic.rest.v2"
 
 
 class Relay:
@@ -40,10 +37,6 @@ class Relay:
         self._refusals = 0
         self.snapshot_id = ""
         """The ID of the snapshot that is held back."""
-        self.snapshot_requested = asyncio.Event()
-        """Set when a later run requests that snapshot as its parent. It has not read any file yet."""
-        self.snapshot_released = asyncio.Event()
-        """The caller sets this to let that run continue."""
         self.error = ""
         """The reason why the last failed request has failed, which restic does not print."""
         self.has_failed = asyncio.Event()
@@ -87,15 +80,8 @@ class Relay:
             self._snapshot = await client.read_body(MAX_MESSAGE_BYTES)
             self.snapshot_id = name
             await client.respond(HTTPStatus.OK, _CLOSE)
-        elif folder != "snapshots" or not self.snapshot_id:
-            await self._forward(client, request, path=path)
-        elif name:
-            self.snapshot_requested.set()
-            await self.snapshot_released.wait()
-            await client.respond(HTTPStatus.OK, _CLOSE, self._snapshot)
         else:
-            listing = msgspec.json.encode([{"name": self.snapshot_id, "size": len(self._snapshot)}])
-            await client.respond(HTTPStatus.OK, (*_CLOSE, ("Content-Type", _LISTING)), listing)
+            await self._forward(client, request, path=path)
 
     async def _forward(self, client: ServerConnection, request: Request, *, path: str) -> None:
         headers = {name: value for name, value in request.headers.items() if name in _HEADERS}

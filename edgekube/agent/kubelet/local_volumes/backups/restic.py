@@ -11,10 +11,10 @@ from typing import NoReturn
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
-from edgekube.agent.kubelet.local_volumes.backups.sandbox import (
-    DROP_PRIVILEGES,
+from edgekube.agent.kubelet.local_volumes.sandbox import (
     SEARCH_PATH,
     Sandbox,
+    drop_privileges,
     first_errors,
     kill_first_without_memory,
     open_sandbox,
@@ -90,15 +90,10 @@ class Restic:
             raise BackupError(f"restic was killed by signal {-code}. Check that the node has enough memory")
         raise ResticFailed(f"restic {arguments[0]} failed: {errors}")
 
-    def uncache_snapshots(self) -> None:
-        """Make the next run request its parent snapshot from the relay."""
-        for file in Path(f"/proc/self/fd/{self._sandbox.root}").glob("cache/*/snapshots/*/*"):
-            file.unlink()
-
     async def _start(self, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
         try:
             return await asyncio.create_subprocess_exec(
-                *(*DROP_PRIVILEGES, "restic", *arguments, "--quiet"),
+                *(*drop_privileges(), "restic", *arguments, "--quiet"),
                 *(f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2"),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

@@ -3,12 +3,12 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import NoReturn, Protocol
 
-from edgekube.agent.kubelet.containers.freeze import Freezer
-from edgekube.agent.kubelet.local_volumes.backups import transfer
+from edgekube.agent.kubelet.local_volumes.backups import moments, transfer
 from edgekube.agent.kubelet.local_volumes.backups.gateway import (
     BackupError,
     Refused,
@@ -16,6 +16,7 @@ from edgekube.agent.kubelet.local_volumes.backups.gateway import (
     ServerUnreachable,
 )
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
+from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE
 from edgekube.api.edge.local_volumes import BackupAttempt
 from edgekube.lib.aio import race
@@ -26,7 +27,6 @@ from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
-FREEZE_LIMIT_SECONDS = 30.0
 BACKUP_LIMIT_HOURS = 12
 """A backup that hangs, for example on a file that a pod has replaced with a FIFO, delays all others."""
 BUDGET_POLL_SECONDS = 1.0
@@ -52,10 +52,10 @@ class BackupService:
     """
 
     def __init__(
-        self, open_repository: OpenRepository, *, freezer: Freezer, budget_obstacle: Callable[[], str]
+        self, open_repository: OpenRepository, *, snapshotter: Snapshotter, budget_obstacle: Callable[[], str]
     ) -> None:
         self._open_repository = open_repository
-        self._freezer = freezer
+        self._snapshotter = snapshotter
         self._budget_obstacle = budget_obstacle
         self._backup_lock = asyncio.Lock()
         self._restore_lock = asyncio.Lock()
@@ -71,7 +71,7 @@ class BackupService:
             try:
                 async with self._backup_lock:
                     request = handle.volume.spec.backup_request
-                    outcome = await self._attempt(handle, request)
+                    outcome = await self._attempt_and_clean_up(handle, request)
             except _Postponed as reason:
                 handle.report_backup(BackupAttempt(request=request, state="Waiting", message=str(reason)))
                 await race(self._pause(backoff.next(None)), _until_replaced(handle, request))
@@ -97,6 +97,19 @@ class BackupService:
         await asyncio.sleep(seconds)
         await self._until_budget(allows=True)
 
+    async def _attempt_and_clean_up(self, handle: VolumeHandle, request: str) -> BackupAttempt | None:
+        """Take a backup, and delete its snapshot unless the backup will continue later."""
+        will_continue = False
+        try:
+            return await self._attempt(handle, request)
+        except (_Postponed, asyncio.CancelledError):
+            will_continue = True
+            raise
+        finally:
+            if handle.has_snapshots and not will_continue:
+                with suppress(EdgekubeError, OSError):  # The next backup deletes it.
+                    await moments.delete_snapshots(handle, self._snapshotter.images)
+
     async def _attempt(self, handle: VolumeHandle, request: str) -> BackupAttempt | None:
         """Take a backup. Return None if the request has already ended, as after a restart of the agent."""
         name = handle.volume.metadata.name
@@ -112,15 +125,16 @@ class BackupService:
             raise
         if obstacle := self._budget_obstacle():
             raise _Postponed(obstacle)
+        if any(each.is_converting for each in (handle, *handle.siblings())):
+            raise _Postponed("the node is moving the pod's data into a disk image")
         handle.report_backup(BackupAttempt(request=request, state="Running"))
-        backup = transfer.back_up(
-            repository,
-            handle.directory,
-            freeze=lambda: self._freezer.frozen(
-                handle.running_pods().values(), limit_seconds=FREEZE_LIMIT_SECONDS
-            ),
-            verify=handle.verify,
-        )
+        directory = handle.directory
+        taken_at = None
+        if handle.has_snapshots:
+            directory, taken_at = await moments.snapshot_for(
+                handle, request, snapshotter=self._snapshotter, now=transfer.server_time(repository)
+            )
+        backup = transfer.back_up(repository, directory, taken_at=taken_at, verify=handle.verify)
         backup_id = await race(backup, self._interrupt())
         log.info("backed up the volume %s as %s", name, backup_id[:8])
         return BackupAttempt(request=request, state="Succeeded", id=backup_id)

@@ -1,62 +1,57 @@
 """Takes one crash-consistent backup of a directory, or restores one.
 
-The first pass of a backup runs while the pods run. If a file changes meanwhile, a second pass reads the
-changed files again while the pods are frozen. A snapshot is uploaded only if nothing changed during its pass.
+The directory is normally a snapshot in a disk image. A volume that has no image yet is read while its pods
+run, and its backup counts only if no file has changed meanwhile.
 
-Each snapshot contains the single directory `/data`. It thereby includes the owner and the mode of the
-volume's root directory, and an empty volume has a snapshot too.
+Each backup contains the single directory `/data`. It thereby includes the owner and the mode of the
+volume's root directory, and an empty volume has a backup too.
 """
 
 import asyncio
-import os
-import stat
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError, Repository
 from edgekube.agent.kubelet.local_volumes.backups.restic import Restic, ResticFailed, open_restic
-from edgekube.agent.kubelet.local_volumes.backups.sandbox import DATA, remove_devices
-from edgekube.lib.aio import cancel_and_wait, race
-from edgekube.lib.filesystem.beneath import walk_beneath
+from edgekube.agent.kubelet.local_volumes.sandbox import DATA, remove_devices
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
-
-TIMESTAMP_MARGIN_SECONDS = 1.1
-"""File times lag behind the clock, and some file systems store whole seconds."""
-
-Freeze = Callable[[], AbstractAsyncContextManager[None]]
 
 
 async def back_up(
-    repository: Repository, directory: Path, *, freeze: Freeze, verify: Callable[[], Awaitable[None]]
+    repository: Repository, directory: Path, *, taken_at: int | None, verify: Callable[[], Awaitable[None]]
 ) -> str:
-    """Back up a directory, and return the ID of the snapshot.
+    """Back up a directory, and return the ID of the backup.
 
     Args:
-        freeze: Returns a context in which the directory's users are frozen.
+        taken_at: The server's Unix time at which the snapshot was taken, or None for a plain directory.
         verify: Raises an error if the directory does not hold the right data.
 
     Raises:
-        EdgekubeError: The backup has failed. The repository then has no new snapshot.
+        EdgekubeError: The backup has failed. The repository then has no new backup.
         OSError: The directory cannot be read.
     """
     await verify()
+    date = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(taken_at or server_time(repository)))
+    command = ("backup", DATA, f"--host={repository.gateway.volume}", f"--time={date}")
     async with open_restic(repository, directory, is_writable=False) as restic:
-        start_date = time.time()
-        start = time.monotonic()
-        before = await asyncio.to_thread(fingerprint, directory)
-        unreadable = await _first_pass(restic, repository)
-        if await asyncio.to_thread(has_changed, directory, before):
-            # The clock may have been set back during the pass.
-            since = min(start_date, time.time() - (time.monotonic() - start)) - TIMESTAMP_MARGIN_SECONDS
-            unreadable = await _second_pass(
-                restic, repository, directory=directory, freeze=freeze, since=since
+        before = await asyncio.to_thread(fingerprint, directory) if taken_at is None else None
+        unreadable = await _run_backup(restic, command, parent=repository.access.backup)
+        if before is not None and await asyncio.to_thread(has_changed, directory, before):
+            raise BackupError(
+                "the volume changed during the backup, and it has no disk image from which to take a "
+                "snapshot. Fix any other problem of the volume, or stop its pods and try again"
             )
         if unreadable:
             raise BackupError(f"restic cannot read all files of the volume: {unreadable}")
         await verify()
         return await restic.relay.commit()
+
+
+def server_time(repository: Repository) -> int:
+    """Return the server's Unix time."""
+    return int(time.monotonic() + repository.clock_offset)
 
 
 async def restore(repository: Repository, scratch: Path) -> Path:
@@ -82,57 +77,12 @@ async def restore(repository: Repository, scratch: Path) -> Path:
     return root
 
 
-async def _first_pass(restic: Restic, repository: Repository) -> str:
-    if parent := repository.access.backup:
+async def _run_backup(restic: Restic, command: tuple[str, ...], *, parent: str) -> str:
+    if parent:
         # A damaged parent must not prevent all further backups.
         with suppress(ResticFailed):
-            return await restic.run(*_backup_command(repository), f"--parent={parent}")
-    return await restic.run(*_backup_command(repository), "--force")
-
-
-async def _second_pass(
-    restic: Restic, repository: Repository, *, directory: Path, freeze: Freeze, since: float
-) -> str:
-    relay = restic.relay
-    restic.uncache_snapshots()
-    run = asyncio.create_task(restic.run(*_backup_command(repository), f"--parent={relay.snapshot_id}"))
-    try:
-        # restic takes seconds to derive its key and to lock the repository. The pods keep running meanwhile.
-        await race(asyncio.wait([run]), relay.snapshot_requested.wait())
-        if run.done():
-            raise BackupError(run.result() or "restic did not use the result of its first pass")
-        async with freeze():
-            await asyncio.to_thread(_touch_changed_files, directory, since)
-            before = await asyncio.to_thread(fingerprint, directory)
-            relay.snapshot_released.set()
-            unreadable = await run
-            if await asyncio.to_thread(has_changed, directory, before):
-                raise BackupError(
-                    "the volume changed while its pods were frozen. Either a pod has just started, or a "
-                    f"process that does not use the claim writes to {directory}"
-                )
-        return unreadable
-    finally:
-        await cancel_and_wait(run)
-        del run
-
-
-def _backup_command(repository: Repository) -> tuple[str, ...]:
-    now = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(time.monotonic() + repository.clock_offset))
-    return ("backup", DATA, f"--host={repository.gateway.volume}", f"--time={now}")
-
-
-def _touch_changed_files(directory: Path, since: float) -> None:
-    """Advance the change time of each file that was written since a time, so that restic reads it again.
-
-    restic skips a file whose times equal those in the parent snapshot. However, only the first write to a
-    page through mmap(2) updates the times, and later writes may have followed restic's read.
-    """
-    for found in walk_beneath(directory):
-        about = found.about
-        if stat.S_ISREG(about.st_mode) and about.st_ctime >= since:
-            times = (about.st_atime_ns, about.st_mtime_ns)
-            os.utime(found.name, ns=times, dir_fd=found.parent, follow_symlinks=False)
+            return await restic.run(*command, f"--parent={parent}")
+    return await restic.run(*command, "--force")
 
 
 def _sanitize(root: Path) -> None:

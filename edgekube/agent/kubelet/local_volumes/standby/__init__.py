@@ -1,9 +1,10 @@
-"""Copies a volume from its primary node to its standby nodes with rsync.
+"""Copies a volume from its primary node to its standby nodes.
 
-The primary opens one TLS connection for each copy (`peers`), on which the agents exchange messages and relay
-rsync's traffic (`protocol`, `rsync`). It runs one pass while the pod runs. If the volume has changed
-meanwhile, it runs another pass with the pod frozen (`sender`). The standby writes into the older of its two
-directories, and makes it the newest copy only after a sync (`receiver`, `store`).
+The primary opens one TLS connection for each copy (`peers`, `protocol`). It takes a snapshot of the volume's
+disk image, and sends the differences from the snapshot that the standby has (`sender`). The standby makes the
+new snapshot its copy after it has received those of all volumes of the pod (`receiver`, `store`).
+
+A volume without protection has no snapshots. It is copied only for a move (`directories`, `rsync`, `scan`).
 
 Read `sender` first. `schedule` decides when it runs, and reports the results.
 """

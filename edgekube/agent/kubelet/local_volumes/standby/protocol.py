@@ -1,30 +1,38 @@
 """Defines the messages between a primary and a standby. Each is msgpack, preceded by its length.
 
     Primary          Standby
-    Hello            Directory, which describes the newest copy. If that is current, the primary disconnects.
-    Begin            Directory, which describes the directory that will be updated
+    Hello            Stored, which names the newest copy. If that is current, the primary disconnects.
+    Snapshot         Nothing
+    Data...          Stored, after empty data has ended the stream
+    Commit           Stored
+
+For a plain directory, these messages take the place of the snapshot:
+
+    Begin            Stored, which identifies the directory that will be updated
     Pass             Nothing. Both sides start rsync.
-    Data..., Exited  Data..., Exited. Another Pass may follow.
-    Commit           Directory, which describes the new copy
+    Data..., Exited  Data..., Exited, Stored. Another Pass may follow.
 
 The standby can send Failed instead of any message. Nodes may run different versions, so add only optional
 fields.
 """
 
 import asyncio
+import hashlib
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from edgekube.agent.kubelet.local_volumes.disk_images.base import COPY_PREFIX
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.lib.tasks import time_limit
 
 MAX_FILES = 1_000_000
-"""The limit on the files and directories in a volume. It bounds the memory of both agents."""
+"""The limit on the files and directories in a plain directory. It bounds the memory of both agents."""
 MAX_SPARSE_FILES = 1000
 MAX_MESSAGE_BYTES = 8 * MAX_FILES + 16 * MAX_SPARSE_FILES + 1024
+MAX_SIBLINGS = 255
 MAX_ERROR_LENGTH = 500
 SILENCE_TIMEOUT_SECONDS = 3600.0
 """The limit on the wait for a message. A slow disk can need this long. TCP detects a dead node sooner."""
@@ -49,16 +57,26 @@ class Hello(Message, frozen=True):
     epoch: int
 
 
-class Directory(Message, frozen=True):
-    """Identifies the contents of a directory on the standby. An empty ID means that they are unknown."""
+class Stored(Message, frozen=True):
+    """Identifies a snapshot or the contents of a directory. An empty ID means that the standby has none."""
 
     id: Annotated[str, msgspec.Meta(max_length=64)]
-    duplicate_id: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    """The ID of the second directory, if the standby has just filled it with the same contents."""
+    is_outdated: bool = False
+    """Whether the copy is from an earlier epoch."""
+
+
+class Snapshot(Message, frozen=True, kw_only=True):
+    """Starts the stream of a snapshot."""
+
+    id: Annotated[str, msgspec.Meta(pattern=r"\Acopy-[0-9a-f]{16}-[0-9a-f]{16}\Z")]
+    is_incremental: bool = False
+    size_bytes: int = 0
+    siblings: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_SIBLINGS)] = ()
+    """The other volumes that have a snapshot of the same moment, with the same ID."""
 
 
 class Begin(Message, frozen=True):
-    """Starts a new copy."""
+    """Starts a copy of a plain directory."""
 
 
 class Pass(Message, frozen=True):
@@ -72,7 +90,7 @@ class Pass(Message, frozen=True):
 
 
 class Data(Message, frozen=True):
-    """A part of rsync's traffic."""
+    """A part of a snapshot's stream, or of rsync's traffic."""
 
     data: bytes
 
@@ -95,8 +113,13 @@ class Failed(Message, frozen=True):
     is_temporary: bool = False
 
 
-_ANY_MESSAGE: Any = Hello | Directory | Begin | Pass | Data | Exited | Commit | Failed
+_ANY_MESSAGE: Any = Hello | Stored | Snapshot | Begin | Pass | Data | Exited | Commit | Failed
 M = TypeVar("M", bound=Message)
+
+
+def snapshot_prefix(standby: str) -> str:
+    """Return the start of the names of the snapshots that a primary takes for one standby node."""
+    return f"{COPY_PREFIX}{hashlib.sha256(standby.encode()).hexdigest()[:16]}-"
 
 
 class Channel:
@@ -114,14 +137,20 @@ class Channel:
             if self._writer.is_closing():
                 raise ConnectionResetError
             self._writer.write(len(data).to_bytes(4) + data)
-            await self._writer.drain()
+            async with time_limit(SILENCE_TIMEOUT_SECONDS):
+                await self._writer.drain()
         except OSError as error:
             raise Disconnected("the connection was interrupted") from error
 
-    async def receive(self, *expected: type[M], max_bytes: int = MAX_MESSAGE_BYTES) -> M:
+    async def receive(
+        self,
+        *expected: type[M],
+        max_bytes: int = MAX_MESSAGE_BYTES,
+        timeout_seconds: float | None = SILENCE_TIMEOUT_SECONDS,
+    ) -> M:
         """Return the next message. Raise CopyError if there is none of an expected type."""
         try:
-            async with time_limit(SILENCE_TIMEOUT_SECONDS):
+            async with time_limit(timeout_seconds):
                 size = int.from_bytes(await self._reader.readexactly(4))
                 if size > max_bytes:
                     raise CopyError(f"the other node sent a message of {size} bytes, which is too large")

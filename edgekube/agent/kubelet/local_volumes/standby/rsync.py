@@ -20,6 +20,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Data,
     Exited,
 )
+from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.process.liveness import unless_hung
@@ -102,7 +103,7 @@ async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> 
         async with TaskGroup() as group:
             errors = group.create_task(unless_hung(process.pid, _read_errors(process), name="rsync"))
             local = group.create_task(_relay_output(process, channel, errors=errors))
-            remote = group.create_task(_relay_input(channel, process.stdin))
+            remote = group.create_task(_relay_input(channel, process.stdin, pacer=WritePacer(directory)))
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
     finally:
@@ -128,12 +129,13 @@ async def _relay_output(
     return outcome
 
 
-async def _relay_input(channel: Channel, stdin: asyncio.StreamWriter) -> Exited:
+async def _relay_input(channel: Channel, stdin: asyncio.StreamWriter, *, pacer: WritePacer) -> Exited:
     while isinstance(message := await channel.receive(Data, Exited), Data):
         if not stdin.is_closing():
             with contextlib.suppress(ConnectionError):  # The exit code will explain this.
                 stdin.write(message.data)
                 await stdin.drain()
+            await pacer.count(len(message.data))
     stdin.close()
     assert isinstance(message, Exited)
     return message

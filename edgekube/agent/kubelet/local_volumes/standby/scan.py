@@ -1,7 +1,7 @@
 """Determines the files whose contents rsync must compare.
 
 rsync skips a file whose size and modification time match, which does not prove that it is unchanged. The
-primary therefore remembers the stamps of the files in each directory of the standby. It lists the files that
+primary therefore remembers the stamps of the files in the directory of the standby. It lists the files that
 have other stamps now, and the standby gives those a wrong time. All functions block.
 """
 
@@ -60,7 +60,7 @@ def scan(directory: Path, base: Scan | None) -> tuple[Scan, Pass]:
     holes: list[bytes] = []
     for count, entry in enumerate(entries(directory)):
         if count >= MAX_FILES:
-            raise CopyError(f"the volume has more than {MAX_FILES:,} files. Protect it with backups instead")
+            raise CopyError(f"the volume has more than {MAX_FILES:,} files. Export it, and import it again")
         is_known = base is not None and entry.stamp.to_bytes(HASH_BYTES) in base.stamps
         stamp = entry.stamp if is_known else settle(entry)
         stamps.add(stamp.to_bytes(HASH_BYTES))

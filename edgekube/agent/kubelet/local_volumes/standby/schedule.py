@@ -5,32 +5,30 @@ import contextlib
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
-from edgekube.agent.kubelet.containers.freeze import FreezeError, Freezer
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
+from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
 from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH, Disconnected
-from edgekube.agent.kubelet.local_volumes.standby.sender import FREEZE_LIMIT_SECONDS, CopyResult, Sender
-from edgekube.api.edge.local_volumes import StandbyCopy
+from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult, Sender
+from edgekube.api.edge.local_volumes import StandbyCopy, placement_of
+from edgekube.lib.aio import Signal, race, wait_for_event
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.supervisor import Component, LoopGroup
-from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_SECONDS = 300
 MAX_CONCURRENT_COPIES = 3
 MAX_CONCURRENT_COPIES_PER_NAMESPACE = 2
-"""A pod can make rsync hang, for example on a FIFO. One namespace must therefore not occupy all slots."""
-MIN_OVERDUE_SECONDS = 30
-"""A copy no longer counts as current when an attempt has taken this long, and longer than the interval."""
-RUNNING_TIME_FACTOR = 4
-"""After a freeze, a pod runs for at least this multiple of its duration, even if a copy is then late."""
+"""A pod can make its copies arbitrarily slow. One namespace must therefore not occupy all slots."""
+MAX_RETRY_SECONDS = 3600
+GROUP_POLL_SECONDS = 1.0
 UNREPORTED_DISCONNECTS = 3
 """A new standby may receive its role a little later than the primary, which is not a problem."""
 
@@ -42,24 +40,29 @@ def plan_pause(result: CopyResult, *, now: float, interval: float, copy_seconds:
     """
     pause = result.data_at + 0.9 * interval - 2 * copy_seconds - now
     shortest = interval / 2 if result.was_unchanged else interval / 10
-    return max(pause, shortest, RUNNING_TIME_FACTOR * result.frozen_seconds)
+    return max(pause, shortest)
 
 
-def plan_retry(error: Exception, *, failures: int, interval: float) -> float:
-    """Return the seconds until the next attempt, after a number of consecutive failures."""
+def plan_retry(error: Exception, *, failures: int, interval: float, wasted_seconds: float) -> float:
+    """Return the seconds until the next attempt, after a number of consecutive failures.
+
+    `wasted_seconds` is the duration of the failed attempt. A large copy that always fails near its end must
+    not wear out the standby's card.
+    """
     backoff = 2.0 ** min(failures - 1, 12)
-    if isinstance(error, FreezeError):
-        # Each attempt interrupts the application for the longest allowed time, and will probably fail again.
-        return max(interval, min(RUNNING_TIME_FACTOR * FREEZE_LIMIT_SECONDS * backoff, 3600))
-    return min(backoff, interval, 60) if isinstance(error, Disconnected) else min(5 * backoff, interval)
+    if isinstance(error, Disconnected):
+        return min(backoff, interval, 60)
+    return max(min(5 * backoff, interval), min(wasted_seconds * min(failures - 1, 30), MAX_RETRY_SECONDS))
 
 
 class CopyScheduler:
     """Keeps the standby copies of this node's volumes up to date."""
 
-    def __init__(self, peers: Peers, freezer: Freezer) -> None:
+    def __init__(self, peers: Peers, snapshotter: Snapshotter) -> None:
         self._peers = peers
-        self._freezer = freezer
+        self._snapshotter = snapshotter
+        self._links: dict[tuple[VolumeHandle, str], _Link] = {}
+        self._changed = Signal()
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_COPIES)
         self._namespace_slots = defaultdict[str, asyncio.Semaphore](
             lambda: asyncio.Semaphore(MAX_CONCURRENT_COPIES_PER_NAMESPACE)
@@ -84,63 +87,139 @@ class CopyScheduler:
                         reports.pop(node, None)
                         report()
                     for node in nodes - tasks.keys():
-                        loop = partial(self._keep_current, handle, StandbyCopy(node=node), report=report)
+                        loop = partial(self._keep_current, handle, node, report=report)
                         tasks[node] = group.start(Component(node, loop))
                     await changes.wait()
 
     async def _keep_current(
-        self, handle: VolumeHandle, state: StandbyCopy, *, report: Callable[[StandbyCopy], None]
+        self, handle: VolumeHandle, node: str, *, report: Callable[[StandbyCopy], None]
     ) -> None:
         for earlier in handle.standbys:
-            if earlier.node == state.node and earlier.is_current:
+            if earlier.node == node and earlier.is_current:
                 # This loop was restarted, and the volume may have changed in the meantime.
                 report(replace(earlier, is_current=False))
-        sender = Sender(handle, state.node, peers=self._peers, freezer=self._freezer)
-        now = asyncio.get_running_loop().time
-        failures = 0
-        copy_seconds = 0.0
-        verified_time = state.time
-        while True:
-            interval, handover = _settings(handle)
-            started_at = now()
-            overdue = replace(state, time=verified_time, is_current=False)
-            on_overdue = partial(report, overdue) if state.is_current else lambda: None
-            try:
-                result = await self._copy(sender, handle, on_overdue=on_overdue)
-            except (EdgekubeError, OSError) as error:
-                failures += 1
-                pause = plan_retry(error, failures=failures, interval=interval)
-                if failures > UNREPORTED_DISCONNECTS or not isinstance(error, Disconnected):
-                    if not state.error:
-                        name = handle.volume.metadata.name
-                        log.warning("cannot copy the volume %s to node %s: %s", name, state.node, error)
-                    data_time = "" if sender.is_copy_missing else verified_time
-                    state = StandbyCopy(node=state.node, time=data_time, error=str(error)[:MAX_ERROR_LENGTH])
-            else:
-                failures = 0
-                handle.confirm_copy(state.node, result.data_at)
-                verified_time = format_time(time.time() - (now() - result.data_at))
-                # The report of an unchanged volume stays the same, so that the server writes nothing.
-                if not result.was_unchanged:
-                    copy_seconds = now() - started_at
-                    state = replace(state, time=verified_time)
-                state = replace(state, is_current=result.was_unchanged, handover=handover, error="")
-                pause = plan_pause(result, now=now(), interval=interval, copy_seconds=copy_seconds)
-            if state.time or state.error:
-                report(state)
-            await _wait(handle, pause, settings=(interval, handover))
-
-    async def _copy(
-        self, sender: Sender, handle: VolumeHandle, *, on_overdue: Callable[[], None]
-    ) -> CopyResult:
-        """Make a copy when a slot is free. Call `on_overdue` if the wait and the copy take too long."""
-        interval, _ = _settings(handle)
-        timer = asyncio.get_running_loop().call_later(max(interval, MIN_OVERDUE_SECONDS), on_overdue)
+        sender = Sender(handle, node, peers=self._peers, snapshotter=self._snapshotter)
+        link = self._links[handle, node] = _Link(handle, node, sender=sender, report=report)
         try:
-            async with self._namespace_slots[handle.volume.spec.claim_namespace], self._slots:
-                return await sender.copy()
+            while True:
+                await link.until_due()
+                if group := self._group_of(link):
+                    await self._copy_while_open(group)
+                else:
+                    await asyncio.sleep(GROUP_POLL_SECONDS)
         finally:
-            timer.cancel()
+            del self._links[handle, node]
+            link.is_closed = True
+            self._changed.notify()
+            # The loop of a sibling may be reading this volume, whose data is about to be moved.
+            await self._changed.until(lambda: not link.is_busy)
+
+    def _group_of(self, link: "_Link") -> list["_Link"]:
+        """Return the volumes that must be copied together with one, or [] if any of them is not ready."""
+        transition = link.handle.volume.spec.transition
+        is_moving = transition is not None and (transition.action, transition.to_node) == ("Move", link.node)
+        if not link.handle.has_snapshots:
+            return [link] if is_moving else []
+        group = [link]
+        for sibling in link.handle.siblings():
+            placement = placement_of(sibling.volume, link.node)
+            if sibling.has_snapshots and (other := self._links.get((sibling, link.node))):
+                group.append(other)
+            elif placement and placement.role == "Standby" and not is_moving:
+                return []
+        return [] if any(each.is_busy for each in group) else group
+
+    async def _copy_while_open(self, group: Sequence["_Link"]) -> None:
+        for link in group:
+            link.is_busy = True
+        try:
+            await race(self._copy(group), self._changed.until(lambda: any(each.is_closed for each in group)))
+        finally:
+            for link in group:
+                link.is_busy = False
+            self._changed.notify()
+
+    async def _copy(self, group: Sequence["_Link"]) -> None:
+        first, *others = group
+        async with self._namespace_slots[first.handle.volume.spec.claim_namespace], self._slots:
+            for link in group:
+                link.begin()
+            try:
+                result = await first.sender.copy([each.sender for each in others])
+            except (EdgekubeError, OSError) as error:
+                for link in group:
+                    await link.fail(error)
+            else:
+                for link in group:
+                    link.succeed(result)
+
+
+class _Link:
+    """The copies of one volume to one standby. The loop of any volume of the same pod can make them."""
+
+    def __init__(
+        self, handle: VolumeHandle, node: str, *, sender: Sender, report: Callable[[StandbyCopy], None]
+    ) -> None:
+        self.handle = handle
+        self.node = node
+        self.sender = sender
+        self.is_busy = False
+        self.is_closed = False
+        self._report = report
+        self._now = asyncio.get_running_loop().time
+        self._state = StandbyCopy(node=node)
+        self._verified_time = ""
+        self._failures = 0
+        self._copy_seconds = 0.0
+        self._settings = _settings(handle)
+        self._started_at = self._now()
+        self._due_at = self._now()
+
+    async def until_due(self) -> None:
+        with self.handle.changes() as changes:
+            while _settings(self.handle) == self._settings:
+                due_at = self._due_at
+                if not await wait_for_event(changes, due_at - self._now()) and self._due_at <= due_at:
+                    return
+                changes.clear()
+
+    def begin(self) -> None:
+        self._settings = _settings(self.handle)
+        self._started_at = self._now()
+        self._due_at = self._now()
+
+    def succeed(self, result: CopyResult) -> None:
+        interval, handover = self._settings
+        now = self._now()
+        self._failures = 0
+        self._verified_time = format_time(time.time() - (now - result.data_at))
+        if not result.was_unchanged:
+            self._copy_seconds = now - self._started_at
+        # The report of an unchanged volume stays the same, so that the server writes nothing.
+        data_time = (result.was_unchanged and self._state.time) or self._verified_time
+        self._state = StandbyCopy(
+            node=self.node, time=data_time, is_current=result.was_unchanged, handover=handover
+        )
+        self._due_at = now + plan_pause(result, now=now, interval=interval, copy_seconds=self._copy_seconds)
+        self.handle.confirm_copy(self.node, result.data_at)
+        self._report(self._state)
+
+    async def fail(self, error: Exception) -> None:
+        now = self._now()
+        self._failures += 1
+        self._due_at = now + plan_retry(
+            error, failures=self._failures, interval=self._settings[0], wasted_seconds=now - self._started_at
+        )
+        if self._failures <= UNREPORTED_DISCONNECTS and isinstance(error, Disconnected):
+            return
+        if not self._state.error:
+            name = self.handle.volume.metadata.name
+            log.warning("cannot copy the volume %s to node %s: %s", name, self.node, error)
+        data_time = "" if self.sender.is_copy_missing else self._verified_time
+        self._state = StandbyCopy(node=self.node, time=data_time, error=str(error)[:MAX_ERROR_LENGTH])
+        self._report(self._state)
+        with contextlib.suppress(EdgekubeError, OSError):
+            await self.sender.release_space()
 
 
 def _settings(handle: VolumeHandle) -> tuple[int, str]:
@@ -150,11 +229,3 @@ def _settings(handle: VolumeHandle) -> tuple[int, str]:
         spec.copy_interval_seconds or DEFAULT_INTERVAL_SECONDS,
         "" if handle.running_pods() else spec.handover,
     )
-
-
-async def _wait(handle: VolumeHandle, seconds: float, *, settings: tuple[int, str]) -> None:
-    with handle.changes() as changes, contextlib.suppress(TimeoutError):
-        async with time_limit(seconds):
-            while _settings(handle) == settings:
-                await changes.wait()
-                changes.clear()

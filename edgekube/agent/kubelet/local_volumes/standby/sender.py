@@ -1,34 +1,38 @@
-"""Makes one crash-consistent copy of a volume on one standby node.
+"""Makes one copy of a pod's volumes on one standby node.
 
-A pass is consistent if no file has changed between the scan before it and a check after it. The pods are
-frozen only to make that true. The check also runs after a frozen pass, so a writer that was not frozen causes
-an error and never a damaged copy.
+The primary keeps the snapshot that each standby has, so that it can send only the differences from it.
 """
 
 import asyncio
 import contextlib
+import secrets
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
 
-from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
-from edgekube.agent.kubelet.local_volumes.standby import rsync
+from edgekube.agent.kubelet.local_volumes.disk_images.base import COPY_PREFIX, DATA, SNAPSHOTS, snapshots_in
+from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
+from edgekube.agent.kubelet.local_volumes.standby import directories
 from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
+    SILENCE_TIMEOUT_SECONDS,
     Begin,
     Channel,
     Commit,
-    CopyError,
-    Directory,
-    Exited,
+    Data,
+    Disconnected,
     Hello,
-    Pass,
+    Snapshot,
+    Stored,
+    snapshot_prefix,
 )
-from edgekube.agent.kubelet.local_volumes.standby.scan import Scan, scan
+from edgekube.agent.kubelet.local_volumes.standby.scan import Scan
+from edgekube.agent.kubelet.local_volumes.standby.space import has_space
+from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.changes import has_changed
-
-FREEZE_LIMIT_SECONDS = 30.0
-LONG_PASS_SECONDS = 10.0
-"""After a longer pass, much may have changed. It is repeated once before the pods are frozen."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,87 +41,137 @@ class CopyResult:
 
     data_at: float
     was_unchanged: bool = False
-    frozen_seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Transfer:
+    """The connection for one volume of a pod."""
+
+    sender: "Sender"
+    channel: Channel
+    root: Path
+    parent: Path | None
+    """The snapshot that both nodes have."""
 
 
 class Sender:
-    """Updates one standby's copy in one epoch, and remembers the contents of its two directories."""
+    """Updates one standby's copy of one volume in one epoch."""
 
-    def __init__(self, handle: VolumeHandle, node: str, *, peers: Peers, freezer: Freezer) -> None:
-        self._handle = handle
+    def __init__(self, handle: VolumeHandle, node: str, *, peers: Peers, snapshotter: Snapshotter) -> None:
+        self.handle = handle
         self._hello = Hello(handle.volume.metadata.name, handle.volume.spec.epoch)
         self._node = node
         self._peers = peers
-        self._freezer = freezer
+        self._snapshotter = snapshotter
+        self._images = snapshotter.images
         self._now = asyncio.get_running_loop().time
-        self._contents: dict[str, Scan] = {}
+        self._directories: dict[str, Scan | None] = {}
+        """The contents of the standby's directory, by its ID."""
         self.is_copy_missing = False
         """Whether the standby has reported that it has no copy of this epoch."""
 
-    async def copy(self) -> CopyResult:
-        """Bring the standby up to date. Raise EdgekubeError or OSError if that fails."""
-        rsync.require_rsync("primary")
-        await self._handle.verify()
+    async def copy(self, siblings: Sequence["Sender"] = ()) -> CopyResult:
+        """Bring the standby up to date, for this volume and the other volumes of its pods.
+
+        Raises:
+            EdgekubeError: The copy has failed. The standby has the new copies of all volumes, or of none.
+            OSError: A disk has failed, with the same effect.
+        """
+        if not self.handle.has_snapshots:
+            return await self._copy_directory()
+        senders = (self, *siblings)
+        async with contextlib.AsyncExitStack() as connections:
+            transfers = [await connections.enter_async_context(each.open_transfer()) for each in senders]
+            checked_at = self._now()
+            if await asyncio.to_thread(lambda: all(map(self._is_current, transfers))):
+                return CopyResult(data_at=checked_at, was_unchanged=True)
+            name = snapshot_prefix(self._node) + secrets.token_hex(8)
+            data_at = await self._snapshotter.capture([each.handle for each in senders], name)
+            for transfer in transfers:
+                others = tuple(
+                    each.handle.volume.metadata.name for each in senders if each is not transfer.sender
+                )
+                await self._send(transfer, name, siblings=others)
+            for transfer in transfers:
+                await transfer.channel.send(Commit())
+                await transfer.channel.receive(Stored)
+                transfer.sender.is_copy_missing = False
+                await finish_in_thread(partial(transfer.sender.keep_only, name))
+        return CopyResult(data_at=data_at)
+
+    async def release_space(self) -> None:
+        """Delete the snapshots for a failing standby if the disk is almost full. They keep growing."""
+        if self.handle.has_snapshots and not await asyncio.to_thread(has_space, self.handle.private_dir):
+            await finish_in_thread(partial(self.keep_only, ""))
+
+    @contextlib.asynccontextmanager
+    async def _connect(self) -> AsyncIterator[tuple[Channel, Stored]]:
+        await self.handle.verify()
         with contextlib.closing(await self._peers.connect(self._node)) as channel:
             await channel.send(self._hello)
-            newest_id = (await channel.receive(Directory)).id
-            self.is_copy_missing = not newest_id
-            newest = self._contents.get(newest_id)
-            checked_at = self._now()
-            if newest is not None and not await self._has_changed(newest):
-                return CopyResult(data_at=checked_at, was_unchanged=True)
+            stored = await channel.receive(Stored)
+            self.is_copy_missing = stored.is_outdated or not stored.id
+            yield channel, stored
+
+    @contextlib.asynccontextmanager
+    async def open_transfer(self) -> AsyncIterator[_Transfer]:
+        """Connect to the standby, and find the snapshot that it has."""
+        async with self._connect() as (channel, stored):
+            root = await finish_in_thread(partial(self._images.mount, self.handle.image))
+            parent = await finish_in_thread(partial(self.keep_only, stored.id))
+            yield _Transfer(sender=self, channel=channel, root=root, parent=parent)
+
+    def keep_only(self, name: str) -> Path | None:
+        """Delete the other snapshots for this standby and for former ones. Return the one that remains."""
+        snapshots = snapshots_in(self._images.mount(self.handle.image), COPY_PREFIX)
+        placements = self.handle.volume.spec.placements
+        others = {each.node for each in placements if each.role == "Standby"} - {self._node}
+        own = [each for each in snapshots if not each.name.startswith(tuple(map(snapshot_prefix, others)))]
+        for snapshot in own:
+            if snapshot.name != name:
+                self._images.delete(snapshot)
+        return next((each for each in own if each.name == name), None)
+
+    def _is_current(self, transfer: _Transfer) -> bool:
+        if transfer.parent is None or transfer.sender.is_copy_missing:
+            return False
+        return not self._images.has_changed(transfer.root / DATA, transfer.parent)
+
+    async def _send(self, transfer: _Transfer, name: str, *, siblings: tuple[str, ...]) -> None:
+        channel = transfer.channel
+        size_bytes = 0 if transfer.parent else await asyncio.to_thread(self._images.used_bytes, transfer.root)
+
+        async def stream() -> NoReturn:
+            snapshot = transfer.root / SNAPSHOTS / name
+            await self._images.send(snapshot, transfer.parent, write=lambda data: channel.send(Data(data)))
+            await channel.send(Data(b""))
+            await asyncio.sleep(SILENCE_TIMEOUT_SECONDS)
+            raise Disconnected("the standby has not confirmed the copy")
+
+        await channel.send(
+            Snapshot(id=name, is_incremental=bool(transfer.parent), size_bytes=size_bytes, siblings=siblings)
+        )
+        # The standby can fail at any point of the stream.
+        await race(channel.receive(Stored, timeout_seconds=None), stream())
+
+    async def _copy_directory(self) -> CopyResult:
+        """Run one pass of a move. Only the final pass gives the standby a complete copy."""
+        handle = self.handle
+        is_final = bool(handle.volume.spec.handover) and not handle.running_pods()
+        started_at = self._now()
+        async with self._connect() as (channel, stored):
+            known = self._directories.get(stored.id)
+            if known and not await asyncio.to_thread(has_changed, handle.directory, known.fingerprint):
+                return CopyResult(data_at=started_at, was_unchanged=True)
             await channel.send(Begin())
-            base = self._contents.get((await channel.receive(Directory)).id)
-            self._contents = {newest_id: newest} if newest else {}
-            contents, result = await self._run_passes(channel, base)
-            await self._handle.verify()
-            await channel.send(Commit())
-            created = await channel.receive(Directory)
-        self._contents.update({each: contents for each in (created.id, created.duplicate_id) if each})
-        self.is_copy_missing = False
-        return result
-
-    async def _run_passes(self, channel: Channel, base: Scan | None) -> tuple[Scan, CopyResult]:
-        for _ in range(2):
-            started_at = self._now()
-            contents, outcome = await self._run_pass(channel, base)
-            ended_at = self._now()
-            if not await self._has_changed(contents):
-                _require_success(outcome)
-                return contents, CopyResult(data_at=ended_at)
-            # A running pod causes errors when it truncates or deletes a file that rsync is about to read.
-            if outcome.code in {0, rsync.FILES_VANISHED}:
-                base = contents
-            elif outcome.code != rsync.PARTIAL_TRANSFER:
-                _require_success(outcome)
-            if ended_at - started_at < LONG_PASS_SECONDS:
-                break
-        cgroups = tuple(self._handle.running_pods().values())
-        async with self._freezer.frozen(cgroups, limit_seconds=FREEZE_LIMIT_SECONDS):
-            started_at = self._now()
-            contents, outcome = await self._run_pass(channel, base)
-            if await self._has_changed(contents):
-                raise CopyError(
-                    "the volume changed although its pods were frozen. If this happens again, check for "
-                    f"other programs that write to {self._handle.directory}"
-                )
-            _require_success(outcome)
-            return contents, CopyResult(data_at=self._now(), frozen_seconds=self._now() - started_at)
-
-    async def _run_pass(self, channel: Channel, base: Scan | None) -> tuple[Scan, Exited]:
-        directory = self._handle.directory
-        contents, request = await asyncio.to_thread(scan, directory, base)
-        await channel.send(request)
-        if request.holes:
-            # The outcome does not matter, because the next run sends any file that is still missing.
-            await rsync.send(channel, directory, create_sparse=True)
-            await channel.send(Pass(b"", 0))
-        return contents, await rsync.send(channel, directory)
-
-    async def _has_changed(self, contents: Scan) -> bool:
-        return await asyncio.to_thread(has_changed, self._handle.directory, contents.fingerprint)
-
-
-def _require_success(outcome: Exited) -> None:
-    if outcome.code:
-        raise CopyError(f"rsync failed with exit code {outcome.code}: {outcome.output}")
+            base = self._directories.pop((await channel.receive(Stored)).id, None)
+            stored_id, contents = await directories.send_pass(
+                channel, handle.directory, base=base, is_final=is_final
+            )
+            await handle.verify()
+            if is_final:
+                await channel.send(Commit())
+                stored_id = (await channel.receive(Stored)).id
+                self.is_copy_missing = False
+        self._directories = {stored_id: contents}
+        return CopyResult(data_at=started_at)

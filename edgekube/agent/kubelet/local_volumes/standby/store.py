@@ -1,121 +1,120 @@
-"""Keeps a volume's copies on a standby's disk, so that a power cut always leaves the newest one intact.
+"""Keeps a volume's copy on a standby's disk, so that a power cut always leaves a complete one.
 
-The names of the directories are the only state. A complete copy is `complete-NUMBER-epoch-EPOCH`, and is
-never written. A new copy is made by renaming the older one to `partial`, updating it, syncing it and renaming
-it again. Nothing is assumed about the contents of a `partial` that an earlier attempt has left.
+A copy is a snapshot in a disk image, or a plain directory. It is never written. A new copy is received next
+to it, and synced. A record then names it as prepared, and finally as committed.
+
+The volumes of a pod must all have their copies from one moment. Each is prepared before any is committed, and
+a prepared copy counts as soon as one of the others is committed. A single write therefore switches them all.
 """
 
-import os
-import re
+import contextlib
+import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
-from edgekube.lib.filesystem.beneath import remove_tree
-from edgekube.lib.filesystem.changes import entries
-from edgekube.lib.filesystem.files import sync_file_system, sync_folder
+import msgspec
 
-RESERVED_PERCENT = 10
-"""The share of a disk's space and inodes that copies leave free. By default, pods are evicted at 5%."""
-_NAME = re.compile(r"complete-(\d+)-epoch-(\d+)")
+from edgekube.lib.filesystem.beneath import remove_path
+from edgekube.lib.filesystem.checked import StateFile
+from edgekube.lib.filesystem.files import sync_folder
+from edgekube.lib.filesystem.mounts import unmount_images
 
 
-class DiskFull(CopyError):
-    """A copy would use the reserved part of the standby's disk."""
+class Copy(msgspec.Struct, frozen=True, kw_only=True):
+    """A complete copy."""
 
-
-@dataclass(frozen=True, slots=True, order=True)
-class Copy:
-    """A complete copy. The newest has the highest number."""
-
-    number: int
+    id: str
+    """The name of the snapshot or the ID of the directory. It is empty for the data of a former primary."""
     epoch: int
-    path: Path
+    location: str
+    """The name of the image or the directory."""
+
+
+class _Record(msgspec.Struct, frozen=True, kw_only=True):
+    committed: Copy | None = None
+    prepared: Copy | None = None
+    siblings: tuple[str, ...] = ()
+    """The private directories of the volumes that were captured together with `prepared`."""
 
 
 class CopyStore:
     """The copies in a volume's private directory. All methods block, and can raise OSError."""
 
     def __init__(self, private_dir: Path) -> None:
-        self._folder = private_dir / "copies"
-        self.partial = self._folder / "partial"
+        self.folder = private_dir / "copies"
+        self.partial = self.folder / "partial"
+        """The directory that the passes of a move update."""
+        self._file = _record_file(private_dir)
 
-    def copies(self) -> list[Copy]:
-        """Return the complete copies, with the newest last."""
-        try:
-            names = [_NAME.fullmatch(path.name) for path in self._folder.iterdir()]
-        except FileNotFoundError:
-            return []
-        return sorted(Copy(int(name[1]), int(name[2]), self._folder / name[0]) for name in names if name)
+    def newest(self) -> Copy | None:
+        """Return the copy that a promotion would use, or None if there is none."""
+        copy = self._decided()
+        return copy if copy and self.path_of(copy).exists() else None
 
-    def newest_id(self, epoch: int) -> str:
-        """Return the ID of the newest copy of an epoch, or "". Raise CopyError if a later epoch has one."""
-        copies = self.copies()
-        if copies and copies[-1].epoch > epoch:
-            raise CopyError(
-                f"the standby has newer data (epoch {copies[-1].epoch}) than the primary (epoch {epoch}). "
-                f"Run `edgekube volume use-standby` to use it, or delete {self._folder} on the standby"
-            )
-        return _id_of(copies[-1].path) if copies and copies[-1].epoch == epoch else ""
+    def newest_image(self) -> Path | None:
+        """Return the disk image of the newest copy, or None if it has none."""
+        copy = self.newest()
+        return self.path_of(copy) if copy and self.path_of(copy).is_file() else None
 
-    def begin(self) -> str:
-        """Provide the directory `partial`, and return the ID of its contents, or "" if they are unknown."""
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        older = self.copies()[:-1]
-        if self.partial.exists() or not older:
-            self.partial.mkdir(exist_ok=True)
-            return ""
-        contents = _id_of(older[0].path)
-        older[0].path.rename(self.partial)
-        sync_folder(self._folder)
-        return contents
+    def path_of(self, copy: Copy) -> Path:
+        """Return the image or the directory of a copy."""
+        return self.folder / copy.location
 
-    def commit(self, epoch: int) -> str:
-        """Make `partial` the newest copy, and return its ID."""
-        path = self.partial.rename(self.next_copy(epoch))
-        sync_folder(self._folder)
-        return _id_of(path)
+    def new_location(self) -> Path:
+        """Return an unused path for an image or a directory."""
+        self.folder.mkdir(mode=0o700, exist_ok=True)
+        return self.folder / secrets.token_hex(8)
 
-    def next_copy(self, epoch: int) -> Path:
-        """Sync the disk, and return the name that makes a directory the newest copy."""
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        number = max((copy.number for copy in self.copies()), default=0) + 1
-        sync_file_system(self._folder)
-        return self._folder / f"complete-{number}-epoch-{epoch}"
+    def settle(self) -> Copy | None:
+        """Commit or abandon a prepared copy, delete unused images, and return the newest copy."""
+        self._save(_Record(committed=self._decided()))
+        copy = self.newest()
+        kept = {self.partial, self.path_of(copy)} if copy else {self.partial}
+        if copy is None:
+            unmount_images(self.folder)
+        for path in set(self.folder.glob("*")) - kept:
+            unmount_images(path)
+            remove_path(path)
+        return copy
 
-    def discard_partial(self) -> None:
-        """Free the space of an incomplete copy."""
-        if self.partial.exists():
-            remove_tree(self.partial)
+    def prepare(self, copy: Copy, siblings: Iterable[Path]) -> None:
+        """Record a synced copy, which counts as soon as a sibling commits a copy with the same ID."""
+        self._save(_Record(committed=self._decided(), prepared=copy, siblings=tuple(map(str, siblings))))
 
-    def keep_only_newest(self) -> Path:
-        """Delete all but the newest copy, and return its directory. Raise CopyError if there is none."""
-        copies = self.copies()
-        if not copies:
-            raise CopyError(f"this node has no complete standby copy in {self._folder}")
-        self.discard(copies[:-1])
-        return copies[-1].path
+    def commit(self, copy: Copy) -> None:
+        """Make a synced copy the newest one."""
+        self._save(_Record(committed=copy))
 
-    def discard(self, copies: Iterable[Copy]) -> None:
-        """Delete complete copies and the incomplete one. A power cut leaves no partly deleted copy."""
-        self.discard_partial()
-        for copy in copies:
-            copy.path.rename(self.partial)
-            sync_folder(self._folder)
-            self.discard_partial()
+    def discard(self) -> None:
+        """Delete all copies. The record stays, because a sibling may still depend on it."""
+        if copy := self.newest():
+            # A power cut must not leave a partly deleted directory that counts as complete.
+            self.path_of(copy).rename(self.new_location())
+            sync_folder(self.folder)
+        unmount_images(self.folder)
+        remove_path(self.folder)
 
-    def require_space(self, more_bytes: int = 0) -> None:
-        """Raise DiskFull unless the disk has room for more data, in addition to its reserve."""
-        disk = os.statvfs(self._folder)
-        spare_bytes = (disk.f_bavail - disk.f_blocks * RESERVED_PERCENT // 100) * disk.f_frsize
-        if spare_bytes < more_bytes or disk.f_favail < disk.f_files * RESERVED_PERCENT // 100:
-            raise DiskFull(
-                f"the standby's disk is too full. It needs room for two copies in {self._folder}, and "
-                f"{RESERVED_PERCENT}% of its space and inodes must stay free. Free some space on that node"
-            )
+    def _decided(self) -> Copy | None:
+        record = _load(self.folder.parent)
+        for sibling in record.siblings:
+            committed = _load(Path(sibling)).committed
+            if committed and record.prepared and committed.id == record.prepared.id:
+                return record.prepared
+        return record.committed
+
+    def _save(self, record: _Record) -> None:
+        if record == _load(self.folder.parent):
+            return
+        self._file.path.parent.mkdir(exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            sync_folder(self.folder)
+        sync_folder(self.folder.parent)
+        self._file.save(record)
 
 
-def _id_of(directory: Path) -> str:
-    """Return an ID that changes if anything modifies or deletes a file of a copy."""
-    return f"{sum(entry.stamp for entry in entries(directory)):x}"
+def _record_file(private_dir: Path) -> StateFile[_Record]:
+    return StateFile(private_dir / "identity/copy", _Record, is_mirrored=True)
+
+
+def _load(private_dir: Path) -> _Record:
+    return _record_file(private_dir).load() or _Record()

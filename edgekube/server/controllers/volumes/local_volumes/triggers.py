@@ -10,6 +10,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeSource,
     VolumeTransition,
     placement_of,
+    report_of,
 )
 from edgekube.client.control.events import WARNING, EventToRecord
 from edgekube.server.controllers.volumes.local_volumes.failover import (
@@ -181,7 +182,9 @@ def _primary_refusal(state: VolumeState, action: str, *, target: str) -> str:
     if action != "UseStandby" and _is_misplaced(state):
         return ""
     has_outdated_data = action == "UseStandby" and state.has_newer_data(target)
-    if target == primary or state.reports(primary, "Missing") or has_outdated_data:
+    report = report_of(state.volume, primary)
+    has_lost_data = report is not None and (report.state == "Missing" or report.is_damaged)
+    if target == primary or has_lost_data or has_outdated_data:
         return ""
     return (
         f"Node {primary} has not reported a loss of the data. Run `edgekube volume move`, or power "

@@ -3,8 +3,10 @@
 import shutil
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.agent.kubelet.local_volumes.disk import VolumeDisk
+from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from tests.support.disk_operations import record_disk_operations
 
 PRIVATE_DIR_SYNCS = ["fsync pv.edgekube", "fsync ssd"]
@@ -107,3 +109,11 @@ def test_deletion_is_durable_and_follows_no_link(disk, tmp_path, operations):
 def test_data_stays_usable_if_one_identity_file_is_damaged(disk):
     (disk.private_dir / "identity/volume").write_text("damaged")
     assert disk.inspect().holds(1)
+
+
+def test_handed_over_data_cannot_be_taken_back_after_a_copy_has_replaced_it(disk):
+    disk.set_aside(1, is_handed_over=True)
+    assert disk.inspect().can_take_back
+    store = CopyStore(disk.private_dir)
+    store.commit(replace(store.newest(), id="next", epoch=2))
+    assert not disk.inspect().can_take_back

@@ -8,115 +8,30 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from edgekube.agent.kubelet.kubelet import KubeletHooks
-from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
 from edgekube.agent.kubelet.local_volumes.disk import VolumeDisk
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
 from edgekube.agent.kubelet.volumes.base import VolumeError
-from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy
+from edgekube.api.edge.local_volumes import StandbyCopy
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.host.runtime.base import ContainerPhase
 from edgekube.testing.board import FakeBoard
-from edgekube.testing.runtime import FakeRuntime
-from tests.support.kubelet.kubelet_harness import FACTS, USAGE, KubeletHarness, make_pod
+from tests.support.kubelet.kubelet_harness import FACTS, USAGE
+from tests.support.kubelet.volume_node import start_with_data, volume_node
 
 pytestmark = pytest.mark.looptime
 
 
-class VolumeNode:
-    """A node with one volume and one pod that uses it. The test acts as the controller."""
-
-    def __init__(self, folder):
-        self.disk = folder / "ssd"
-        self.directory = self.disk / "pv1_default_web"
-        self.private = self.disk / "pv1_default_web.edgekube"
-        self.file = self.directory / "rows"
-        self.is_in_sync = True
-        self.backup_error = ""
-        self.handles = {}
-        tasks = tuple(VolumeTask(name=role, role=role, run=self._task) for role in ("Primary", "Standby"))
-        features = VolumeFeatures(tasks=tasks, sources={"Backup": self._restore})
-        hooks = KubeletHooks(is_in_sync=lambda: self.is_in_sync, volume_features=lambda *_: features)
-        self.harness = KubeletHarness(folder / "agent", hooks=hooks)
-        reference = {"name": "web", "namespace": "default", "uid": "c1"}
-        claim = {"metadata": reference, "spec": {"volumeName": "pv1"}}
-        volume = {
-            "metadata": {"name": "pv1"},
-            "spec": {"local": {"path": str(self.directory)}, "claimRef": reference},
-        }
-        self.harness.cache.claims.set(msgspec.convert(claim, core_v1.PersistentVolumeClaim))
-        self.harness.cache.volumes.set(msgspec.convert(volume, core_v1.PersistentVolume))
-        container = {"name": "app", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
-        claimed = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
-        self.harness.put(make_pod({"containers": [container], "volumes": [claimed]}))
-
-    async def _task(self, handle):
-        self.handles[handle.placement.role] = handle
-        try:
-            await asyncio.Event().wait()
-        finally:
-            del self.handles[handle.placement.role]
-
-    async def _restore(self, _handle, scratch):
-        assert not self.running()
-        assert not self.handles
-        (scratch / "rows").write_text("restored")
-        if self.backup_error:
-            raise VolumeError(self.backup_error)
-        return scratch
-
-    async def assign(self, role="Primary", *, source=None, source_epoch=0, other=None, **fields):
-        roles = {"pi": role, "pi2": other}
-        placements = [
-            {"node": node, "role": each, "path": str(self.directory)} for node, each in roles.items() if each
-        ]
-        spec = {"claimNamespace": "default", "claimName": "web", "placements": placements, **fields}
-        tree = {
-            "metadata": {"name": "pv1"},
-            "spec": {**spec, "source": source and {"type": source, "epoch": source_epoch}},
-        }
-        self.harness.cache.local_volumes.set(msgspec.convert(tree, LocalVolume))
-        await asyncio.sleep(12)
-
-    async def restart_container(self):
-        await FakeRuntime(self.harness.machine).containers.stop(self.running()[0].id, grace=0)
-        await asyncio.sleep(12)
-
-    def running(self):
-        return [each for each in self.harness.containers() if each.phase is ContainerPhase.RUNNING]
-
-    @property
-    def report(self):
-        return {"state": "Pending", **self.harness.reporter.local_volumes[-1]}
-
-    @property
-    def refusal(self):
-        assert not self.running()
-        return [each.message for each in self.harness.reporter.events if each.reason == "FailedMount"][-1]
-
-
 @pytest.fixture
 async def node(tmp_path, monkeypatch):
-    async def run_inline(_self, _key, work, **_options):
-        await asyncio.sleep(0)
-        return work()
-
-    # Virtual time does not wait for threads.
-    monkeypatch.setattr("edgekube.lib.aio.DaemonThreads.run", run_inline)
-    monkeypatch.setattr("edgekube.lib.filesystem.mounts.FSTAB", tmp_path / "fstab")
-    node = VolumeNode(tmp_path)
-    yield node
-    await node.harness.stop()
+    async with volume_node(tmp_path, monkeypatch) as node:
+        yield node
 
 
-async def start_with_data(node):
-    node.harness.start()
-    await node.assign(source="Empty")
-    assert node.running()
-    assert list(node.directory.iterdir()) == []
-    node.file.write_text("original")
-    await node.assign()
+def add_copy(node):
+    (path := node.private / "copies/old").mkdir(parents=True)
+    CopyStore(node.private).commit(Copy(id="id", epoch=1, location="old"))
+    return path
 
 
 @pytest.mark.parametrize("source", [None, "Empty"])
@@ -223,7 +138,9 @@ async def test_handed_over_data_becomes_a_copy_and_is_taken_back_if_the_move_fai
     assert not node.handles["Primary"].running_pods()
     node.handles["Primary"].report_standbys((StandbyCopy(node="pi2", handover="h1"),))
     await node.assign("Standby", other="Primary", epoch=2)
-    assert list(node.disk.rglob("rows")) == [node.private / "copies/complete-1-epoch-1/rows"]
+    assert list(node.disk.rglob("rows")) == [
+        node.private / "copies" / CopyStore(node.private).newest().location / "rows"
+    ]
     assert (node.report["hasCopy"], bool(node.report.get("setAsidePaths"))) == (True, False)
     await node.assign(epoch=3, source="Existing")
     await node.harness.until(node.running)
@@ -231,8 +148,7 @@ async def test_handed_over_data_becomes_a_copy_and_is_taken_back_if_the_move_fai
 
 
 async def test_primary_deletes_its_copies_only_after_a_restore_is_committed(node):
-    copy = node.private / "copies/complete-1-epoch-1"
-    copy.mkdir(parents=True)
+    copy = add_copy(node)
     node.harness.start()
     await node.assign(epoch=2)
     assert (node.report["state"], copy.exists()) == ("Missing", True)
@@ -280,7 +196,7 @@ async def test_node_reports_a_copy_of_an_earlier_epoch(node):
     node.harness.start()
     await node.assign("Retired", other="Primary", epoch=5)
     assert "hasCopy" not in node.report
-    (node.private / "copies/complete-1-epoch-1").mkdir(parents=True)
+    add_copy(node)
     await node.assign("Retired", other="Primary", epoch=5)
     assert node.report["hasCopy"]
 
@@ -394,3 +310,30 @@ async def test_no_container_starts_while_the_worker_of_its_volume_keeps_failing(
         assert node.refusal
     await node.harness.until(node.running, 60)
     node.harness.loop_failures.history.clear()
+
+
+async def test_protected_volume_keeps_an_image_through_a_restore_and_a_failed_move(node):
+    await start_with_data(node, isProtected=True)
+    await node.assign(epoch=2, source="Backup", isProtected=True)
+    assert (node.images.mount(node.private / "set-aside/1") / "data/rows").read_text() == "original"
+    await node.assign("Retired", other="Primary", epoch=3)
+    assert not node.directory.exists()
+    await node.assign(epoch=4, source="Existing")
+    await node.harness.until(node.running)
+    assert (node.report["hasSnapshots"], node.file.read_text()) == (True, "restored")
+
+
+@pytest.mark.parametrize("damage", ["cannot be mounted", "was not copied"])
+async def test_pod_never_starts_on_the_empty_mount_point(node, damage):
+    await start_with_data(node, isProtected=True)
+    image = (node.private / "image").rename(node.disk / "away")
+    shutil.copytree(node.private.rename(node.disk / "old"), node.private)
+    if damage == "cannot be mounted":
+        (node.private / "image").write_text("garbage")
+    node.directory.unlink()
+    node.directory.mkdir()
+    await node.restart_container()
+    assert "data is missing" in node.refusal
+    image.rename(node.private / "image")
+    await asyncio.sleep(60)
+    assert (bool(node.running()), node.file.read_text()) == (True, "original")

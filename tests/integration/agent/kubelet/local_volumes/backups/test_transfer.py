@@ -1,6 +1,5 @@
 """Tests backups and restores with the real restic."""
 
-import contextlib
 import mmap
 import os
 import stat
@@ -11,6 +10,7 @@ from edgekube.agent.kubelet.local_volumes.backups import transfer
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.lib.filesystem.changes import fingerprint
 from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
+from tests.support.kubelet.disk_images import real_images
 
 pytestmark = [pytest.mark.root, pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -27,22 +27,11 @@ def scratch(tmp_path):
     return tmp_path / "scratch"
 
 
-async def back_up(repository, volume, *, freeze=lambda: pytest.fail("the pods were frozen")):
+async def back_up(repository, volume, *, taken_at=None):
     async def verify():
         pass
 
-    return await transfer.back_up(repository, volume, freeze=freeze, verify=verify)
-
-
-def write_at_start_of_passes(monkeypatch, *writes):
-    remaining = iter(writes)
-
-    def fingerprint_and_write(directory):
-        before = fingerprint(directory)
-        next(remaining, lambda: None)()
-        return before
-
-    monkeypatch.setattr(transfer, "fingerprint", fingerprint_and_write)
+    return await transfer.back_up(repository, volume, taken_at=taken_at, verify=verify)
 
 
 def attributes(root):
@@ -67,28 +56,31 @@ async def test_restore_keeps_owners_and_modes_including_those_of_the_root(storag
     assert [each["time"][:10] for each in storage.snapshots()] == ["2020-01-01"]
 
 
-async def test_second_pass_reads_a_mapped_file_whose_times_did_not_change(
-    storage, volume, scratch, monkeypatch
-):
-    (volume / "mapped").write_bytes(b"--")
-    with (volume / "mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-
-        def freeze():
-            mapped.write(b"2")
-            return contextlib.nullcontext()
-
-        write_at_start_of_passes(monkeypatch, lambda: mapped.write(b"1"))
-        backup = await back_up(storage.repository(), volume, freeze=freeze)
+async def test_next_snapshot_includes_a_write_to_a_mapped_file(storage, scratch, tmp_path):
+    with real_images(tmp_path / "mounts") as images:
+        root = images.create(tmp_path / "image")
+        (root / "data/mapped").write_bytes(b"--")
+        backup = ""
+        with (root / "data/mapped").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            for name in "12":
+                mapped.write(name.encode())
+                images.snapshot(root / "data", root / name)
+                backup = await back_up(storage.repository(backup), root / name, taken_at=86400)
     root = await transfer.restore(storage.repository(backup), scratch)
     assert (root / "mapped").read_bytes() == b"12"
-    assert [each["id"] for each in storage.snapshots()] == [backup]
+    assert storage.snapshots()[0]["time"].startswith("1970-01-02")
     storage.restic("check", "--read-data")
 
 
-async def test_change_during_the_freeze_leaves_no_snapshot(storage, volume, monkeypatch):
-    write_at_start_of_passes(monkeypatch, (volume / "first").touch, (volume / "second").touch)
-    with pytest.raises(BackupError, match="changed while its pods were frozen"):
-        await back_up(storage.repository(), volume, freeze=contextlib.nullcontext)
+async def test_change_of_a_plain_directory_leaves_no_backup(storage, volume, monkeypatch):
+    def fingerprint_and_write(directory):
+        before = fingerprint(directory)
+        (directory / "new").touch()
+        return before
+
+    monkeypatch.setattr(transfer, "fingerprint", fingerprint_and_write)
+    with pytest.raises(BackupError, match="changed during the backup"):
+        await back_up(storage.repository(), volume)
     assert storage.snapshots() == []
 
 

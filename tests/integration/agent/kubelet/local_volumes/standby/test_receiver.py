@@ -11,20 +11,19 @@ import stat
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import rsync
+from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Begin,
     Channel,
     Commit,
     CopyError,
-    Directory,
     Hello,
     Pass,
+    Stored,
 )
-from edgekube.agent.kubelet.local_volumes.standby.receiver import MAX_HANDSHAKES, promote
-from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
+from edgekube.agent.kubelet.local_volumes.standby.receiver import MAX_HANDSHAKES
 from edgekube.lib.net.tls import certificate_der
 from edgekube.lib.problems import Problems
-from edgekube.lib.process.programs import run_program
 from edgekube.lib.supervisor import Component, supervise
 from tests.support.kubelet.standby import Handle, Pair, describe, running
 from tests.support.loops import BreakableSupervisor
@@ -37,9 +36,9 @@ pytestmark = pytest.mark.root
 async def session(pair, node="primary", *, volume="data", epoch=1):
     with contextlib.closing(await pair.peers(node).connect("standby")) as channel:
         await channel.send(Hello(volume, epoch))
-        await channel.receive(Directory)
+        await channel.receive(Stored)
         await channel.send(Begin())
-        await channel.receive(Directory)
+        await channel.receive(Stored)
         yield channel
 
 
@@ -53,9 +52,10 @@ async def dishonest_pass(pair):
     async with session(pair) as channel:
         await channel.send(Pass(b"", 0))
         outcome = await rsync.send(channel, pair.data)
+        await channel.receive(Stored)
         if outcome.code == 0:
             await channel.send(Commit())
-            await channel.receive(Directory)
+            await channel.receive(Stored)
         return outcome
 
 
@@ -89,7 +89,7 @@ async def test_both_nodes_must_have_their_keys(pair):
             await reader.readexactly(1)
             await writer.start_tls(context)
             await channel.send(Hello("data", 1))
-            await channel.receive(Directory)
+            await channel.receive(Stored)
 
     await announce_primary_and_authenticate_as("primary")
     with pytest.raises(CopyError, match="interrupted"):
@@ -120,6 +120,7 @@ async def test_port_is_open_until_the_last_volume_ends(stopped_pair, tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["image"])
 async def test_copy_of_a_later_epoch_survives_a_restored_server(stopped_pair):
     pair = stopped_pair
     pair.primary.update(epoch=2)
@@ -136,18 +137,18 @@ async def test_copy_of_a_later_epoch_survives_a_restored_server(stopped_pair):
 
 
 @pytest.mark.extended
-async def test_promotion_uses_only_the_newest_complete_copy(pair, tmp_path):
+async def test_promotion_uses_only_the_newest_complete_copy(pair):
     async with session(pair) as channel:
         await channel.send(Commit())
         with pytest.raises(CopyError, match="incomplete"):
-            await channel.receive(Directory)
+            await channel.receive(Stored)
     await pair.sender.copy()
     (pair.data / "file").write_text("newest")
     await pair.sender.copy()
-    (await promote(pair.standby, tmp_path)).rename(pair.standby.directory)
+    Intake(pair.standby, None).promote().rename(pair.standby.directory)
     assert describe(pair.standby.directory) == describe(pair.data)
     with pytest.raises(CopyError, match="no complete standby copy"):
-        await promote(pair.standby, tmp_path)
+        Intake(pair.standby, None).promote()
 
 
 @pytest.mark.extended
@@ -166,6 +167,7 @@ async def test_dangerous_rsync_options_have_no_effect(pair, monkeypatch, option)
 async def test_symbolic_link_in_the_copy_does_not_lead_out_of_it(pair, monkeypatch, tmp_path):
     (tmp_path / "host").mkdir()
     (pair.data / "link").symlink_to(tmp_path / "host")
+    pair.primary.pods = {"uid": ""}
     await pair.sender.copy()
     monkeypatch.setattr(rsync, "_SENDER", rsync._SENDER.replace("::copy", "::copy/link/"))
     assert "link" in (await dishonest_pass(pair)).output
@@ -193,21 +195,19 @@ async def test_full_disk_is_reported_and_keeps_the_last_copy(pair, is_honest):
 
 
 @pytest.mark.extended
-@pytest.mark.attack("pod", "creates empty files to use up the inodes of a standby")
-@pytest.mark.parametrize(("files", "copies"), [(20, 2), (92, 1)])
-async def test_second_directory_is_filled_only_if_the_reserved_inodes_stay_free(tmp_path, files, copies):
-    disk = tmp_path / "disk"
-    mount_tmpfs(disk, size=16 << 20)
-    try:
-        await run_program("mount", "-o", "remount,nr_inodes=200", str(disk))
-        async with Pair(tmp_path, disk).receiving() as pair:
-            for number in range(files):
-                (pair.data / str(number)).touch()
-            await pair.sender.copy()
-            assert os.statvfs(disk).f_favail >= 20
-            assert len(pair.store.copies()) == copies
-    finally:
-        unmount(disk)
+@pytest.mark.attack("stolen board", "fills the disk of a standby")
+@pytest.mark.parametrize("kind", ["image"])
+async def test_changes_that_do_not_fit_keep_the_last_snapshot(pair):
+    await pair.sender.copy()
+    good = describe(pair.data)
+    (pair.data / "large").write_bytes(b"x" * (300 << 20))
+    with pytest.raises(CopyError, match="disk is too full"):
+        await pair.sender.copy()
+    assert describe(pair.newest) == good
+    assert shutil.disk_usage(pair.standby.private_dir).free > 150 << 20
+    os.truncate(pair.data / "large", 100)
+    await pair.sender.copy()
+    assert describe(pair.newest) == describe(pair.data)
 
 
 async def test_standby_receives_a_copy_after_each_of_its_loops_has_failed(tmp_path, monkeypatch):

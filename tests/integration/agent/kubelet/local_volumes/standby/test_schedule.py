@@ -4,14 +4,13 @@ import asyncio
 
 import pytest
 
-from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 from tests.support.kubelet.standby import running
 from tests.support.waiting import until
 
 
 def scheduling(pair):
-    return running(CopyScheduler(pair.peers("primary"), Freezer(pair.folder)).run(pair.primary))
+    return running(CopyScheduler(pair.peers("primary"), pair.snapshotter).run(pair.primary))
 
 
 async def reported(pair, condition):
@@ -20,6 +19,7 @@ async def reported(pair, condition):
 
 @pytest.mark.root
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["image", "directory"])
 async def test_handover_is_reported_only_for_a_copy_after_the_pods_have_stopped(pair):
     pair.primary.pods = {"uid": ""}
     pair.primary.update(handover="move")
@@ -36,6 +36,7 @@ async def test_handover_is_reported_only_for_a_copy_after_the_pods_have_stopped(
 
 @pytest.mark.root
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["image"])
 async def test_report_is_stable_while_idle_and_keeps_the_time_during_an_outage(stopped_pair):
     pair = stopped_pair
     pair.primary.update(copy_interval_seconds=1)

@@ -1,4 +1,4 @@
-"""Test that copies with real rsync are exact and consistent."""
+"""Test that copies with real Btrfs and rsync are exact and consistent."""
 
 import contextlib
 import os
@@ -10,10 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from edgekube.agent.kubelet.containers.freeze import FreezeError
-from edgekube.agent.kubelet.local_volumes.standby import sender
+from edgekube.agent.kubelet.local_volumes.standby.directories import copy_locally
 from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
-from tests.support.kubelet.standby import Pair, describe, overwrite
+from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
+from tests.support.kubelet.disk_images import real_images
+from tests.support.kubelet.standby import Handle, describe, overwrite
 
 pytestmark = pytest.mark.root
 
@@ -43,6 +44,13 @@ ACL = struct.pack("<I", 2) + b"".join(
 )
 
 
+async def copy_while_running(pair):
+    pair.primary.pods = {"uid": ""}
+    await pair.sender.copy()
+    pair.primary.pods = {}
+
+
+@pytest.mark.parametrize("kind", ["image", "directory"])
 async def test_copy_keeps_all_attributes_and_an_unchanged_volume_starts_no_pass(pair, monkeypatch):
     data = pair.data
     file = data / "file"
@@ -64,34 +72,33 @@ async def test_copy_keeps_all_attributes_and_an_unchanged_volume_starts_no_pass(
         sparse.write(b"end")
     children = psutil.Process().children(recursive=True)
 
-    assert not (await pair.sender.copy()).frozen_seconds
+    await pair.sender.copy()
 
-    copies = pair.store.copies()
-    assert [describe(copy.path) for copy in copies] == [describe(data)] * 2
-    assert all((copy.path / "sparse").stat().st_blocks < 100 for copy in copies)
+    copy = pair.store.newest()
+    assert describe(pair.newest) == describe(data)
+    assert (pair.newest / "sparse").stat().st_blocks < 100
     assert pair.standby.is_complete
     assert set(psutil.Process().children(recursive=True)) <= set(children)
     assert (await pair.sender.copy()).was_unchanged
-    assert pair.store.copies() == copies
+    assert pair.store.newest() == copy
 
 
 @pytest.mark.extended
-async def test_write_that_keeps_size_and_time_reaches_both_directories(pair):
-    await pair.sender.copy()
-    overwrite(pair.data / "file", b"two")
-    for name in "ab":
-        (pair.data / name).touch()
-        await pair.sender.copy()
+@pytest.mark.parametrize("kind", ["image", "directory"])
+async def test_write_that_keeps_size_and_time_is_copied(pair):
+    for text, sender in ((b"two", pair.sender), (b"new", pair.new_sender())):
+        (pair.data / text.decode()).touch()
+        await copy_while_running(pair)
+        overwrite(pair.data / "file", text)
+        await sender.copy()
         assert describe(pair.newest) == describe(pair.data)
-    overwrite(pair.data / "file", b"new")
-    await pair.new_sender().copy()
-    assert describe(pair.newest) == describe(pair.data)
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["image", "directory"])
 async def test_sparse_file_stays_sparse_when_it_grows_or_changes(pair):
     file = pair.data / "file"
-    await pair.sender.copy()
+    await copy_while_running(pair)
     os.truncate(file, 16 << 20)
     for size in (10, 5000, 20_000):
         overwrite(file, os.urandom(size))
@@ -101,12 +108,13 @@ async def test_sparse_file_stays_sparse_when_it_grows_or_changes(pair):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["image", "directory"])
 async def test_separated_hard_links_changed_types_and_new_holes_are_copied(pair):
     data = pair.data
     os.link(data / "file", data / "second")
     (data / "folder/deep").mkdir(parents=True)
     (data / "sparse").write_bytes(os.urandom(2 << 20))
-    await pair.sender.copy()
+    await copy_while_running(pair)
     (data / "second").unlink()
     (data / "second").write_text("two")
     shutil.rmtree(data / "folder")
@@ -129,35 +137,22 @@ async def test_lost_copy_of_an_unchanged_volume_is_replaced(pair, damage):
 
 
 @pytest.mark.extended
-async def test_files_that_are_written_through_mmap_are_copied_at_one_moment(simulated_disk):
-    # The volume must not be on tmpfs, as the temporary directory may be.
-    async with Pair(simulated_disk.folder, simulated_disk.folder).receiving() as pair:
-        (pair.data / "middle").write_bytes(os.urandom(8 << 20))
-        previous = 0
+@pytest.mark.parametrize("kind", ["image"])
+async def test_mapped_files_in_two_volumes_are_copied_at_one_moment(pair):
+    other = Handle(pair.data.parent, "other")
+    other.protect(pair.images)
+    standby = Handle(pair.standby.directory.parent, "other")
+    (pair.data / "z").symlink_to(other.directory / "z")
+    previous = 0
+    async with pair.receiving(standby):
         with pair.pod(MAPPED_COUNTERS):
             for _ in range(4):
-                assert (await pair.sender.copy()).frozen_seconds
-                first, last = (struct.unpack("Q", (pair.newest / name).read_bytes())[0] for name in "az")
+                await pair.sender.copy([pair.new_sender(handle=other)])
+                root = pair.images.mount(CopyStore(standby.private_dir).newest_image())
+                files = (pair.newest / "a", *root.glob("snapshots/*/z"))
+                first, last = (struct.unpack("Q", each.read_bytes())[0] for each in files)
                 assert previous < last <= first <= last + 1
                 previous = last
-
-
-@pytest.mark.extended
-async def test_last_copy_remains_if_the_writer_cannot_be_frozen_for_long_enough(pair, monkeypatch):
-    (pair.data / "folder").mkdir()
-    (pair.data / "link").touch()
-    await pair.sender.copy()
-    good = describe(pair.data)
-    with pair.pod(SWAPPED_LINK):
-        monkeypatch.setattr(sender, "FREEZE_LIMIT_SECONDS", 0.001)
-        with pytest.raises(FreezeError):
-            await pair.sender.copy()
-        pair.primary.pods = {}
-        with pytest.raises(CopyError, match="changed although its pods were frozen"):
-            await pair.sender.copy()
-    assert describe(pair.newest) == good
-    await pair.sender.copy()
-    assert describe(pair.newest) == describe(pair.data)
 
 
 @pytest.mark.extended
@@ -170,7 +165,6 @@ async def test_symbolic_link_that_replaces_a_directory_is_not_followed(pair, tmp
     (pair.data / "link").symlink_to(tmp_path / "host")
     copied = set()
     with pair.pod(SWAPPED_LINK):
-        pair.primary.pods = {}  # A frozen pass would overwrite the evidence.
         for _ in range(40):
             with contextlib.suppress(CopyError):
                 await pair.sender.copy()
@@ -182,8 +176,20 @@ async def test_symbolic_link_that_replaces_a_directory_is_not_followed(pair, tmp
     assert "secret" not in copied
 
 
-async def test_missing_rsync_is_reported_with_the_install_command(stopped_pair, monkeypatch):
+async def test_missing_rsync_is_reported_with_the_install_command(pair, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setenv("PATH", "/nonexistent")
         with pytest.raises(CopyError, match="apt-get install -y rsync"):
-            await stopped_pair.sender.copy()
+            await pair.sender.copy()
+
+
+async def test_local_copy_for_a_conversion_is_exact(tmp_path):
+    source = tmp_path / "source"
+    source.mkdir(mode=0o710)
+    (source / "file").write_text("one")
+    with real_images(tmp_path / "mounts") as images:
+        data = images.create(tmp_path / "image") / "data"
+        base = await copy_locally(source, data, disk=data)
+        overwrite(source / "file", b"two")
+        await copy_locally(source, data, disk=data, base=base, is_final=True)
+        assert describe(data) == describe(source)

@@ -65,16 +65,6 @@ async def test_snapshot_reaches_the_server_only_with_the_commit(server):
         await server.relay.commit()
 
 
-async def test_second_pass_waits_for_its_parent_until_it_is_released(server):
-    await server.send("POST", f"snapshots/{NAME}")
-    async with running(server.send("GET", f"snapshots/{NAME}")) as (reading,):
-        await server.relay.snapshot_requested.wait()
-        await server.send("GET", "config")
-        assert not reading.done()
-        server.relay.snapshot_released.set()
-        assert await reading == 200
-
-
 @pytest.mark.parametrize(("status", "has_failed"), [(503, True), (404, False)])
 async def test_repeated_errors_end_the_backup(server, status, has_failed):
     server.status = status

@@ -9,7 +9,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.backups import restic, sandbox
+from edgekube.agent.kubelet.local_volumes import sandbox
+from edgekube.agent.kubelet.local_volumes.backups import restic
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
 from edgekube.agent.kubelet.local_volumes.backups.restic import _report_stall

@@ -6,13 +6,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.backups import sandbox, service, transfer
+from edgekube.agent.kubelet.containers.freeze import Freezer
+from edgekube.agent.kubelet.local_volumes import sandbox
+from edgekube.agent.kubelet.local_volumes.backups import service, transfer
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
 from edgekube.agent.kubelet.local_volumes.backups.restic import ResticFailed
+from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import VolumeSource
 from edgekube.lib.filesystem.beneath import Found
+from tests.support.disk_operations import record_disk_operations
+from tests.support.kubelet.disk_images import FakeDiskImages
 from tests.support.kubelet.standby import Handle, running
 from tests.support.tables import cases
 
@@ -20,59 +25,45 @@ REPOSITORY = Mock(access=Mock(backup="parent"), clock_offset=0)
 
 
 class Node(Handle):
-    """A volume with a restic and a freezer. `runs` describes what happens during each run of restic."""
+    """A volume with a restic. `runs` describes what happens during each run of restic."""
 
     def __init__(self, folder, monkeypatch):
         super().__init__(folder)
         self.directory.mkdir()
         self.file = self.directory / "rows"
-        self.pods = {"1": "/pod1", "2": "/pod2"}
         self.relay = Relay(None)
         self.relay.commit = AsyncMock(return_value="snapshot")
         self.runs = []
         self.obstacle = ""
-        self.frozen_now = ()
-        self.frozen_in_runs = []
-        self.needs_parent = False
+        self.commands = []
+        self.images = FakeDiskImages(folder / "images")
         self.reports = asyncio.Queue()
         self.report_backup = self.reports.put_nowait
         self.open_repository = AsyncMock(return_value=REPOSITORY)
         self.service = service.BackupService(
-            self.open_repository, freezer=self, budget_obstacle=lambda: self.obstacle
+            self.open_repository,
+            snapshotter=Snapshotter(self.images, Freezer(folder)),
+            budget_obstacle=lambda: self.obstacle,
         )
         self.open_restic = Mock(return_value=contextlib.nullcontext(self))
         monkeypatch.setattr(transfer, "open_restic", self.open_restic)
         monkeypatch.setattr(service, "BUDGET_POLL_SECONDS", 0.005)
 
-    async def back_up(self, *runs):
+    async def back_up(self, *runs, handle=None):
         self.runs = list(runs)
-        async with running(self.service.follow_requests(self)), asyncio.timeout(60):
+        async with running(self.service.follow_requests(handle or self)), asyncio.timeout(60):
             while (report := await self.reports.get()).state == "Running":
                 pass
         return report
 
-    @contextlib.asynccontextmanager
-    async def frozen(self, cgroups, *, limit_seconds):
-        assert limit_seconds <= 30
-        assert self.relay.snapshot_requested.is_set(), "the pods must keep running while restic starts"
-        assert not self.relay.snapshot_released.is_set()
-        self.frozen_now = tuple(cgroups)
-        yield
-        self.frozen_now = ()
-
-    def uncache_snapshots(self):
-        self.needs_parent = True
-
-    async def run(self, *_arguments):
+    async def run(self, *arguments):
         event = self.runs.pop(0)
-        if self.needs_parent and event != "ignores its parent":
-            self.relay.snapshot_requested.set()
-            await self.relay.snapshot_released.wait()
-        self.frozen_in_runs.append(self.frozen_now)
+        self.commands.append(arguments)
+        self.files_read = {each.name for each in self.open_restic.call_args.args[1].iterdir()}
         if event == "fails":
             raise ResticFailed("restic failed")
         if event == "write":
-            self.file.write_text("x" * len(self.frozen_in_runs))
+            self.file.write_text("x" * len(self.commands))
         if event == "spends the budget":
             self.obstacle = "spent"
             await asyncio.Event().wait()
@@ -81,21 +72,36 @@ class Node(Handle):
 
 @pytest.fixture
 def node(tmp_path, monkeypatch):
+    record_disk_operations(monkeypatch)
     return Node(tmp_path, monkeypatch)
 
 
-@cases(
-    "runs, frozen",
-    {
-        "no change": (["quiet"], [()]),
-        "change": (["write", "quiet"], [(), ("/pod1", "/pod2")]),
-        "damaged parent": (["fails", "quiet"], [(), ()]),
-    },
-)
-async def test_pass_with_a_change_is_repeated_while_all_pods_are_frozen(node, runs, frozen):
+@cases("runs", {"no change": ["quiet"], "damaged parent": ["fails", "quiet"]})
+async def test_idle_directory_is_backed_up_without_a_snapshot(node, runs):
     report = await node.back_up(*runs)
-    assert (report.state, report.id, node.frozen_in_runs) == ("Succeeded", "snapshot", frozen)
+    assert (report.state, report.id) == ("Succeeded", "snapshot")
     node.open_restic.assert_called_once_with(REPOSITORY, node.directory, is_writable=False)
+
+
+async def test_volumes_of_a_pod_are_backed_up_from_snapshots_of_one_moment(node, tmp_path, monkeypatch):
+    log = Handle(tmp_path, "log")
+    for each in (node, log):
+        each.protect(node.images)
+    node.siblings = lambda: [log]
+    (log.directory / "early").touch()
+    assert (await node.back_up("write")).state == "Succeeded"
+
+    (log.directory / "late").touch()
+    monkeypatch.setattr(REPOSITORY, "clock_offset", 600)
+    log.report_backup = node.report_backup
+    assert (await node.back_up("quiet", handle=log)).state == "Succeeded"
+    assert (node.files_read, node.commands[1]) == ({"early"}, node.commands[0])
+    assert not list(tmp_path.glob("images/*/snapshots/*"))
+
+
+async def test_backup_waits_for_the_conversion(node):
+    node.is_converting = True
+    assert (await node.back_up()).state == "Waiting"
 
 
 @cases(
@@ -103,9 +109,7 @@ async def test_pass_with_a_change_is_repeated_while_all_pods_are_frozen(node, ru
     {
         "restic fails": (["fails", "fails"], "restic failed"),
         "unreadable file": (["skips a file"], "cannot read all files"),
-        "unreadable file in the freeze": (["write", "skips a file"], "cannot read all files"),
-        "change in the freeze": (["write", "write"], "changed while its pods were frozen"),
-        "second pass ends before the freeze": (["write", "ignores its parent"], "did not use the result"),
+        "plain directory changes": (["write"], "changed during the backup"),
     },
 )
 async def test_incomplete_or_inconsistent_snapshot_is_not_uploaded(node, runs, message):
@@ -117,27 +121,11 @@ async def test_incomplete_or_inconsistent_snapshot_is_not_uploaded(node, runs, m
 @pytest.mark.parametrize("runs", [0, 1])
 async def test_volume_that_has_lost_its_data_is_not_backed_up(node, runs):
     async def verify():
-        if len(node.frozen_in_runs) == runs:
+        if len(node.commands) == runs:
             raise VolumeError("missing")
 
     node.verify = verify
     assert ((await node.back_up("quiet")).message, node.relay.commit.called) == ("missing", False)
-
-
-@cases("start, end", {"steady clock": (1, 1001), "set back": (9999, 1001), "set forward": (1, 9999)})
-async def test_second_pass_reads_recently_written_files_again_and_follows_no_link(
-    node, monkeypatch, start, end
-):
-    now = node.directory.stat().st_ctime
-    clock = Mock(
-        time=lambda: now + (end if node.frozen_in_runs else start),
-        monotonic=lambda: 1000 * len(node.frozen_in_runs),
-    )
-    monkeypatch.setattr(transfer, "time", clock)
-    (node.directory / "link").symlink_to("/etc")
-    monkeypatch.setattr("os.utime", utime := Mock())
-    await node.back_up("write", "quiet")
-    assert [(call.args[0], call.kwargs["follow_symlinks"]) for call in utime.mock_calls] == [("rows", False)]
 
 
 async def test_spent_budget_stops_a_backup_and_postpones_the_next_one(node):

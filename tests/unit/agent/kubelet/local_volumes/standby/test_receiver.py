@@ -1,12 +1,13 @@
-"""Tests which copies a standby accepts as complete. The primary, rsync and cp are simulated."""
+"""Tests which copies a standby accepts as complete. The primary and rsync are simulated."""
 
 import asyncio
 import threading
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
-from edgekube.agent.kubelet.local_volumes.standby import receiver, rsync
+from edgekube.agent.kubelet.local_volumes.standby import directories, receiver, rsync, space
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Begin,
     Commit,
@@ -14,6 +15,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Exited,
     Hello,
     Pass,
+    Snapshot,
 )
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from tests.support.disk_operations import record_disk_operations, simulate_free_space
@@ -35,18 +37,16 @@ class Standby:
         self.store = CopyStore(self.handle.private_dir)
         self.disk = simulate_free_space(monkeypatch)
         self.peers = Mock(key_of=lambda name: name)
-        self.volume = receiver._StandbyVolume(self.handle, self.peers)
+        self.volume = receiver._StandbyVolume(self.handle, self.peers, images=None, others={})
         self.rsync = AsyncMock(return_value=Exited(0, ""))
-        self.cp = AsyncMock(return_value=Mock(exit_code=1))
         record_disk_operations(monkeypatch)
         monkeypatch.setattr(rsync, "require_rsync", Mock())
         monkeypatch.setattr(rsync, "receive", self.rsync)
-        monkeypatch.setattr(receiver, "run_program", self.cp)
 
     async def receive(self, *messages):
         """Serve one connection, and return the number of complete copies."""
         await self.volume._serve(ScriptedChannel(Begin(), *messages))
-        return len(self.store.copies())
+        return int(self.store.newest() is not None)
 
 
 @pytest.fixture
@@ -83,22 +83,32 @@ async def test_node_that_was_removed_during_the_copy_cannot_commit_it(standby):
     assert "no longer the primary" in standby.handle.message
 
 
-@pytest.mark.parametrize(("epoch", "is_complete", "copies"), [(1, False, 2), (2, True, 2), (3, True, 1)])
+@pytest.mark.parametrize(("epoch", "is_complete", "newest"), [(1, False, 2), (2, True, 2), (3, True, 3)])
 async def test_older_epoch_does_not_count_and_a_newer_one_is_not_overwritten(
-    standby, epoch, is_complete, copies
+    standby, epoch, is_complete, newest
 ):
-    standby.store.next_copy(epoch).mkdir()
+    await standby.receive(PASS, Commit())
+    standby.store.commit(replace(standby.store.newest(), epoch=epoch))
     await standby.volume.report()
     assert standby.handle.is_complete is is_complete
-    assert await standby.receive(PASS, Commit()) == copies
-    standby.cp.assert_not_called()
+    await standby.receive(PASS, Commit())
+    assert standby.store.newest().epoch == newest
 
 
-async def test_unreadable_copy_does_not_count(standby):
-    standby.store.partial.parent.touch()
+async def test_changed_or_unreadable_copy_does_not_count(standby, monkeypatch):
+    await standby.receive(PASS, Commit())
+    (standby.store.path_of(standby.store.newest()) / "planted").touch()
     await standby.volume.report()
     assert standby.handle.is_complete is False
+    monkeypatch.setattr(CopyStore, "newest", Mock(side_effect=OSError))
+    await standby.volume.report()
     assert "cannot read" in standby.handle.message
+
+
+@pytest.mark.parametrize("name", ["../data", f"copy-{'0' * 16}-{'0' * 16}/..", ""])
+async def test_name_of_a_snapshot_cannot_be_a_path(standby, name):
+    await standby.volume._serve(ScriptedChannel(Snapshot(id=name)))
+    assert "malformed" in standby.handle.message
 
 
 @pytest.mark.parametrize("moment", ["announced", "during the pass", "at its end"])
@@ -110,7 +120,7 @@ async def test_copy_that_fills_the_disk_is_discarded(standby, monkeypatch, momen
             await asyncio.Event().wait()
         return Exited(0, "")
 
-    monkeypatch.setattr(receiver, "SPACE_CHECK_SECONDS", 0.001 if moment == "during the pass" else 600)
+    monkeypatch.setattr(space, "SPACE_CHECK_SECONDS", 0.001 if moment == "during the pass" else 600)
     standby.rsync.side_effect = fill
     assert await standby.receive(Pass(b"", 10**9 if moment == "announced" else 0), Commit()) == 0
     assert "too full" in standby.handle.message
@@ -120,29 +130,9 @@ async def test_copy_that_fills_the_disk_is_discarded(standby, monkeypatch, momen
     assert (await standby.receive(PASS, Commit()), standby.handle.message) == (1, "")
 
 
-@pytest.mark.parametrize(
-    ("code", "blocks", "inodes", "copies"),
-    [(0, 101, 100, 2), (1, 101, 100, 1), (0, 100, 100, 1), (0, 101, 99, 1)],
-)
-async def test_duplicate_of_the_first_copy_is_kept_only_if_it_is_complete_and_fits(
-    standby, code, blocks, inodes, copies
-):
-    def duplicate(*_command, **_options):
-        standby.store.partial.mkdir()
-        standby.disk.f_favail = inodes
-        return Mock(exit_code=code)
-
-    standby.store.begin()
-    (standby.store.partial / "rows").write_bytes(b"x" * 5000)
-    standby.disk.f_bavail = blocks
-    standby.cp.side_effect = duplicate
-    assert await standby.receive(PASS, Commit()) == copies
-    assert not standby.store.partial.exists()
-
-
 async def test_changed_files_are_invalidated_before_rsync_runs(standby, monkeypatch):
     invalidate = Mock(side_effect=lambda *_: standby.rsync.assert_not_called() or 0)
-    monkeypatch.setattr(receiver, "invalidate", invalidate)
+    monkeypatch.setattr(directories, "invalidate", invalidate)
     await standby.receive(PASS)
     invalidate.assert_called_once_with(standby.store.partial, PASS)
 
@@ -158,7 +148,7 @@ async def test_changed_files_are_invalidated_before_rsync_runs(standby, monkeypa
     },
 )
 async def test_only_the_primary_of_the_current_epoch_is_served(standby, hello, key, refusal):
-    listener = receiver.Receiver(standby.peers)
+    listener = receiver.Receiver(standby.peers, None)
     listener._volumes["data"] = standby.volume
     standby.volume.offer = Mock()
     channel = ScriptedChannel(hello, peer_key=key)
@@ -169,13 +159,13 @@ async def test_only_the_primary_of_the_current_epoch_is_served(standby, hello, k
 
 async def test_first_message_must_be_small():
     with pytest.raises(CopyError, match="too large"):
-        await receiver.Receiver(None)._dispatch(ScriptedChannel(Hello("x" * 2000, 1)))
+        await receiver.Receiver(None, None)._dispatch(ScriptedChannel(Hello("x" * 2000, 1)))
 
 
-async def test_canceled_promotion_waits_until_its_thread_has_stopped_changing_the_disk(standby, monkeypatch):
+async def test_canceled_step_waits_until_its_thread_has_stopped_changing_the_disk(standby, monkeypatch):
     done = threading.Event()
-    monkeypatch.setattr(CopyStore, "keep_only_newest", lambda _store: done.wait(60))
-    task = asyncio.create_task(receiver.promote(standby.handle, None))
+    monkeypatch.setattr(receiver.Intake, "offer", lambda _intake: done.wait(60))
+    task = asyncio.create_task(standby.receive())
     for _ in range(10):
         await asyncio.sleep(0)
         task.cancel()
@@ -197,17 +187,15 @@ async def test_new_connection_replaces_one_that_hangs(standby):
 
 @pytest.mark.looptime
 async def test_unauthenticated_connection_is_counted_and_has_a_time_limit():
-    listener = receiver.Receiver(Mock(accept=lambda *_: asyncio.sleep(600)))
+    listener = receiver.Receiver(Mock(accept=lambda *_: asyncio.sleep(600)), None)
     async with asyncio.timeout(20):
         await listener._admit("socket", "client", limit=(limit := Mock()))
     assert [name for name, *_ in limit.mock_calls] == ["add", "pop"]
 
 
 async def test_free_space_is_checked_for_as_long_as_a_pass_runs(standby, monkeypatch):
-    monkeypatch.setattr(receiver, "SPACE_CHECK_SECONDS", 0)
-    monkeypatch.setattr(
-        CopyStore, "require_space", Mock(side_effect=[None] * 3 + [receiver.DiskFull("too full")])
-    )
+    monkeypatch.setattr(space, "SPACE_CHECK_SECONDS", 0)
+    monkeypatch.setattr(space, "has_space", Mock(side_effect=[True] * 3 + [False]))
 
     async def run_forever(_channel, _directory):
         await asyncio.Event().wait()

@@ -6,11 +6,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.containers.freeze import FreezeError
 from edgekube.agent.kubelet.local_volumes.standby import rsync, schedule
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, Disconnected
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler, plan_pause, plan_retry
 from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult
+from edgekube.api.edge.local_volumes import VolumeTransition
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component, supervise
 from tests.support.kubelet.standby import Handle, running
@@ -23,10 +23,15 @@ def test_next_copy_ends_within_the_interval_even_if_it_takes_twice_as_long():
     assert 350 < 105 + pause + 40 < 400
 
 
-def test_slow_copies_leave_the_pod_running_most_of_the_time():
-    assert plan_pause(CopyResult(data_at=0, frozen_seconds=20), now=0, interval=10, copy_seconds=50) == 80
-    assert [plan_retry(FreezeError(), failures=n, interval=10) for n in (1, 2, 9999)] == [120, 240, 3600]
-    assert [plan_retry(Disconnected(), failures=n, interval=300) for n in (1, 2, 9999)] == [1, 2, 60]
+@pytest.mark.parametrize(("error", "pauses"), [(Disconnected(), [1, 2, 60]), (OSError(), [5, 200, 3600])])
+def test_long_copy_that_keeps_failing_is_repeated_less_and_less_often(error, pauses):
+    assert [plan_retry(error, failures=n, interval=300, wasted_seconds=200) for n in (1, 2, 9999)] == pauses
+
+
+def protected(folder, name="data"):
+    handle = Handle(folder, name)
+    handle.has_snapshots = True
+    return handle
 
 
 @pytest.fixture
@@ -39,7 +44,7 @@ def hanging(monkeypatch):
             self.handle = handle
             self.attempts = 0
 
-        async def copy(self):
+        async def copy(self, _siblings):
             self.attempts += 1
             reports = self.handle.standbys
             if any(each.is_current for each in reports):
@@ -52,13 +57,13 @@ def hanging(monkeypatch):
     return volumes
 
 
-@pytest.mark.attack("pod", "makes rsync hang, to stop the standby copies of other namespaces")
+@pytest.mark.attack("pod", "makes its copies hang, to stop the standby copies of other namespaces")
 async def test_hanging_copies_of_one_namespace_do_not_stop_those_of_another(hanging, tmp_path):
     scheduler = CopyScheduler(None, None)
     async with contextlib.AsyncExitStack() as stack:
 
         async def start(name, namespace):
-            handle = Handle(tmp_path, name)
+            handle = protected(tmp_path, name)
             handle.update(claim_namespace=namespace)
             await stack.enter_async_context(running(scheduler.run(handle)))
             return handle
@@ -70,19 +75,20 @@ async def test_hanging_copies_of_one_namespace_do_not_stop_those_of_another(hang
         await until(lambda: other.standbys)
 
 
-async def test_copy_stops_counting_as_current_while_the_next_one_hangs(hanging, tmp_path, monkeypatch):
-    monkeypatch.setattr(schedule, "DEFAULT_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(schedule, "MIN_OVERDUE_SECONDS", 0)
+@pytest.mark.looptime
+async def test_plain_directory_is_copied_only_to_the_target_of_a_move(hanging, tmp_path):
     handle = Handle(tmp_path)
     async with running(CopyScheduler(None, None).run(handle)):
-        await until(lambda: hanging and not handle.standbys[0].is_current)
-        assert handle.standbys[0].time
+        await asyncio.sleep(10)
+        assert not handle.standbys
+        handle.update(transition=VolumeTransition(action="Move", from_node="primary", to_node="standby"))
+        await until(lambda: handle.standbys)
 
 
 @pytest.mark.looptime
 @pytest.mark.parametrize("path", ["copies", "copies/standby"])
 async def test_copy_stops_counting_as_current_when_its_loop_is_restarted(hanging, tmp_path, path):
-    handle = Handle(tmp_path)
+    handle = protected(tmp_path)
     scheduler = CopyScheduler(None, None)
     supervisor = BreakableSupervisor(Problems())
     with supervisor.supervising():
@@ -100,14 +106,14 @@ async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_pat
     process = Mock(stdout=asyncio.StreamReader(), stderr=asyncio.StreamReader(), communicate=AsyncMock())
     process.stdin.wait_closed = AsyncMock()
 
-    async def copy():
+    async def copy(_siblings):
         if not incoming.at_eof():
             await rsync.send(Channel(incoming, None, peer_key=""), tmp_path)
         return CopyResult(data_at=asyncio.get_running_loop().time())
 
     monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
     monkeypatch.setattr(schedule, "Sender", Mock(return_value=Mock(copy=copy)))
-    handle = Handle(tmp_path)
+    handle = protected(tmp_path)
     problems = Problems()
     with BreakableSupervisor(problems).supervising():
         async with running(CopyScheduler(None, None).run(handle)):

@@ -1,7 +1,7 @@
 """Tests that a primary never reports a copy as newer than it is. Time is virtual."""
 
 import asyncio
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -20,7 +20,9 @@ class Primary(Handle):
     def __init__(self, folder, monkeypatch):
         super().__init__(folder)
         self.attempts = asyncio.Queue()
+        self.has_snapshots = True
         self.is_copy_missing = False
+        self.release_space = AsyncMock()
         self.sender = Mock(return_value=self)
         monkeypatch.setattr(schedule, "Sender", self.sender)
         monkeypatch.setattr(schedule, "time", Mock(time=lambda: 3600))
@@ -28,7 +30,7 @@ class Primary(Handle):
     def scheduling(self):
         return running(schedule.CopyScheduler(None, None).run(self))
 
-    async def copy(self):
+    async def copy(self, _siblings):
         self.attempts.put_nowait(outcome := asyncio.Future())
         return await outcome
 

@@ -1,153 +1,173 @@
-"""Tests that a primary commits only consistent copies. The standby, rsync and the freezer are simulated."""
+"""Tests copies of snapshots between a primary and a standby. The disk images are fakes."""
 
 import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.standby import rsync
-from edgekube.agent.kubelet.local_volumes.standby.protocol import (
-    Commit,
-    CopyError,
-    Directory,
-    Exited,
-    Failed,
-    Pass,
-)
-from edgekube.agent.kubelet.local_volumes.standby.sender import Sender
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError, snapshots_in
+from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
+from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, CopyError, Disconnected
+from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 from edgekube.agent.kubelet.volumes.base import VolumeError
-from tests.support.kubelet.copy_channel import ScriptedChannel
-from tests.support.kubelet.standby import Handle
-from tests.support.tables import cases
-
-QUIET = "quiet"
-WRITE = "write"
-CREATED = Directory("first")
-
-
-class Primary:
-    """A volume with the files `busy` and `idle`, and two pods."""
-
-    def __init__(self, folder, monkeypatch):
-        self.handle = Handle(folder)
-        self.handle.pods = {"1": "/pod1", "2": "/pod2"}
-        self.handle.directory.mkdir()
-        for name in ("busy", "idle"):
-            (self.handle.directory / name).touch()
-        self.frozen_now = ()
-        self.frozen_in_passes = []
-        self.sender = Sender(self.handle, "standby", peers=self, freezer=self)
-        monkeypatch.setattr(rsync, "require_rsync", Mock())
-        monkeypatch.setattr(rsync, "send", self.run_pass)
-
-    async def copy(self, *passes, newest="", base="", response=CREATED):
-        """Make a copy. Each pass is the pods' activity and rsync's exit code."""
-        self.passes = list(passes)
-        self.channel = ScriptedChannel(Directory(newest), Directory(base), response)
-        return await self.sender.copy()
-
-    async def connect(self, _node):
-        return self.channel
-
-    @contextlib.asynccontextmanager
-    async def frozen(self, cgroups, *, limit_seconds):
-        assert limit_seconds <= 30
-        self.frozen_now = cgroups
-        yield
-        self.frozen_now = ()
-
-    async def run_pass(self, _channel, _directory):
-        activity, code = self.passes.pop(0)
-        self.frozen_in_passes.append(self.frozen_now)
-        if activity == WRITE:
-            self.write()
-        return Exited(code, "")
-
-    def write(self):
-        with (self.handle.directory / "busy").open("a") as file:
-            file.write("x")
-
-    def compared_files(self):
-        return [len(each.changed) // 8 for each in self.channel.sent if isinstance(each, Pass)]
+from edgekube.api.edge.local_volumes import VolumePlacement
+from tests.support.disk_operations import record_disk_operations, simulate_free_space
+from tests.support.kubelet.disk_images import FakeDiskImages
+from tests.support.kubelet.standby import Handle, Pair, running
+from tests.support.waiting import until
 
 
 @pytest.fixture
-async def primary(tmp_path, monkeypatch):
-    return Primary(tmp_path, monkeypatch)
+async def pair(tmp_path, monkeypatch):
+    pair = Pair(tmp_path, tmp_path / "standby", images=FakeDiskImages(tmp_path / "images"))
+    pair.operations = record_disk_operations(monkeypatch)
+    pair.disk = simulate_free_space(monkeypatch)
+    pair.images.send = AsyncMock(wraps=pair.images.send)
+    write(pair.primary, "one")
+    async with pair.receiving():
+        yield pair
 
 
-@cases(
-    "passes, compared",
-    {
-        "no change": ([(QUIET, 0)], [2]),
-        "change": ([(WRITE, 0), (QUIET, 0)], [2, 1]),
-        "file vanished": ([(WRITE, 24), (QUIET, 0)], [2, 1]),
-        "partial transfer proves nothing": ([(WRITE, 23), (QUIET, 0)], [2, 2]),
-    },
-)
-async def test_pass_with_a_change_is_repeated_while_all_pods_are_frozen(primary, passes, compared):
-    await primary.copy(*passes)
-    assert (primary.compared_files(), primary.channel.sent[-1]) == (compared, Commit())
-    assert primary.frozen_in_passes == [(), ("/pod1", "/pod2")][: len(passes)]
+@pytest.fixture
+async def log(pair):
+    """Provide the primary's and the standby's handles of a second volume of the pod."""
+    handles = (Handle(pair.folder / "primary", "log"), Handle(pair.folder / "standby", "log"))
+    handles[0].protect(pair.images)
+    write(handles[0], "one")
+    async with pair.receiving(handles[1]):
+        yield handles
 
 
-@cases(
-    "passes, error",
-    {
-        "rsync fails": ([(QUIET, 23)], "exit code 23"),
-        "no freeze for a broken connection": ([(WRITE, 12)], "exit code 12"),
-        "rsync fails in the freeze": ([(WRITE, 0), (QUIET, 24)], "exit code 24"),
-        "change in the freeze": ([(WRITE, 0), (WRITE, 0)], "changed although its pods were frozen"),
-    },
-)
-async def test_incomplete_or_inconsistent_copy_is_not_committed(primary, passes, error):
-    with pytest.raises(CopyError, match=error):
-        await primary.copy(*passes)
-    assert Commit() not in primary.channel.sent
-    assert primary.sender.is_copy_missing
-    await primary.copy((QUIET, 0))
-    assert not primary.sender.is_copy_missing
+def write(handle, text):
+    (handle.directory / "file").write_text(text)
 
 
-@pytest.mark.parametrize("passes", [0, 1])
-async def test_volume_that_has_lost_its_data_does_not_overwrite_the_copy(primary, passes):
-    def verify():
-        if len(primary.frozen_in_passes) == passes:
-            raise VolumeError("missing")
-
-    primary.handle.verify = AsyncMock(side_effect=verify)
-    with pytest.raises(VolumeError):
-        await primary.copy((QUIET, 0))
-    assert Commit() not in primary.channel.sent
+def promoted(pair, handle=None):
+    image = Intake(handle or pair.standby, pair.images).promote()
+    return (pair.images.mount(image) / "data/file").read_text()
 
 
-async def test_copy_counts_only_after_the_standby_has_confirmed_it(primary):
-    with pytest.raises(CopyError, match=r"^disk error$"):
-        await primary.copy((QUIET, 0), response=Failed("disk error"))
+def snapshots(pair):
+    return snapshots_in(pair.images.mount(pair.primary.image))
 
 
-@cases(
-    "writes, standby, compared",
-    {
-        "nothing has changed": (False, {"newest": "first"}, []),
-        "volume has changed": (True, {"newest": "first", "base": "first"}, [1]),
-        "reused directory is unknown": (True, {"newest": "first"}, [2]),
-        "copy was damaged": (False, {"newest": "other"}, [2]),
-        "copy was lost": (False, {}, [2]),
-    },
-)
-async def test_file_is_skipped_only_if_the_standby_certainly_has_it(primary, writes, standby, compared):
-    await primary.copy((QUIET, 0))
-    if writes:
-        primary.write()
-    result = await primary.copy((QUIET, 0), **standby)
-    assert (primary.compared_files(), result.was_unchanged) == (compared, not compared)
+def was_incremental(pair):
+    return pair.images.send.call_args.args[1] is not None
 
 
-async def test_directory_that_a_failed_copy_has_written_to_is_compared_completely(primary):
-    await primary.copy((QUIET, 0), response=Directory("first", duplicate_id="second"))
-    primary.write()
-    with pytest.raises(CopyError, match="exit code 23"):
-        await primary.copy((QUIET, 23), newest="second", base="first")
-    await primary.copy((QUIET, 0), newest="second", base="first")
-    assert primary.compared_files() == [2]
+async def test_restarted_primary_sends_only_changes_and_both_nodes_keep_one_snapshot(pair):
+    await pair.sender.copy()
+    pair.operations.clear()
+    assert (await pair.new_sender().copy()).was_unchanged
+    assert not pair.operations
+    write(pair.primary, "two")
+    await pair.new_sender().copy()
+    assert (was_incremental(pair), promoted(pair)) == (True, "two")
+    assert [each.name for each in (*snapshots(pair), *pair.newest.parent.iterdir())] == [pair.newest.name] * 2
+    root = pair.newest.parents[1].name
+    assert pair.operations.index(f"fsync {root}") < pair.operations.index("save copy")
+
+
+@pytest.mark.parametrize("messages", range(4, 16))
+async def test_volumes_of_a_pod_return_to_one_moment_wherever_a_copy_ends(pair, log, monkeypatch, messages):
+    siblings = [pair.new_sender(handle=log[0])]
+    await pair.sender.copy(siblings)
+    remaining = iter(range(messages))
+    real_send = Channel.send
+
+    async def send(channel, message):
+        if next(remaining, None) is None:
+            raise Disconnected("interrupted")
+        await real_send(channel, message)
+
+    for handle in (pair.primary, log[0]):
+        write(handle, "two")
+    with monkeypatch.context() as patch:
+        patch.setattr(Channel, "send", send)
+        with pytest.raises(Disconnected):
+            await pair.sender.copy(siblings)
+    for sender in (pair.sender, *siblings):
+        async with sender.open_transfer():  # This waits until the standby has ended the old connection.
+            pass
+    assert promoted(pair) == promoted(pair, log[1]) == ("two" if messages > 12 else "one")
+    await pair.sender.copy(siblings)
+    assert promoted(pair) == promoted(pair, log[1]) == "two"
+
+
+async def test_volume_waits_for_its_sibling_and_both_are_copied_together(pair, log, monkeypatch):
+    monkeypatch.setattr("edgekube.agent.kubelet.local_volumes.standby.schedule.GROUP_POLL_SECONDS", 0.005)
+    pair.primary.siblings = Mock(return_value=[log[0]])
+    log[0].siblings = lambda: [pair.primary]
+    scheduler = CopyScheduler(pair.peers("primary"), pair.snapshotter)
+    async with running(scheduler.run(pair.primary)):
+        await until(lambda: pair.primary.siblings.call_count > 2)
+        async with running(scheduler.run(log[0])):
+            await until(lambda: pair.primary.standbys and log[0].standbys)
+    assert [call.args[0].name for call in pair.images.send.call_args_list] == [pair.newest.name] * 2
+
+
+async def test_bad_block_on_the_primary_keeps_the_good_copy(pair):
+    await pair.sender.copy()
+    write(pair.primary, "bad")
+    pair.images.bad_contents.add(b"bad")
+    with pytest.raises(DiskImageError, match="Input/output error"):
+        await pair.sender.copy()
+    assert (pair.newest / "file").read_text() == "one"
+    write(pair.primary, "two")
+    await pair.sender.copy()
+    assert (promoted(pair), len(snapshots(pair))) == ("two", 1)
+
+
+@pytest.mark.parametrize("damage", ["bad block", "cannot be mounted", "deleted", "rejects changes"])
+async def test_damaged_copy_is_replaced_by_a_new_image(pair, damage, monkeypatch):
+    await pair.sender.copy()
+    image = pair.store.newest_image()
+    if damage == "bad block":
+        pair.images.bad_contents.add(b"one")
+        await pair.images.scrub(pair.images.mount(image))
+        pair.images.bad_contents.clear()
+    elif damage == "rejects changes":
+        (pair.data / "new").touch()
+        with monkeypatch.context() as patch:
+            patch.setattr(pair.images, "receive", AsyncMock(side_effect=DiskImageError("rejected")))
+            for _ in range(3):
+                with pytest.raises(CopyError, match="rejected"):
+                    await pair.sender.copy()
+    else:
+        image.unlink() if damage == "deleted" else image.write_text("garbage")
+    assert Intake(pair.standby, pair.images).is_complete() == (damage == "rejects changes")
+    await pair.sender.copy()
+    assert (was_incremental(pair), promoted(pair), image.exists()) == (False, "one", False)
+
+
+async def test_full_standby_keeps_its_copy(pair):
+    await pair.sender.copy()
+    write(pair.primary, "two")
+    pair.disk.f_bavail = 99
+    with pytest.raises(CopyError, match="too full"):
+        await pair.sender.copy()
+    assert (promoted(pair), pair.standby.is_complete) == ("one", True)
+
+
+@pytest.mark.parametrize(("free_blocks", "kept"), [(100, 1), (99, 0)])
+async def test_snapshot_for_a_failing_standby_does_not_fill_the_disk(pair, free_blocks, kept):
+    await pair.sender.copy()
+    pair.disk.f_bavail = free_blocks
+    await pair.sender.release_space()
+    assert len(snapshots(pair)) == kept
+
+
+@pytest.mark.parametrize(("role", "kept"), [("Standby", 1), ("Deleted", 0)])
+async def test_snapshot_stays_for_as_long_as_its_standby(pair, role, kept):
+    await pair.sender.copy()
+    pair.primary.update(placements=(VolumePlacement(node="standby", path="", role=role),))
+    assert pair.new_sender(to="other").keep_only("../data") is None
+    assert len(snapshots(pair)) == kept
+
+
+@pytest.mark.parametrize("checks", [0, 1])
+async def test_volume_that_has_lost_its_data_is_not_copied(pair, checks):
+    pair.primary.verify = AsyncMock(side_effect=[None] * checks + [VolumeError("missing")])
+    with contextlib.suppress(VolumeError):
+        await pair.sender.copy()
+    assert pair.store.newest() is None

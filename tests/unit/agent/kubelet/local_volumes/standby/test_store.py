@@ -2,9 +2,8 @@
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
-from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore, DiskFull
-from tests.support.disk_operations import record_disk_operations, simulate_free_space
+from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
+from tests.support.disk_operations import record_disk_operations
 
 
 @pytest.fixture(autouse=True)
@@ -12,61 +11,38 @@ def operations(monkeypatch):
     return record_disk_operations(monkeypatch)
 
 
-def store_with(folder, *names):
-    for name in names:
-        (folder / "copies" / name).mkdir(parents=True)
-        (folder / "copies" / name / "rows").write_text(name)
-    return CopyStore(folder)
+def new_copy(store, name):
+    (store.folder / name).mkdir(parents=True)
+    return Copy(id=name, epoch=1, location=name)
 
 
-def test_directory_has_the_name_of_a_complete_copy_only_while_it_is_complete_on_disk(tmp_path, operations):
-    store = store_with(tmp_path, "complete-9-epoch-1", "complete-10-epoch-1")
-    assert store.begin()
-    assert operations == ["rename complete-9-epoch-1 partial", "fsync copies"]
-    store.commit(2)
-    assert operations[2:] == ["syncfs", "fsync copies", "rename partial complete-11-epoch-2", "fsync copies"]
+def test_previous_copy_is_deleted_only_after_the_new_one_is_recorded(tmp_path, operations):
+    store = CopyStore(tmp_path / "private")
+    store.commit(first := new_copy(store, "first"))
+    assert operations == ["fsync copies", "fsync private", "save copy"]
+    new_copy(store, "interrupted")
+    assert (store.settle(), list(store.folder.iterdir())) == (first, [store.path_of(first)])
+    store.commit(second := new_copy(store, "second"))
+    assert (store.settle(), list(store.folder.iterdir())) == (second, [store.path_of(second)])
 
 
-@pytest.mark.parametrize("others", [(), ("partial", "complete-1-epoch-1")])
-def test_only_copy_is_never_reused_and_an_interrupted_one_is_not_trusted(tmp_path, others):
-    store = store_with(tmp_path, "complete-2-epoch-1", *others)
-    before = store.copies()
-    assert (store.begin(), store.copies(), store.partial.is_dir()) == ("", before, True)
+def test_prepared_copy_counts_once_a_sibling_has_committed_it_even_after_its_promotion(tmp_path):
+    store = CopyStore(tmp_path / "data")
+    sibling = CopyStore(tmp_path / "log")
+    for each in (store, sibling):
+        each.commit(new_copy(each, "first"))
+    store.prepare(new_copy(store, "second"), [tmp_path / "log"])
+    assert store.newest().id == "first"
+    sibling.commit(new_copy(sibling, "second"))
+    sibling.discard()
+    assert store.settle().id == "second"
+    sibling.commit(new_copy(sibling, "third"))
+    assert store.newest().id == "second"
 
 
-def test_promotion_takes_the_newest_complete_copy_and_leaves_no_half_deleted_one(tmp_path, operations):
-    store = store_with(tmp_path, "partial")
-    with pytest.raises(CopyError, match="no complete standby copy"):
-        store.keep_only_newest()
-    store_with(tmp_path, "complete-9-epoch-1", "complete-10-epoch-1")
-    assert (store.keep_only_newest() / "rows").read_text() == "complete-10-epoch-1"
-    assert operations == ["rename complete-9-epoch-1 partial", "fsync copies"]
-    assert not store.partial.exists()
-
-
-def test_copy_is_recognized_only_in_its_epoch_and_while_it_is_unchanged(tmp_path):
-    store = store_with(tmp_path, "complete-1-epoch-1", "complete-2-epoch-2")
-    before = store.newest_id(2)
-    assert store.newest_id(2) == before != ""
-    assert store.newest_id(3) == ""
-    with pytest.raises(CopyError, match="standby has newer data"):
-        store.newest_id(1)
-    (store.copies()[-1].path / "rows").write_text("damaged")
-    assert store.newest_id(2) != before
-
-
-@pytest.mark.parametrize("resource", ["f_bavail", "f_favail"])
-def test_copies_leave_a_tenth_of_the_space_and_of_the_inodes_free(tmp_path, monkeypatch, resource):
-    disk = simulate_free_space(monkeypatch)
-    setattr(disk, resource, 100)
-    CopyStore(tmp_path).require_space()
-    setattr(disk, resource, 99)
-    with pytest.raises(DiskFull):
-        CopyStore(tmp_path).require_space()
-
-
-def test_next_copy_is_newer_than_all_others(tmp_path):
-    assert (
-        store_with(tmp_path, "complete-1-epoch-1", "complete-2-epoch-1").next_copy(1).name
-        == "complete-3-epoch-1"
-    )
+def test_copy_stops_counting_before_its_files_are_deleted(tmp_path, operations):
+    store = CopyStore(tmp_path)
+    store.commit(new_copy(store, "first"))
+    store.discard()
+    assert operations[-2].startswith("rename first ")
+    assert (operations[-1], store.newest()) == ("fsync copies", None)

@@ -194,3 +194,10 @@ def test_loss_on_an_online_primary_lasts_until_now():
     ready = core_v1.NodeCondition(type="Ready", status="True", last_transition_time=TIME)
     found.nodes["a"] = replace(found.nodes["a"], status=core_v1.NodeStatus(conditions=(ready,)))
     assert "Up to 10 minutes" in plan_request(found, VolumeRequest(id="r", action="UseStandby")).event.message
+
+
+@pytest.mark.parametrize("is_damaged", [True, False])
+def test_owner_can_leave_an_online_primary_for_its_standby_only_if_its_data_is_damaged(is_damaged):
+    current = volume(reports={"a": {"isDamaged": is_damaged}})
+    planned = plan_request(state(current), VolumeRequest(id="1", action="UseStandby"))
+    assert planned.result.state == ("Running" if is_damaged else "Failed")

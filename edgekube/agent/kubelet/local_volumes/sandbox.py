@@ -27,13 +27,6 @@ PROGRAM_DIRECTORIES = ("usr", "bin", "lib", "lib64")
 SEARCH_PATH = "/usr/local/bin:/usr/bin:/bin"
 CAPABILITIES = "-all,+chown,+dac_override,+fowner,+fsetid,+mknod,+setfcap"
 """These preserve the owners and modes of files. None of them lets a process leave the sandbox."""
-DROP_PRIVILEGES = (
-    "setpriv",
-    "--no-new-privs",
-    "--pdeathsig=KILL",
-    f"--bounding-set={CAPABILITIES}",
-    "--inh-caps=-all",
-)
 MAX_ERROR_BYTES = 500
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
@@ -104,6 +97,18 @@ def _build(directory: Path, *, is_writable: bool) -> Sandbox:
 def _bind(source: int, target: Path, *, flags: int) -> None:
     mounts.mount_bind(source, target, propagation="private")
     mounts.set_bind_flags(target, flags | mounts.MS_NOSUID | mounts.MS_NODEV)
+
+
+def drop_privileges(*, keep: str = "") -> tuple[str, ...]:
+    """Return the start of a command that runs a program with CAPABILITIES, and with the one named `keep`."""
+    capabilities = f"{CAPABILITIES},+{keep}" if keep else CAPABILITIES
+    return (
+        "setpriv",
+        "--no-new-privs",
+        "--pdeathsig=KILL",
+        f"--bounding-set={capabilities}",
+        "--inh-caps=-all",
+    )
 
 
 def kill_first_without_memory(pid: int) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.backups.sandbox import open_sandbox
+from edgekube.agent.kubelet.local_volumes.sandbox import open_sandbox
 
 pytestmark = pytest.mark.root
 

@@ -1,0 +1,296 @@
+"""Implements disk images with Btrfs on a loop device.
+
+The kernel only mounts file systems that this node has written. Another node's data arrives as a stream of
+file operations, which `btrfs receive` performs in a sandbox. The ioctls are defined in linux/btrfs.h.
+"""
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import shutil
+import stat
+import struct
+import subprocess
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from edgekube.agent.kubelet.local_volumes import sandbox
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, SNAPSHOTS, DiskImageError
+from edgekube.lib.aio import cancel_and_wait, open_in_thread
+from edgekube.lib.debian_packages import install_command
+from edgekube.lib.filesystem import mounts
+from edgekube.lib.filesystem.beneath import remove_path
+from edgekube.lib.filesystem.files import closing_descriptor, opened_folder, private_folder, sync_file_system
+from edgekube.lib.process.liveness import unless_hung
+from edgekube.lib.process.programs import run_program
+
+SEARCH_PATH = f"{sandbox.SEARCH_PATH}:/usr/sbin:/sbin"
+MKFS_OPTIONS = ("--quiet", "--nodiscard", "--sectorsize=4096", "--nodesize=4096", "--metadata=single")
+"""Small nodes without a duplicate halve the flash writes of a database."""
+MOUNT_OPTIONS = "loop,nodev,noatime,nodiscard,nossd"
+MIN_IMAGE_BYTES = 1 << 30
+MAX_IMAGE_BYTES = 15 << 40
+"""ext4 limits a file to 16 TiB."""
+SCRUB_BYTES_PER_SECOND = 8 << 20
+CHUNK_BYTES = 1 << 16
+UUID_OFFSET = 0x10020
+SUBVOLUME_INODE = 256
+READ_ONLY_FLAG = 1
+IOC_GET_SUBVOL_INFO = 0x81F8943C
+IOC_GET_DEV_STATS = 0xC4089434
+_SUBVOLUME_INFO = struct.Struct("=288xQ48xQ152x")
+_DEVICE_STATS = struct.Struct("=3Q5Q968x")
+
+
+class _Subvolume(NamedTuple):
+    flags: int
+    changed_in: int
+    """The transaction that last changed a file. A snapshot inherits it."""
+
+
+class BtrfsImages:
+    """Implements `DiskImages`. The images are mounted below `folder`, and stay there when the agent exits."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._mounting = threading.Lock()
+
+    def create(self, image: Path) -> Path:
+        """Create an image that can grow to the size of its disk, as a plain directory can."""
+        image.touch(mode=0o600, exist_ok=False)
+        os.truncate(image, 1 << 20)
+        if image.stat().st_blocks > 1 << 10:
+            raise DiskImageError(f"the file system of {image.parent} has no sparse files. Use ext4")
+        os.truncate(image, _capacity(image))
+        _run("mkfs.btrfs", *MKFS_OPTIONS, image)
+        root = self.mount(image)
+        for name in (DATA, SNAPSHOTS):
+            _run("btrfs", "subvolume", "create", root / name)
+        return root
+
+    def mount(self, image: Path) -> Path:
+        """Mount an image unless it is mounted, and return its root directory."""
+        root = self._root_of(image)
+        with self._mounting:
+            if root.is_mount():
+                return root
+            # After a disk was unplugged or copied, the same file system is still mounted from another file.
+            for stale in self._folder.glob(f"{_uuid_of(root)}_*"):
+                mounts.unmount_file_system(stale)
+            root.mkdir(parents=True, exist_ok=True)
+            private_folder(self._folder)
+            if image.stat().st_size < _capacity(image):
+                os.truncate(image, _capacity(image))
+            # mount(8) reuses a loop device that still has the file, so an image is never mounted twice.
+            _run("mount", "--no-mtab", "-t", "btrfs", "-o", MOUNT_OPTIONS, image, root)
+            # Without direct I/O, the data occupies the page cache twice. Some file systems lack it.
+            with contextlib.suppress(DiskImageError):
+                _run("losetup", "--direct-io=on", mounts.source_of(root))
+            if shutil.disk_usage(root).total < _capacity(image):
+                _run("btrfs", "filesystem", "resize", "max", root)
+        return root
+
+    def is_working(self, image: Path) -> bool:
+        """Return whether an image is mounted, and Btrfs has not made it read-only after an error."""
+        root = self._root_of(image)
+        return root.is_mount() and not os.statvfs(root).f_flag & os.ST_RDONLY
+
+    def attach(self, image: Path, directory: Path) -> None:
+        """Bind-mount the subvolume `data`."""
+        data = self.mount(image) / DATA
+        _subvolume(data)
+        directory.mkdir(exist_ok=True)
+        _run("mount", "--no-mtab", "--bind", data, directory)
+
+    def fill(self, data: Path, source: Path) -> None:
+        """Clone the files, because they cannot be renamed into another subvolume."""
+        _run("cp", "--archive", "--reflink=auto", "--no-target-directory", source, data)
+        remove_path(source)
+        sync_file_system(data)
+
+    def snapshot(self, source: Path, target: Path, *, is_writable: bool = False) -> None:
+        """Take a snapshot, unless it would lack files. Any process can create a nested subvolume."""
+        _subvolume(source)
+        if nested := _run("btrfs", "subvolume", "list", "-o", source):
+            name = nested.splitlines()[0].partition(f" path {DATA}/")[2][:100]
+            raise DiskImageError(f"{name!r} is a Btrfs subvolume, which snapshots omit. Make it a directory")
+        _run("btrfs", "subvolume", "snapshot", *(() if is_writable else ("-r",)), source, target)
+
+    def delete(self, snapshot: Path) -> None:
+        """Delete a subvolume, or anything else that a forged stream has created."""
+        if _is_subvolume(snapshot):
+            _run("btrfs", "subvolume", "delete", snapshot)
+        else:
+            remove_path(snapshot)
+
+    def has_changed(self, data: Path, snapshot: Path) -> bool:
+        """Compare the transaction numbers. The sync also covers writes through mmap(2)."""
+        sync_file_system(data)
+        return _subvolume(data).changed_in != _subvolume(snapshot).changed_in
+
+    async def send(
+        self, snapshot: Path, parent: Path | None, *, write: Callable[[bytes], Awaitable[None]]
+    ) -> None:
+        """Run `btrfs send`, which fails if a block has a wrong checksum."""
+
+        async def relay(process: asyncio.subprocess.Process) -> None:
+            assert process.stdout is not None
+            while data := await process.stdout.read(CHUNK_BYTES):
+                await write(data)
+
+        if parent:
+            await asyncio.to_thread(_subvolume, parent)
+        arguments = ("send", *(("-p", str(parent)) if parent else ()), str(snapshot))
+        await _stream(arguments, relay, launcher=("setpriv", "--pdeathsig=KILL"))
+
+    async def receive(self, snapshot: Path, stream: AsyncIterator[bytes]) -> None:
+        """Run `btrfs receive` where it can reach only the snapshots of this image."""
+
+        async def relay(process: asyncio.subprocess.Process) -> None:
+            assert process.stdin is not None
+            with contextlib.closing(process.stdin), contextlib.suppress(ConnectionError):
+                async for data in stream:
+                    process.stdin.write(data)
+                    await process.stdin.drain()
+
+        box = await open_in_thread(partial(sandbox.open_sandbox, snapshot.parent, is_writable=True))
+        with contextlib.closing(box):
+            # The program needs CAP_SYS_ADMIN to find the parent snapshot.
+            launcher = sandbox.drop_privileges(keep="sys_admin")
+            arguments = ("receive", "-e", "-m", sandbox.DATA, sandbox.DATA)
+            await _stream(arguments, relay, launcher=launcher, enter=box.entry())
+        if not (await asyncio.to_thread(_subvolume, snapshot)).flags & READ_ONLY_FLAG:
+            raise DiskImageError("the snapshot is incomplete")
+
+    def has_errors(self, root: Path) -> bool:
+        """Read the error counters of the device, which include the reads of pods and survive a reboot."""
+        stats = bytearray(_DEVICE_STATS.pack(1, 5, *[0] * 6))
+        with opened_folder(root) as descriptor:
+            fcntl.ioctl(descriptor, IOC_GET_DEV_STATS, stats)
+        *_, read_errors, _flush_errors, checksum_errors, generation_errors = _DEVICE_STATS.unpack(stats)
+        return bool(read_errors or checksum_errors or generation_errors)
+
+    async def scrub(self, root: Path) -> None:
+        """Run `btrfs scrub`, and reset the error counters if it finds no error."""
+        limit = Path(f"/sys/fs/btrfs/{_uuid_of(root)}/devinfo/1/scrub_speed_max")
+        with contextlib.suppress(OSError):  # The file exists since Linux 5.14.
+            await asyncio.to_thread(limit.write_text, str(SCRUB_BYTES_PER_SECOND))
+        await asyncio.to_thread(_free_deleted, root)
+        command = ("setpriv", "--pdeathsig=KILL", "btrfs", "scrub", "start", "-Bf", str(root))
+        try:
+            result = await run_program(*command, env={"PATH": SEARCH_PATH})
+        except asyncio.CancelledError:
+            await run_program("btrfs", "scrub", "cancel", str(root), env={"PATH": SEARCH_PATH})
+            raise
+        if result.exit_code == 0:
+            await asyncio.to_thread(_run, "btrfs", "device", "stats", "--reset", root)
+        elif not await asyncio.to_thread(self.has_errors, root):
+            raise DiskImageError(f"btrfs scrub failed: {result.stderr.decode(errors='replace').strip()}")
+
+    def used_bytes(self, root: Path) -> int:
+        """Return the size of the data and all snapshots."""
+        return shutil.disk_usage(root).used
+
+    def trim(self, root: Path) -> None:
+        """Discard the free blocks, which the loop device turns into holes."""
+        _free_deleted(root)
+        _run("fstrim", root)
+
+    def _root_of(self, image: Path) -> Path:
+        """Return a mount point that stays the same when the image is renamed, but not when it is copied."""
+        with closing_descriptor(os.open(image, os.O_RDONLY | os.O_NOATIME)) as file:
+            uuid = UUID(bytes=os.pread(file, 16, UUID_OFFSET).ljust(16, b"\0"))
+            info = os.fstat(file)
+        return self._folder / f"{uuid}_{info.st_dev}_{info.st_ino}"
+
+
+def _free_deleted(root: Path) -> None:
+    """Free the blocks of deleted snapshots. Btrfs would otherwise do that within a minute."""
+    _run("btrfs", "filesystem", "sync", root)
+    with contextlib.suppress(DiskImageError):
+        _run("timeout", "10", "btrfs", "subvolume", "sync", root)
+    sync_file_system(root)
+
+
+def _uuid_of(root: Path) -> str:
+    return root.name.partition("_")[0]
+
+
+def _capacity(image: Path) -> int:
+    size_bytes = min(max(shutil.disk_usage(image).total, MIN_IMAGE_BYTES), MAX_IMAGE_BYTES)
+    return size_bytes - size_bytes % (1 << 20)
+
+
+def _is_subvolume(path: Path) -> bool:
+    try:
+        info = path.lstat()
+    except FileNotFoundError:
+        return False
+    return stat.S_ISDIR(info.st_mode) and info.st_ino == SUBVOLUME_INODE
+
+
+def _subvolume(path: Path) -> _Subvolume:
+    """Describe a subvolume. Raise DiskImageError for anything else, such as a link from a forged stream."""
+    if not _is_subvolume(path):
+        raise DiskImageError(f"the disk image has no subvolume {path.name}")
+    with opened_folder(path) as descriptor:
+        info = fcntl.ioctl(descriptor, IOC_GET_SUBVOL_INFO, bytes(_SUBVOLUME_INFO.size))
+    return _Subvolume(*_SUBVOLUME_INFO.unpack(info))
+
+
+def _run(program: str, *arguments: str | Path) -> str:
+    try:
+        result = subprocess.run(  # noqa: S603 - no shell
+            (program, *arguments),
+            capture_output=True,
+            errors="replace",
+            env={"PATH": SEARCH_PATH},
+            check=False,
+        )
+    except FileNotFoundError as error:
+        remedy = install_command("btrfs-progs")
+        raise DiskImageError(f"{program} is not installed. Run on the node: {remedy}") from error
+    if result.returncode:
+        raise DiskImageError(
+            f"{program} failed: {' '.join(result.stderr.split())[: sandbox.MAX_ERROR_BYTES]}"
+        )
+    return result.stdout
+
+
+async def _stream(
+    arguments: tuple[str, ...],
+    relay: Callable[[asyncio.subprocess.Process], Coroutine[Any, Any, None]],
+    *,
+    launcher: tuple[str, ...],
+    enter: Callable[[], None] | None = None,
+) -> None:
+    """Run a subcommand of btrfs together with `relay`. Raise DiskImageError if the subcommand fails."""
+    process = await asyncio.create_subprocess_exec(
+        *(*launcher, "btrfs", "--quiet", *arguments),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env={"PATH": SEARCH_PATH},
+        preexec_fn=enter,
+    )
+    waiting = asyncio.create_task(sandbox.first_errors(process))
+
+    async def finish() -> str:
+        await relay(process)
+        return await waiting
+
+    try:
+        sandbox.kill_first_without_memory(process.pid)
+        errors = await unless_hung(process.pid, finish(), name="btrfs")
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await cancel_and_wait(waiting)
+        await process.communicate(b"")
+    if process.returncode:
+        raise DiskImageError(f"btrfs {arguments[0]} failed: {errors or f'exit code {process.returncode}'}")

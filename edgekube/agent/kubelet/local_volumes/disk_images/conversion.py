@@ -1,0 +1,87 @@
+"""Moves the files of a plain directory into a disk image, when an existing volume becomes protected.
+
+The files are copied while the pods run. The worker then stops the pods, and calls `finish` to copy the files
+that have changed meanwhile. Until the image is complete, the directory remains the volume's data.
+"""
+
+import asyncio
+import contextlib
+from functools import partial
+from pathlib import Path
+
+from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, DiskImageError, DiskImages
+from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.standby import directories
+from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH
+from edgekube.agent.kubelet.local_volumes.standby.scan import Scan
+from edgekube.lib.aio import finish_in_thread
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import sync_file_system
+from edgekube.lib.filesystem.mounts import is_mounted
+
+RETRY_AFTER_STOP_SECONDS = 6 * 3600.0
+"""The delay after an attempt for which the pods were stopped in vain."""
+
+
+class Conversion:
+    """Converts one volume, and reports why it cannot."""
+
+    def __init__(self, handle: NodeVolume, images: DiskImages) -> None:
+        self._handle = handle
+        self._images = images
+        self._backoff = Backoff[None](first=15.0, limit=1800.0)
+        self._retry_at = 0.0
+        self._contents: Scan | None = None
+        self.is_prepared = False
+        """Whether the worker must stop the pods and call `finish`."""
+
+    async def run(self) -> None:
+        """Copy the files while the pods run, and then wake the worker. Run until canceled."""
+        try:
+            while True:
+                await asyncio.sleep(self._retry_at - asyncio.get_running_loop().time())
+                try:
+                    data = await finish_in_thread(self._new_image)
+                    self._contents = await directories.copy_locally(
+                        self._handle.directory, data, disk=self._handle.private_dir
+                    )
+                    await asyncio.to_thread(sync_file_system, data)
+                except (EdgekubeError, OSError) as error:
+                    await self._fail(error, self._backoff.next(None))
+                else:
+                    self.is_prepared = True
+                    self._handle.needs_check.set()
+                    await asyncio.Event().wait()
+        finally:
+            self.is_prepared = False
+
+    async def finish(self) -> None:
+        """Copy the last changes, and replace the directory. No pod may run. A failure is only reported."""
+        disk = self._handle.disk
+        try:
+            data = await finish_in_thread(partial(self._images.mount, disk.new_image)) / DATA
+            await directories.copy_locally(
+                disk.directory, data, disk=disk.private_dir, base=self._contents, is_final=True
+            )
+            await asyncio.to_thread(sync_file_system, data)
+            await self._handle.verify()
+            await finish_in_thread(disk.finish_conversion)
+        except (EdgekubeError, OSError) as error:
+            await self._fail(error, RETRY_AFTER_STOP_SECONDS)
+        self._contents = None
+
+    def _new_image(self) -> Path:
+        disk = self._handle.disk
+        if disk.directory.is_symlink() or is_mounted(disk.directory):
+            raise DiskImageError(
+                f"{disk.directory} is a link or a mount point. Mount its disk at a parent directory instead"
+            )
+        disk.remove_new_image()
+        return self._images.create(disk.new_image) / DATA
+
+    async def _fail(self, error: Exception, delay_seconds: float) -> None:
+        self._retry_at = asyncio.get_running_loop().time() + delay_seconds
+        self._handle.report(disk_image_error=str(error)[:MAX_ERROR_LENGTH])
+        with contextlib.suppress(OSError):
+            await finish_in_thread(self._handle.disk.remove_new_image)

@@ -1,0 +1,43 @@
+"""Tests that damage in an image is reported, and that unused snapshots are deleted."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+from edgekube.agent.kubelet.local_volumes.disk_images import maintenance
+from tests.support.disk_operations import record_disk_operations
+from tests.support.kubelet.volume_node import start_with_data, volume_node
+
+pytestmark = pytest.mark.looptime
+
+
+@pytest.fixture
+async def node(tmp_path, monkeypatch):
+    record_disk_operations(monkeypatch)
+    monkeypatch.setattr(maintenance, "SCRUB_CHECK_SECONDS", 40)
+    async with volume_node(tmp_path, monkeypatch) as node:
+        yield node
+
+
+async def test_bad_block_that_nothing_reads_is_reported_until_its_file_is_replaced(node):
+    node.images.bad_contents.add(b"original")
+    node.images.scrub = AsyncMock(wraps=node.images.scrub)
+    await start_with_data(node, isProtected=True)
+    await asyncio.sleep(45)
+    assert node.report["isDamaged"]
+    node.file.write_text("new")
+    await asyncio.sleep(120)
+    assert (node.report.get("isDamaged"), node.images.scrub.call_count) == (None, 2)
+
+
+@pytest.mark.parametrize(
+    ("spec", "kept"), [({"other": "Standby"}, "copy-1"), ({"backupRequest": "1"}, "backup-1")]
+)
+async def test_snapshot_stays_only_while_its_feature_is_in_use(node, spec, kept):
+    await start_with_data(node, isProtected=True, **spec)
+    folder = node.images.mount(node.private / "image") / "snapshots"
+    for name in ("copy-1", "backup-1"):
+        (folder / name).mkdir()
+    await asyncio.sleep(30)
+    assert [each.name for each in folder.iterdir()] == [kept]

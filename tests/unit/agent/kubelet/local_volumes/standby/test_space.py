@@ -1,0 +1,24 @@
+"""Tests the limits on the space and the writes of a copy."""
+
+import pytest
+
+from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer, has_space
+from tests.support.disk_operations import record_disk_operations, simulate_free_space
+
+
+@pytest.mark.attack("pod", "creates empty files to use up the inodes of a standby")
+@pytest.mark.parametrize("resource", ["f_bavail", "f_favail"])
+def test_copies_leave_a_tenth_of_the_space_and_of_the_inodes_free(tmp_path, monkeypatch, resource):
+    disk = simulate_free_space(monkeypatch)
+    setattr(disk, resource, 100)
+    assert has_space(tmp_path)
+    setattr(disk, resource, 99)
+    assert not has_space(tmp_path)
+
+
+async def test_large_copy_is_synced_in_small_parts(tmp_path, monkeypatch):
+    operations = record_disk_operations(monkeypatch)
+    pacer = WritePacer(tmp_path)
+    for _ in range(20):
+        await pacer.count(1 << 20)
+    assert operations.count("syncfs") == 2
