@@ -22,6 +22,7 @@ LAB_STATE = "lab.json"
 """The name of a lab's state file, which is beside the data directories of its machines."""
 INSTALLED_TOKEN = Path("/etc/edgekube/token")
 """The copy of a join token that `edgekube install` makes. Its secret is erased after joining."""
+HELD_IMAGES_SUFFIX = ".before-restore"
 SERVERS_PATH = "/edgekube/v1/servers"
 """The API route that lists the servers' etcd members. Its subpaths are `tokens`, `join` and `leave`."""
 DASHBOARD_LINK_PATH = "/edgekube/v1/dashboard-link"
@@ -111,6 +112,11 @@ class ServerPaths:
     def images(self) -> Path:
         """The directory for the images that users have pushed to the cluster."""
         return self.root / "images"
+
+    @property
+    def held_images(self) -> Path:
+        """The file that lists the images to keep after a restore. If it is empty, all of them are kept."""
+        return self.images.with_suffix(HELD_IMAGES_SUFFIX)
 
     @property
     def remote_kubeconfig(self) -> Path:

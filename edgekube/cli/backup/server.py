@@ -76,8 +76,8 @@ def add_restore_options(parser: argparse.ArgumentParser) -> None:
         "--force",
         action="store_true",
         help=(
-            "replace the server's data even if it belongs to another cluster than the snapshot, or "
-            "restore into an empty external etcd"
+            "replace the server's data even if it belongs to another cluster than the snapshot, or if the "
+            "other servers do not respond, or restore into an empty external etcd"
         ),
     )
     parser.add_argument(
@@ -113,6 +113,7 @@ def add_undo(parser: argparse.ArgumentParser) -> None:
         """,
     )
     _add_restart(parser)
+    parser.add_argument("--force", action="store_true", help="continue if the other servers do not respond")
     add_server_directory(parser)
 
 
@@ -299,6 +300,7 @@ def _restore_file(
                 if file is None
                 else restore.decrypt_snapshot(paths, file, key_file)
             )
+        _require_other_servers(paths, options)
         with Progress("Waiting for the server to stop"):
             stack.enter_context(exclusive_use(paths, stop_server=options.restart))
         # An interrupted restore must not be mistaken for the previous state. If it cannot be completed, this
@@ -327,6 +329,7 @@ def _restore_file(
             print(f"The server will write a new join token to {paths.node_token}.")
         with Progress("Restoring the snapshot"):
             restore.restore_snapshot(paths, snapshot, revoked=revoked, member=member)
+        _stop_other_servers(paths)
     if is_new:
         _print_admitted([name for name in admitted.boards if name not in options.remove_node], tokens)
     print(f"restored {source} into {paths.root}.")
@@ -340,6 +343,27 @@ def _restore_file(
             f"{sudo_command_line('backup', 'undo', '--data-dir', str(paths.root), '--restart')}"
         )
     _start_server(paths, options)
+
+
+def _require_other_servers(paths: ServerPaths, options: argparse.Namespace) -> None:
+    from edgekube.server.ha import superseding
+
+    if paths.member.exists() and not options.force:
+        asyncio.run(superseding.require_reachable(paths))
+
+
+def _stop_other_servers(paths: ServerPaths) -> None:
+    from edgekube.server.ha import superseding
+
+    if not paths.member.exists():
+        return
+    with Progress("Stopping the other servers"):
+        remaining = asyncio.run(superseding.stop_other_servers(paths))
+    if remaining:
+        warn(
+            f"the servers at {', '.join(remaining)} have not confirmed the restore. Keep them stopped until "
+            "this server runs, because any changes that they accept are lost"
+        )
 
 
 def _print_admitted(boards: Sequence[str], tokens: Sequence[str]) -> None:
@@ -363,6 +387,7 @@ def run_undo(options: argparse.Namespace) -> None:
     from edgekube.server.snapshots import restore
     from edgekube.server.snapshots.server_lock import exclusive_use
 
+    _require_other_servers(paths, options)
     with exclusive_use(paths, stop_server=options.restart):
         restore.complete_restore(paths)
         backup = restore.pre_restore_file(paths)
@@ -376,6 +401,7 @@ def run_undo(options: argparse.Namespace) -> None:
         snapshot = restore.pre_restore_snapshot(paths)
         with Progress("Restoring the previous state"):
             restore.restore_snapshot(paths, snapshot, revoked=restore.Admitted(), member=member)
+        _stop_other_servers(paths)
     print(f"the state from before the last restore is back in {paths.root}.")
     _start_server(paths, options)
 

@@ -75,6 +75,7 @@ from edgekube.server.security.credentials import Credentials
 from edgekube.server.security.rotation_service import OtherServers, RotationService, revoke_stored_credentials
 from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.placements import PlacementSnapshots
 from edgekube.server.snapshots.recovery import keep_files_repaired
 
 log = logging.getLogger(__name__)
@@ -206,6 +207,9 @@ class ControlPlane:
             snapshots=Snapshots(encryption, paths.backup_key),
             paths=paths,
             problems=problems,
+        )
+        self._placement_snapshots = PlacementSnapshots(
+            self.informers.of(LOCAL_VOLUMES), self.backups.local.save_placement
         )
         self.api.routes.add(*self.backups.routes())
         self.api.upstreams.add_subresource(
@@ -349,6 +353,7 @@ class ControlPlane:
                 Component("images", self.images.run),
                 Component("backups", self.backups.run),
                 Component("snapshots", partial(self.backups.take_snapshots, lambda: len(self._nodes) > 0)),
+                Component("placement-snapshots", self._placement_snapshots.run),
                 Component("addons", partial(self._addons.run, self._address_for_users)),
                 Component("file-repair", partial(keep_files_repaired, self.paths, self.problems)),
                 Component("health", partial(self.health.run, self.manager)),

@@ -194,6 +194,8 @@ async def is_superseded(paths: ServerPaths, state: MemberState) -> bool:
 
     `state` is this server's record of its etcd membership.
     """
+    if state.is_superseded:
+        return True
     return max((await peer_generations(paths, state)).values(), default=0) > state.generation
 
 
@@ -207,7 +209,8 @@ async def _join_with_certificate(
     restore.
     """
     generations = await peer_generations(paths, state)
-    newest = max([state.generation, *generations.values()])
+    oldest = state.generation + 1 if state.is_superseded else state.generation
+    newest = max([oldest, *generations.values()])
     failures = []
     for address in [address for address, generation in generations.items() if generation == newest]:
         try:

@@ -213,7 +213,12 @@ def _load_local_member(paths: ServerPaths) -> MemberState:
 
 def _next_generation(state: MemberState) -> MemberState:
     return msgspec.structs.replace(
-        state, phase=Phase.FOUNDING, generation=state.generation + 1, initial_cluster="", address=""
+        state,
+        phase=Phase.FOUNDING,
+        generation=state.generation + 1,
+        is_superseded=False,
+        initial_cluster="",
+        address="",
     )
 
 

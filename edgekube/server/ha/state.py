@@ -72,6 +72,8 @@ class MemberState(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     A server that finds a peer with a higher generation rejoins with empty data.
     """
+    is_superseded: bool = False
+    """Whether another server was restored. This server's etcd must not start until it has rejoined."""
     initial_cluster: str = ""
     settings: dict[str, Any] = {}
     peers: tuple[str, ...] = ()

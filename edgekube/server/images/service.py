@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.api.edge.pushed_images import PushedImage
@@ -13,6 +14,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
+from edgekube.config.paths import HELD_IMAGES_SUFFIX
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component, supervise
@@ -21,6 +23,7 @@ from edgekube.server.images.gateway import RegistryGateway
 from edgekube.server.images.process import DATA, RegistryProcess
 from edgekube.server.images.replication import CopyReconciler, ImageCopier, peer_methods
 from edgekube.server.images.storage import ImageStorage
+from edgekube.server.images.undo_hold import UndoHold
 from edgekube.server.security.rotation_service import OtherServers
 
 log = logging.getLogger(__name__)
@@ -85,6 +88,7 @@ class ImageRegistry:
         self._copies = Controller[Key]("image-copies", reconciler, workers=2)
         self._copies.watch(images, lambda pushed: [key_of(pushed)])
         self._folder = folder
+        self._hold = UndoHold(folder.with_suffix(HELD_IMAGES_SUFFIX))
         self._spec_changed = asyncio.Event()
         images.subscribe(self._image_changed)
         images.on_quarantine_end(self._spec_changed.set)
@@ -97,6 +101,7 @@ class ImageRegistry:
             Component("copies", self._copies.run),
             Component("repair", self._replace_lost_content),
             Component("cleanup", self._collect_garbage),
+            Component("undo-hold", self._expire_hold),
         )
 
     def close(self) -> None:
@@ -126,7 +131,18 @@ class ImageRegistry:
             # A quarantined PushedImage is missing from the cache, but its layers are still needed.
             if not self._images.quarantined and self._folder.exists():
                 try:
-                    await self._storage.run(self._storage.collect_garbage, needed_digests(self._images))
+                    await self._storage.run(self._delete_unneeded, needed_digests(self._images))
                 except OSError as error:
                     log.warning("cannot delete the unused layers of pushed images: %s", error)
             await wait_for_event(self._spec_changed, COLLECTION_PERIOD_SECONDS)
+
+    def _delete_unneeded(self, needed: dict[str, set[str]]) -> None:
+        for namespace, digests in self._hold.digests(self._storage.manifests).items():
+            needed.setdefault(namespace, set()).update(digests)
+        self._storage.collect_garbage(needed)
+
+    async def _expire_hold(self) -> None:
+        while True:
+            await asyncio.sleep(3600)
+            with suppress(OSError):  # The hold then lasts longer.
+                await self._storage.run(self._hold.count_hour)

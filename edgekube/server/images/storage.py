@@ -212,6 +212,15 @@ class ImageStorage:
         """Make everything that the registry has stored survive a power cut."""
         sync_file_system(self._folder)
 
+    def manifests(self) -> dict[str, set[str]]:
+        """Return the digests of all stored indexes and manifests, by namespace."""
+        return {
+            namespace: {
+                f"sha256:{name}" for name in self._list(f"{REPOSITORIES}/{namespace}/{MANIFEST_LINKS}")
+            }
+            for namespace in self._list(REPOSITORIES)
+        }
+
     def collect_garbage(self, images: Mapping[str, Iterable[str]]) -> None:
         """Delete all data except that of the given images and of unfinished pushes.
 

@@ -11,6 +11,8 @@ from edgekube.config.paths import ServerPaths
 from edgekube.lib.clock import format_time
 from edgekube.server.snapshots.archive import SnapshotContent, open_snapshot
 
+PLACEMENT_SUFFIX = "-placement"
+"""The end of the name of a snapshot that was taken because a volume's placement had changed."""
 NAME = re.compile(r"snapshot-(\d+)-(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)Z")
 
 
@@ -31,7 +33,7 @@ def saved_snapshots(folder: Path) -> list[SavedSnapshot]:
             number=int(match[1]), path=file, created="{}-{}-{}T{}:{}:{}Z".format(*match.groups()[1:])
         )
         for file in folder.glob("*")
-        if (match := NAME.fullmatch(file.name))
+        if (match := NAME.fullmatch(file.name.removesuffix(PLACEMENT_SUFFIX)))
     )
 
 

@@ -291,6 +291,12 @@ def restore_snapshot(
     complete_restore(paths)
 
 
+def hold_images(paths: ServerPaths) -> None:
+    """Make the server keep its pushed images for a while, even if its store no longer refers to them."""
+    if paths.images.exists():
+        write_atomic(paths.held_images, b"")
+
+
 def has_backup_key(paths: ServerPaths) -> bool:
     """Return whether the server's backup key or its second copy is intact."""
     try:
@@ -325,6 +331,7 @@ def complete_restore(paths: ServerPaths) -> bool:
     if not started.exists():
         return False
     journal = msgspec.msgpack.decode(read_checked(started), type=_Journal)
+    hold_images(paths)
     state = paths.root / "restore.db"
     write_atomic(state, journal.state)
     # If an interrupted attempt has already kept the previous store, the current store may be the new one.

@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Collection
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 from edgekube.api import cron
@@ -23,7 +24,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.files import sync_folder, write_atomic
 from edgekube.lib.problems import Problem, Problems
 from edgekube.server.snapshots.archive import Snapshots, read_key
-from edgekube.server.snapshots.folder import local_backups, read_verified, saved_snapshots
+from edgekube.server.snapshots.folder import PLACEMENT_SUFFIX, local_backups, read_verified, saved_snapshots
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ MAX_INTERVAL_SECONDS = 6 * 3600.0
 """The longest time between checks. A local snapshot costs much less than the backups on the same schedule."""
 FIRST_RETRY_SECONDS = 10.0
 MAX_RETRY_SECONDS = 900.0
+PLACEMENT_RETENTION = 2
 FAILED = "SnapshotFailed"
 DAMAGED = "SnapshotDamaged"
 
@@ -145,8 +147,16 @@ class ScheduledSnapshots:
             values={"snapshots": str(paths.snapshots), "kubeconfig": kubeconfig},
         )
 
-    async def save_if_changed(self) -> Path:
+    async def save_placement(self) -> None:
+        """Save a snapshot after a volume's placement has changed. Failures are reported and retried."""
+        await self._repeat_until_success(partial(self.save_if_changed, is_placement=True))
+
+    async def save_if_changed(self, *, is_placement: bool = False) -> Path:
         """Save a snapshot unless the newest intact one has the current data, and return the newest one.
+
+        Args:
+            is_placement: Whether a volume's placement has changed. Such snapshots can be frequent, so they
+                have their own retention, and never take the place of another snapshot.
 
         Raises:
             StoreError: The snapshot cannot be taken, or it was damaged when it was read back.
@@ -155,22 +165,32 @@ class ScheduledSnapshots:
         async with self._lock:
             digests = await self.verify()
             newest = next((path for path in reversed(digests) if digests[path] is not None), None)
-            if newest is None or digests[newest] != await self._snapshots.digest():
-                newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take())
+            if (
+                newest is None
+                or (_is_placement(newest) and not is_placement)
+                or digests[newest] != await self._snapshots.digest()
+            ):
+                suffix = PLACEMENT_SUFFIX if is_placement else ""
+                newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take(), suffix)
                 log.info("saved %s", newest)
                 digests[newest] = digest
-                await self._delete(digests, plan_pruning(digests, self._retention()))
+                similar = {
+                    path: each for path, each in digests.items() if _is_placement(path) == is_placement
+                }
+                retention = PLACEMENT_RETENTION if is_placement else self._retention()
+                await self._delete(digests, plan_pruning(similar, retention))
             self._problems.clear(FAILED)
             self._retry_now.set()
             return newest
 
-    def _write(self, data: bytes) -> tuple[Path, bytes]:
+    def _write(self, data: bytes, suffix: str) -> tuple[Path, bytes]:
         """Write a new snapshot file and read it back. Return its path and the digest of its data."""
         folder = self._paths.snapshots
         for unfinished in folder.glob(".snapshot-*"):
             unfinished.unlink()
         number = max((each.number for each in saved_snapshots(folder)), default=0) + 1
-        path = folder / f"snapshot-{number}-{datetime.fromtimestamp(self._clock(), UTC):%Y%m%dT%H%M%SZ}"
+        now = datetime.fromtimestamp(self._clock(), UTC)
+        path = folder / f"snapshot-{number}-{now:%Y%m%dT%H%M%SZ}{suffix}"
         write_atomic(path, data)
         sync_folder(self._paths.root)
         content = read_verified(path, read_key(self._paths.backup_key))
@@ -219,6 +239,10 @@ class ScheduledSnapshots:
             surplus = [path for path in named if path not in kept]
             await self._delete(digests, surplus)
         return [path.name for path in surplus]
+
+
+def _is_placement(path: Path) -> bool:
+    return path.name.endswith(PLACEMENT_SUFFIX)
 
 
 async def _settle_after(condition: Callable[[], bool]) -> None:

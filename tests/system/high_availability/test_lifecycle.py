@@ -292,6 +292,9 @@ def test_snapshot_restored_on_one_server_takes_effect_on_all_servers(control_pla
     ):
         control_plane.lab.power("server1", "off")
         control_plane.offline("server1", "backup", "restore", file)
+        for name in ("server2", "server3"):
+            with pytest.raises((Refused, OSError)):
+                create(control_plane, name, "would-be-lost")
         control_plane.lab.power("server1", "on")
         assert_cluster_intact(control_plane)
         with contextlib.suppress(ConnectionError):
@@ -305,7 +308,7 @@ def test_servers_that_each_restore_same_snapshot_form_one_cluster(control_plane)
     for name in control_plane.names:
         control_plane.lab.power(name, "off")
         control_plane.offline(
-            name, "backup", "restore", str(control_plane.lab.options.directory / "snapshot")
+            name, "backup", "restore", "--force", str(control_plane.lab.options.directory / "snapshot")
         )
     control_plane.lab.power("server2", "on")
     control_plane.wait_healthy("server2")

@@ -46,6 +46,7 @@ from edgekube.server.ha.routes import SERVER_ANNOTATION, server_routes
 from edgekube.server.ha.server_tokens import ServerTokens
 from edgekube.server.ha.shared_keys import SharedSecretsEncryption
 from edgekube.server.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
+from edgekube.server.ha.superseding import SUPERSEDE_METHOD
 from edgekube.server.health.history_recorder import record_on_follower
 from edgekube.server.security.credentials import Credentials, renew
 from edgekube.server.security.shared_revocations import read_records
@@ -133,6 +134,7 @@ class Replica:
             **plane.rotation.methods,
             **plane.images.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
+            SUPERSEDE_METHOD: (int, lambda _peer, generation: self._supersede(generation)),
             "revocations": (None, lambda _peer, _nothing: asyncio.to_thread(read_records, options.data_dir)),
             "health": (None, lambda _peer, _nothing: self._health()),
             "problems": (None, lambda _peer, _nothing: self._problems_as_leader()),
@@ -356,6 +358,16 @@ class Replica:
             self._plane.api.http.end_watches()
             await asyncio.sleep(ISOLATION_SECONDS)
 
+    async def _supersede(self, generation: int) -> int:
+        """Record that another server was restored. Return the port on which etcd takes part in writes.
+
+        `_check_generation` then stops this server.
+        """
+        if generation <= self.state.generation:
+            raise StoreUnavailable("this server already belongs to a later reset or restore")
+        self.state = save_state(self._paths, self.state, is_superseded=True)
+        return self._options.etcd_port + 1
+
     async def _check_generation(self) -> None:
         """While any server is unreachable, check whether the cluster was reset on another server.
 
@@ -365,7 +377,9 @@ class Replica:
         while True:
             await asyncio.sleep(GENERATION_SECONDS)
             is_complete = self._store.has_leader and self._election.alive == self._election.known
-            if not is_complete and await joining.is_superseded(self._paths, self.state):
+            if self.state.is_superseded or (
+                not is_complete and await joining.is_superseded(self._paths, self.state)
+            ):
                 raise MembershipError(
                     "the cluster was reset or restored on another server. This server will "
                     "rejoin the cluster when it is restarted"

@@ -37,7 +37,7 @@ from edgekube.server.ha.state import (
 )
 from edgekube.server.security import credentials
 from edgekube.server.snapshots.recovery import restore_problem
-from edgekube.server.snapshots.restore import KUBE_SYSTEM_KEY
+from edgekube.server.snapshots.restore import KUBE_SYSTEM_KEY, hold_images
 
 log = logging.getLogger(__name__)
 
@@ -195,6 +195,7 @@ async def _rejoin(options: ServerOptions, state: MemberState, *, problems: Probl
         values={"peers": ", ".join(state.peers)},
     )
     problems.report(waiting)
+    hold_images(ServerPaths(options.data_dir))
     state = await joining.join(options, state)
     problems.clear(waiting.reason)
     problems.repaired(

@@ -23,3 +23,11 @@ async def test_server_rejoins_only_the_newest_generation(monkeypatch, generation
     with pytest.raises(StoreUnavailable):
         await joining._join_with_certificate(None, state, None)
     assert [each.args[0][0] for each in call_peer.await_args_list] == contacted
+
+
+async def test_superseded_server_does_not_return_to_the_old_cluster(monkeypatch):
+    monkeypatch.setattr(joining, "peer_generations", AsyncMock(return_value={"b": 5}))
+    state = MemberState(phase=Phase.MEMBER, generation=5, is_superseded=True)
+    assert await joining.is_superseded(None, state)
+    with pytest.raises(StoreUnavailable, match="none of the other servers"):
+        await joining._join_with_certificate(None, state, None)

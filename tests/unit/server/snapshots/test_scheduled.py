@@ -223,3 +223,14 @@ async def test_stopped_server_lists_and_restores_its_snapshots_by_every_printed_
     for name in capsys.readouterr().out.splitlines()[1].split()[:3]:
         run(["backup", "restore", name, where])
         assert "restored the backup snapshot-1-" in capsys.readouterr().out
+
+
+async def test_placement_snapshots_neither_delete_nor_replace_the_scheduled_ones(server):
+    await server.change_and_save("a")
+    await server.change_and_save("b")
+    for text in "cdee":
+        await server.change(text)
+        await server.scheduled.save_placement()
+    assert server.numbers == [1, 2, 4, 5]
+    await server.scheduled.save_if_changed()
+    assert server.numbers == [2, 4, 5, 6]
