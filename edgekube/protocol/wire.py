@@ -60,6 +60,8 @@ class MessageKind(IntEnum):
     """A node reports the result of its attempt to expand the volume of a claim."""
     LOCAL_VOLUME_STATUS = 18
     """A node reports the state of its data of a local-path volume."""
+    VOLUME_INVENTORY = 19
+    """A node lists all data of local-path volumes on its disks."""
     STATS_DELTA = 20
     """A node sends the difference between its metrics summary and the previous one."""
     STATS_WANTED = 21
@@ -227,6 +229,13 @@ class CopyChecks(msgspec.Struct, array_like=True, frozen=True):
     times: tuple[tuple[int, int], ...]
     """The ID of each copy, and the last time at which it was equal to the volume."""
     sent_at: int = 0
+
+
+class VolumeInventoryReport(msgspec.Struct, array_like=True, frozen=True):
+    """A message in which a node lists all data of local-path volumes on its disks."""
+
+    status: bytes
+    """A VolumeInventoryStatus as JSON."""
 
 
 class ClaimExpansion(msgspec.Struct, array_like=True, frozen=True):

@@ -64,6 +64,7 @@ from edgekube.agent.kubelet.status.node_status import NodeBuilder, NodeCondition
 from edgekube.agent.kubelet.status.preflight_conditions import memory_cgroup_problem
 from edgekube.agent.kubelet.status.stats import StatsLoop, SummaryBuilder
 from edgekube.agent.kubelet.streams import StreamServer
+from edgekube.agent.kubelet.volume_inventory import InventoryReporter
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.kubelet.volumes.reclaim import VolumeReclaimer
@@ -78,6 +79,7 @@ from edgekube.host.runtime.base import ContainerRuntime
 from edgekube.lib.aio import Loop
 from edgekube.lib.clock import Clock
 from edgekube.lib.supervisor import Component, Restart
+from edgekube.protocol.wire import LocalVolumeReport
 
 if TYPE_CHECKING:
     from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
@@ -165,6 +167,7 @@ class KubeletAssembly:
             # Until the static pods are loaded, their containers and files would look like orphans.
             Component("orphans", self._orphans.run, after=self._static.loaded.wait),
             Component("released-volumes", VolumeReclaimer(self._cache, self._reporter).run),
+            Component("volume-inventory", self._inventory.run, after=pods.loaded.wait),
             Component("eviction", self._evictor.run),
             Component("image-gc", self._image_gc.run),
             Component("dead-containers", self._container_gc.run),
@@ -404,6 +407,16 @@ class KubeletAssembly:
             certificates=PodCertificates(self._reporter.pod_certificate),
         )
 
+    @cached_property
+    def _inventory(self) -> InventoryReporter:
+        return InventoryReporter(
+            self._config, self._cache.local_volumes, send=self._reporter.volume_inventory
+        )
+
+    def _report_volume(self, report: LocalVolumeReport) -> None:
+        self._reporter.local_volume_status(report)
+        self._inventory.observe(report)
+
     def _new_local_volumes(self) -> "LocalVolumes":
         from edgekube.agent.kubelet import standby_images  # noqa: PLC0415 - imported on first use
         from edgekube.agent.kubelet.local_volumes import base, manager, users  # noqa: PLC0415 - imported on first use
@@ -422,7 +435,7 @@ class KubeletAssembly:
                 runtime=self._runtime.containers,
             ),
             features=replace(features, tasks=tasks),
-            send=self._reporter.local_volume_status,
+            send=self._report_volume,
             confirm_copy=self._reporter.confirm_copy,
             is_in_sync=self._hooks.is_in_sync,
             boot_id=self._facts.boot_id,

@@ -35,6 +35,7 @@ from edgekube.protocol.wire import (
     StatsReport,
     UsedServices,
     VolumeDeleted,
+    VolumeInventoryReport,
 )
 
 
@@ -106,6 +107,10 @@ class NodeReporter:
             self._outbox.drop([("pod", uid)])
         report = PodTerminated(key.namespace, key.name, uid)
         self._sender.send(("gone", uid), MessageKind.POD_TERMINATED, body=report, retain=is_cached)
+
+    def volume_inventory(self, report: VolumeInventoryReport) -> None:
+        """Report all data of local-path volumes on this node's disks."""
+        self._sender.send("volume-inventory", MessageKind.VOLUME_INVENTORY, body=report, retain=True)
 
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that the data of a deleted volume has been removed."""

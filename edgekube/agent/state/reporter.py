@@ -14,6 +14,7 @@ from edgekube.protocol.wire import (
     LocalVolumeReport,
     PodCertificate,
     PodCertificateOrder,
+    VolumeInventoryReport,
 )
 
 
@@ -67,6 +68,10 @@ class Reporter(PodReporter, Protocol):
     The reporting methods return immediately. A newer report replaces an older report about the same object,
     and reports are repeated until the server confirms them.
     """
+
+    def volume_inventory(self, report: VolumeInventoryReport) -> None:
+        """Report all data of local-path volumes on this node's disks."""
+        ...
 
     def volume_gone(self, name: str, uid: str) -> None:
         """Report that the data of a deleted volume has been removed."""

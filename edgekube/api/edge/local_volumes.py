@@ -15,6 +15,8 @@ from edgekube.api.edge.pod_rollouts import PodUpdate
 from edgekube.api.types import core_v1, meta_v1
 
 LOCAL_VOLUMES_PATH = "edgekube.io/v1/localvolumes"
+MAX_EPOCH = 1 << 61
+"""The highest epoch to which a node can raise a volume. The controller can exceed it."""
 MAX_SET_ASIDE_PATHS = 20
 """A node that has more such directories reports their parent, because the size of a report is limited."""
 ARCHIVE_SUBRESOURCE = "archive"
@@ -74,7 +76,7 @@ class VolumeRequest(_Value, frozen=True, kw_only=True):
 
     id: str
     """A unique text, which `status.result` repeats."""
-    action: Literal["Move", "UseStandby", "Restore", "Import", "StartEmpty"]
+    action: Literal["Move", "UseStandby", "UseData", "Restore", "Import", "StartEmpty"]
     """The action to perform."""
     node: str = ""
     """The node that becomes the primary. If it is empty, the controller selects one."""
@@ -91,7 +93,7 @@ class VolumeTransition(_Value, frozen=True, kw_only=True):
 
     id: str = ""
     """The ID under which `status.result` shows the progress. A failover has none."""
-    action: Literal["Move", "Failover", "UseStandby", "Restore", "Import", "StartEmpty"]
+    action: Literal["Move", "Failover", "UseStandby", "UseData", "Restore", "Import", "StartEmpty"]
     """The kind of change."""
     from_node: str
     """The previous primary, to which the volume returns after a failure."""
@@ -103,6 +105,19 @@ class VolumeTransition(_Value, frozen=True, kw_only=True):
     """Whether `spec.request` started the change. Removing the request then cancels it."""
     is_approved: bool = False
     """Whether a failover joins the owner's request for another volume of the same pod."""
+
+
+class VolumeReview(_Value, frozen=True, kw_only=True):
+    """The comparison of a restored record with the data on the nodes' disks."""
+
+    nodes: tuple[str, ...] = ()
+    """The primary and the standbys in the store that the restore has replaced, if that was readable."""
+    epoch: int = 0
+    """The epoch in that store."""
+    finding: Literal["", "Unreachable", "Conflict"] = ""
+    """The reason why the review cannot end by itself. `status.message` has the details."""
+    suggested_node: str = ""
+    """The node that reports the newest data. Only the owner can select it."""
 
 
 class VolumeFencing(_Value, frozen=True, kw_only=True):
@@ -147,6 +162,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """The age of a copy beyond which only the owner can fail over. With 0, it follows from the interval."""
     standby_images: PodUpdate | None = None
     """The images of the volume's pods, which the standby nodes download in advance and keep."""
+    review: VolumeReview | None = None
+    """A restore of the server sets this field. Nodes then start no container and change no data."""
     handover: str = ""
     """A unique text while the volume leaves its primary, which stops the pods and makes a final copy."""
     backup_request: str = ""

@@ -49,6 +49,12 @@ def storage_class_name(obj: Claim | Volume) -> str:
     return obj.metadata.annotations.get(STORAGE_CLASS_ANNOTATION) or obj.spec.storage_class_name or ""
 
 
+def without_binding_annotations(annotations: Mapping[str, str]) -> dict[str, str]:
+    """Return the annotations of a claim without those that the scheduler and the binder have added."""
+    prefixes = ("pv.kubernetes.io/", "volume.kubernetes.io/")
+    return {name: text for name, text in annotations.items() if not name.startswith(prefixes)}
+
+
 def is_fully_bound(claim: Claim) -> bool:
     """Return whether a PersistentVolumeClaim names a volume and is marked as completely bound."""
     return bool(claim.spec.volume_name) and BIND_COMPLETED in claim.metadata.annotations

@@ -11,6 +11,7 @@ import msgspec
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.problems import ListedProblem
 from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage
+from edgekube.api.edge.volume_inventories import VolumeInventory
 from edgekube.api.resource import Durability, Resource, Scope
 from edgekube.api.types import meta_v1
 from edgekube.lib.problems import Problem
@@ -211,5 +212,8 @@ LOCAL_VOLUMES = Resource(
     scope=Scope.CLUSTER,
     subresources=("status", "archive", "backups"),
 )
+VOLUME_INVENTORIES = Resource(
+    "edgekube.io", "v1", "VolumeInventory", "volumeinventories", VolumeInventory, scope=Scope.CLUSTER
+)
 
-RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_SUMMARIES)
+RESOURCES = (BOARDS, INTERRUPTIONS, LOCAL_VOLUMES, PUSHED_IMAGES, VOLUME_INVENTORIES, VOLUME_SUMMARIES)

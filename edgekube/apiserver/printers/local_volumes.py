@@ -1,4 +1,4 @@
-"""Table printers for LocalVolumes and VolumeSummaries."""
+"""Table printers for LocalVolumes, VolumeInventories and VolumeSummaries."""
 
 from datetime import datetime
 from typing import Any
@@ -36,7 +36,15 @@ def volume_summary_cells(summary: JsonObject, now: datetime) -> list[Any]:
     ]
 
 
+def inventory_cells(inventory: JsonObject, now: datetime) -> list[Any]:
+    """Return the table row for a VolumeInventory."""
+    status = inventory.get("status", {})
+    state = "Awaited" if status.get("isAwaited") else "Truncated" if status.get("isTruncated") else "Reported"
+    return [name(inventory), state, len(status.get("data", ())), age(inventory, now)]
+
+
 PRINTERS = {
+    "volumeinventories.edgekube.io": Printer(columns("Status", integer("Volumes"), AGE), inventory_cells),
     "localvolumes.edgekube.io": Printer(
         columns("Claim", "Primary", "Standby", "Retired", "Deleting", integer("Epoch"), AGE),
         local_volume_cells,

@@ -13,6 +13,7 @@ from edgekube.cli.parsing import add_namespace, describe
 from edgekube.cli.problem_list import drop_silenced
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
+from edgekube.cli.volume.held_data import print_unclaimed
 from edgekube.cli.volume.requests import (
     Action,
     add_claim,
@@ -70,8 +71,7 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
         If the volume's node is offline, the other volumes of its pods use their copies too.
 
         The changes since the last copy are lost. If the volume's node still has the data, use
-        `edgekube volume move` instead, which loses nothing. After a restore of the server, `--to` can
-        also name a node to which the volume had moved since the snapshot.
+        `edgekube volume move` instead, which loses nothing.
         """,
         examples="""
         # Continue with the standby copy after a node has received a blank SD card
@@ -120,6 +120,8 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
         for summary in msgspec.convert(items, list[VolumeSummary]):
             for note in _notes(summary):
                 print(f"\n{escape_controls(note)}")
+        if not options.claim:
+            print_unclaimed(session, namespace)
 
 
 def _notes(summary: VolumeSummary) -> Iterator[str]:

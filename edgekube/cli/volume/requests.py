@@ -28,7 +28,7 @@ PROVISION_SECONDS = 60.0
 CLAIM_KINDS = ("persistentvolumeclaim", "pvc", "claim", "volume")
 VOLUME_KINDS = ("persistentvolume", "pv", "localvolume")
 
-Action = Literal["Move", "UseStandby", "Restore", "Import", "StartEmpty"]
+Action = Literal["Move", "UseStandby", "UseData", "Restore", "Import", "StartEmpty"]
 
 
 class VolumeError(EdgekubeError):

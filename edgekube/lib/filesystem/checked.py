@@ -201,8 +201,8 @@ class StateFile(Generic[T]):
         self.was_damaged = False
         """Whether `load` returned None because the value is lost, and not because it was never saved."""
 
-    def load(self) -> T | None:
-        """Return the saved value, or None if there is no intact one. A damaged copy is restored."""
+    def load(self, *, repairs: bool = True) -> T | None:
+        """Return the saved value, or None if there is no intact one. `repairs` restores a damaged copy."""
         try:
             data = read_checked_mirror(self.path) if self._is_mirrored else read_checked(self.path)
             value = msgspec.json.decode(data, type=self._kind)
@@ -213,7 +213,7 @@ class StateFile(Generic[T]):
             log.log(level, "ignoring the state in %s: %s", self.path, error)
             self.was_damaged = True
             return None
-        if self._is_mirrored:
+        if self._is_mirrored and repairs:
             self._repair()
         return value
 

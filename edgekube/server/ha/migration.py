@@ -40,6 +40,7 @@ from edgekube.server.ha.state import (
     save_state,
     set_etcd_data_aside,
 )
+from edgekube.server.snapshots.restore import hold_images, write_marked
 
 log = logging.getLogger(__name__)
 
@@ -154,6 +155,10 @@ def reset(paths: ServerPaths) -> None:
             "discard their data. Start this server without a reset, or stop the others first"
         )
     _export(paths, state)
+    if state.peers and state.phase is not Phase.FOUNDING:
+        # This member may have missed the last writes of the others, so its data counts as a snapshot.
+        write_marked(paths.store, paths.store, previous=backup.read_all(paths.store).records)
+        hold_images(paths)
     save_state(paths, _next_generation(state))
 
 

@@ -87,6 +87,8 @@ def plan_summary(
             for path in each.set_aside_paths[:MAX_SET_ASIDE_PATHS]
         ),
     )
+    if problem := _review_problem(volume, summary):
+        return msgspec.structs.replace(summary, problems=(problem,))
     messages = dict(_data_problems(volume, summary, report=report))
     messages.update(_disk_image_problems(volume, online))
     if summary.status == "Ready":
@@ -106,6 +108,22 @@ def plan_summary(
         if kind in messages
     )
     return msgspec.structs.replace(summary, problems=tuple(problems))
+
+
+def _review_problem(volume: LocalVolume, summary: VolumeSummary) -> Problem | None:
+    """Return the decision that the owner must make after a restore of the server, if there is one."""
+    review = volume.spec.review
+    if review is None or not review.finding or (summary.status == "Offline" and not review.suggested_node):
+        return None
+    reason = "DataConflict" if review.finding == "Conflict" else "DataUnconfirmed"
+    is_primary_missing = summary.status == "Offline" and review.finding == "Unreachable"
+    return Problem(
+        reason="FailoverWaiting" if is_primary_missing else reason,
+        message=printable(volume.status.message, 2 * MAX_MESSAGE),
+        subject=Subject(kind="Volume", namespace=summary.metadata.namespace, name=summary.metadata.name),
+        values={"node": summary.node if is_primary_missing else review.suggested_node},
+        variant="" if review.suggested_node else "NoData",
+    )
 
 
 def _status(volume: LocalVolume, report: VolumeNodeStatus, *, online: Mapping[str, bool]) -> VolumeStatus:

@@ -42,6 +42,7 @@ from edgekube.protocol.wire import (
     StatsReport,
     UsedServices,
     VolumeDeleted,
+    VolumeInventoryReport,
 )
 from edgekube.server.hub.background_tasks import BackgroundTasks
 from edgekube.server.hub.downlink.cron_pods import CronPods
@@ -65,6 +66,7 @@ from edgekube.server.hub.sessions.registry import NodeSessions, ReportId
 from edgekube.server.hub.uplink.claim_reports import ClaimReportWriter
 from edgekube.server.hub.uplink.copy_checks import CopyCheckCollector
 from edgekube.server.hub.uplink.event_reports import EventReportWriter
+from edgekube.server.hub.uplink.inventory_reports import InventoryReportWriter
 from edgekube.server.hub.uplink.local_volume_reports import LocalVolumeReportWriter
 from edgekube.server.hub.uplink.mirror_pods import MirrorPodWriter
 from edgekube.server.hub.uplink.node_reports import NodeReportWriter
@@ -136,6 +138,7 @@ class Hub:
         )
         self._event_reports = EventReportWriter(clients, mark_written)
         self._volume_reports = VolumeReportWriter(client, informers, mark_written)
+        self._inventories = InventoryReportWriter(client, informers, mark_written=mark_written)
         self._claim_reports = ClaimReportWriter(clients, informers, mark_written=mark_written, clock=clock)
         self.copy_checks = CopyCheckCollector(asyncio.get_running_loop().time)
         self._local_volumes = LocalVolumeReportWriter(
@@ -199,6 +202,7 @@ class Hub:
             self._node_reports,
             self._event_reports,
             self._volume_reports,
+            self._inventories,
             self._claim_reports,
             self._local_volumes,
             self._mirror_pods,
@@ -238,6 +242,9 @@ class Hub:
         register(MessageKind.POD_TERMINATED, PodTerminated, _report_handler(self._pod_reports.enqueue))
         register(MessageKind.MIRROR_POD, MirrorPod, _report_handler(self._mirror_pods.enqueue))
         register(MessageKind.VOLUME_DELETED, VolumeDeleted, _report_handler(self._volume_reports.enqueue))
+        register(
+            MessageKind.VOLUME_INVENTORY, VolumeInventoryReport, _report_handler(self._inventories.enqueue)
+        )
         register(MessageKind.CLAIM_EXPANSION, ClaimExpansion, _report_handler(self._claim_reports.enqueue))
         register(
             MessageKind.LOCAL_VOLUME_STATUS, LocalVolumeReport, _report_handler(self._local_volumes.enqueue)

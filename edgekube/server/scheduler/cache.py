@@ -53,6 +53,10 @@ class SchedulerCache:
     def __len__(self) -> int:
         return len(self._nodes)
 
+    def labels_of(self, node: str) -> Mapping[str, str]:
+        """Return the labels of a node. An unknown node has none."""
+        return self._nodes[node].labels if node in self._nodes else {}
+
     def snapshot(self) -> Snapshot:
         """Return a view of the cached nodes and pods, which is valid until the cache next changes."""
         nominated = {name: tuple(pods.values()) for name, pods in self._nominated.items()}

@@ -66,6 +66,15 @@ class VolumeBinder:
                     await self._storage_changed.wait()
         except TimeoutError as error:
             raise VolumeBindingError("binding volumes: timed out waiting for the condition") from error
+        self._check_affinity(node, bindings)
+
+    def _check_affinity(self, node: str, bindings: VolumeBindings) -> None:
+        """Fail if a claim has received a volume on another node, such as one with its earlier data."""
+        for claim in bindings.provision:
+            bound = self._cache.claims.get(key_of(claim), claim)
+            volume = self._cache.volumes.get(bound.spec.volume_name)
+            if volume and not rules.is_usable_on_node(volume, node, self._cache.labels_of(node)):
+                raise VolumeBindingError(f'binding volumes: pv "{volume.metadata.name}" is on another node')
 
     def _check(self, pod: PodInfo, node: str, bindings: VolumeBindings) -> None:
         if pod.uid not in self._queue:

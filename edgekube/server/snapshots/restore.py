@@ -8,7 +8,7 @@ The journal is named `restore.planned` while the old state is untouched, and `re
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from edgekube.api.edge.backups import SNAPSHOT_MAGIC
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import path_of, prefix_of
-from edgekube.apiserver.store.base import StoreError
+from edgekube.apiserver.store.base import Record, StoreError
 from edgekube.apiserver.store.open import restore
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.apiserver.store.sqlite.database_file import check_unused, remove_logs
@@ -41,6 +41,7 @@ from edgekube.server.security.revocations import removed_boards, spent_tokens
 from edgekube.server.security.secrets_encryption import Keys, encode_configuration, load_keys, new_key
 from edgekube.server.security.server_files import read_identity_files, write_identity_files
 from edgekube.server.snapshots.archive import open_snapshot, read_key
+from edgekube.server.snapshots.restored_records import mark_restored
 
 KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
 PRE_RESTORE_IDENTITY_DIR = "identity.before-restore"
@@ -286,9 +287,30 @@ def restore_snapshot(
         files[server_files.BACKUP_KEY] = f"{snapshot.key.hex()}\n".encode()
     if member:
         files[paths.member.name] = member
-    journal = _Journal(state=backup.serialize(snapshot.state), files=files, revoked=revoked)
+    journal = _Journal(state=_marked_state(paths, snapshot.state), files=files, revoked=revoked)
     write_checked(paths.root / PLANNED_JOURNAL, msgspec.msgpack.encode(journal))
     complete_restore(paths)
+
+
+def _marked_state(paths: ServerPaths, state: Path) -> bytes:
+    """Return the content of a store file after `mark_restored`."""
+    previous: Sequence[Record] = ()
+    with suppress(StoreError):
+        if paths.store.exists() and identity_of(state).uid in {"", identity_of(paths.store).uid}:
+            previous = backup.read_all(paths.store).records
+    marked = paths.root / "restore.db.marked"
+    try:
+        write_marked(state, marked, previous=previous)
+        return backup.serialize(marked)
+    finally:
+        marked.unlink(missing_ok=True)
+
+
+def write_marked(source: Path, target: Path, *, previous: Sequence[Record]) -> None:
+    """Copy a store file, and apply `mark_restored` to its records. Raise StoreError on failure."""
+    page = backup.read_all(source)
+    records = mark_restored(page.records, previous=previous)
+    backup.write_new(target, records, max([page.revision, *(each.revision for each in records)]))
 
 
 def hold_images(paths: ServerPaths) -> None:

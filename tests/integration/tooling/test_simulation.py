@@ -13,9 +13,6 @@ pytestmark = pytest.mark.timeout(600)
 
 SEEDS_PER_TEST = 12
 EXPECTED_FAILURES = {
-    # Restores of the server
-    "claim-newer-than-snapshot",
-    "failover-newer-than-snapshot",
     # Snapshots of volumes
     "backup-of-two-volumes",
     # Offline starts

@@ -42,6 +42,7 @@ class RecordingReporter:
     mirrors: list[core_v1.Pod] = field(default_factory=list)
     expansions: list = field(default_factory=list)
     local_volumes: list[dict] = field(default_factory=list)
+    inventory: list | None = None
     offline: bool = False
     token_expiry: str = "2023-11-14T23:13:20Z"
 
@@ -53,6 +54,9 @@ class RecordingReporter:
 
     def confirm_copy(self, copy, data_at):
         pass
+
+    def volume_inventory(self, report):
+        self.inventory = msgspec.json.decode(report.status).get("data", [])
 
     def local_volume_status(self, report):
         self.local_volumes.append(msgspec.json.decode(report.status))

@@ -14,6 +14,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.resource import key_of
 from edgekube.apiserver.store.memory import MemoryStore
+from edgekube.server.snapshots.restored_records import mark_restored
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import (
     LONG_SECONDS,
@@ -352,10 +353,11 @@ async def restored_afterward(world):
                 app.is_aborted = is_aborted
                 app.paused_at = math.inf
                 app.window_closed = (math.inf, max(app.window_closed[1], opens_at[app.name]))
+            # Half of the restores are on a new card, which lacks the replaced store.
+            previous = (await server.store.list("")).records if int(now()) % 2 else ()
+            marked = mark_restored(snapshot.records, previous=previous)
             jump = int(now()) * 10**9
-            records = [
-                msgspec.structs.replace(each, revision=each.revision + jump) for each in snapshot.records
-            ]
+            records = [msgspec.structs.replace(each, revision=each.revision + jump) for each in marked]
             await server.boot_from(MemoryStore(records))
             for node in world.nodes.values():
                 await world.configure_node(node)

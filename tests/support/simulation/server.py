@@ -17,6 +17,7 @@ from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
 from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.health.monitor import ProblemMonitor
+from edgekube.server.health.unclaimed_data import unclaimed_data_check
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 from edgekube.testing.transport import MemoryBroker
@@ -83,7 +84,13 @@ class Server(Cluster):
             failovers = self.informers.of(core.EVENTS, fields="reason=VolumeFailover")
             failovers.subscribe(lambda _old, event: event and self._on_failover(event))
         self.monitor = ProblemMonitor(
-            [*self.dashboard.checks(), self.volumes.check(), workloads.check(), *objects.checks()],
+            [
+                *self.dashboard.checks(),
+                self.volumes.check(),
+                unclaimed_data_check(self.informers),
+                workloads.check(),
+                *objects.checks(),
+            ],
             self.informers.of(core.CONFIG_MAPS, fields=f"metadata.name={SILENCES}"),
         )
         options = replace(

@@ -120,7 +120,8 @@ class Writer:
 
     def read_volume(self, claim):
         command = ("exec", f"{self.name}-0", "--", "cat", f"/{claim}/lines")
-        return self.wait(lambda: self.cluster.kubectl(*command, check=False), "the pod runs").splitlines()
+        self.wait(lambda: self.cluster.kubectl(*command, check=False).startswith("node"), "the pod runs")
+        return self.cluster.kubectl(*command).splitlines()
 
     def old_lines(self, lines):
         return [line for line in lines if line.startswith(self.old)]
@@ -272,15 +273,99 @@ def test_restored_server_returns_to_the_node_that_a_volume_has_moved_to(cluster,
     data_dir = str(cluster.lab.server_paths.root)
     cluster.edgekube("backup", "restore", snapshot, "--data-dir", data_dir).check_returncode()
     cluster.lab.power("server1", "on")
-    writer.wait(lambda: writer.count_reports("state", "Missing") == len(CLAIMS), "the loss is reported")
+    writer.wait(
+        lambda: cluster.edgekube("volume", "list").stdout.count("DataConflict") == len(CLAIMS),
+        "the conflict is reported",
+    )
     cluster.lab.wait_ready([writer.new])
     for claim in CLAIMS:
-        result = cluster.edgekube("volume", "use-standby", f"{claim}-restored-0", "--to", writer.new, "--yes")
+        result = cluster.edgekube("volume", "use-data", f"{claim}-restored-0", "--node", writer.new, "--yes")
         assert result.returncode == 0, result.stderr
     writer.wait(lambda: writer.written().count(f"{writer.new} 1") == 2, "the pod has started again")
     for claim in CLAIMS:
         assert writer.read_volume(claim)[: len(before_restore)] == before_restore
     writer.delete()
+
+
+def test_restored_server_starts_no_pod_on_outdated_or_empty_data(cluster, tmp_path_factory):
+    lab = cluster.lab
+    taint = "node.kubernetes.io/out-of-service"
+    writer = Writer(cluster, tmp_path_factory.mktemp("stale"), name="stale")
+    writer.wait_for_copied_lines()
+    snapshot = str(tmp_path_factory.mktemp("saved") / "snapshot")
+    cluster.edgekube("backup", "export", snapshot).check_returncode()
+    lab.cut_power(writer.old)
+    writer.wait(lambda: not lab.ready(writer.old), "the node is offline")
+    cluster.kubectl("taint", "node", writer.old, f"{taint}=nodeshutdown:NoExecute")
+    writer.assert_failover()
+    later = Writer(cluster, tmp_path_factory.mktemp("later"), name="later", copies=1)
+    before = {each: each.read_volume("first") for each in (writer, later)}
+    stale_lines = writer.old_lines(writer.written())
+    assert list(lab.server_paths.snapshots.glob("*-placement"))
+
+    # The store is lost, and the new primary keeps writing behind a partition.
+    lab.power("server1", "off")
+    lab.link(writer.new, "down")
+    for file in lab.server_paths.root.glob("state.db*"):
+        file.unlink()
+    cluster.edgekube(
+        "backup", "restore", snapshot, "--data-dir", str(lab.server_paths.root)
+    ).check_returncode()
+    lab.power("server1", "on")
+    lab.power(writer.old, "on")
+
+    def wait_for_listing(text):
+        writer.wait(lambda: cluster.edgekube("volume", "list").stdout.count(text) >= len(CLAIMS), text)
+
+    wait_for_listing("DataUnconfirmed")
+    lab.link(writer.new, "up")
+    wait_for_listing("DataConflict")
+    wait_for_listing("-later-0")
+    text = manifests("later", later.witness.parent, copies=1, interval="10s", is_fenced=False)
+    cluster.kubectl("apply", "-f", "-", stdin=text)
+    writer.wait(lambda: "earlier claim" in cluster.kubectl("get", "events"), "the new claims wait")
+    writer.wait(
+        lambda: "use-data first-later-0" in cluster.edgekube("status").stdout, "status names the command"
+    )
+    assert not later.volumes()
+    lab.wait_ready([writer.new])
+    for each, lines in before.items():
+        for claim in CLAIMS:
+            result = cluster.edgekube(
+                "volume", "use-data", f"{claim}-{each.name}-0", "--node", writer.new, "--yes"
+            )
+            assert result.returncode == 0, result.stderr
+        assert each.read_volume("first")[: len(lines)] == lines
+    assert writer.old_lines(writer.written()) == stale_lines
+    writer.wait(lambda: writer.count_reports("state", "Ready") == 2 * len(CLAIMS), "copying has resumed")
+    later.delete()
+    writer.delete()
+
+
+def test_restored_claim_takes_the_data_of_its_successor_or_deletes_it(cluster, tmp_path_factory):
+    earlier = Writer(cluster, tmp_path_factory.mktemp("earlier"), name="again", copies=1)
+    snapshot = str(tmp_path_factory.mktemp("saved") / "snapshot")
+    cluster.edgekube("backup", "export", snapshot).check_returncode()
+    earlier.delete()
+    writer = Writer(cluster, tmp_path_factory.mktemp("again"), name="again", copies=1)
+    lines = writer.read_volume("first")
+    (unwanted,) = (each for each in writer.paths() if "_second-" in each.name)
+    cluster.lab.power("server1", "off")
+    data_dir = str(cluster.lab.server_paths.root)
+    cluster.edgekube("backup", "restore", snapshot, "--data-dir", data_dir).check_returncode()
+    cluster.lab.power("server1", "on")
+
+    def run_when_listed(problem, *command):
+        writer.wait(lambda: problem in cluster.edgekube("volume", "list", command[1]).stdout, problem)
+        result = cluster.edgekube("volume", *command, "--yes")
+        assert result.returncode == 0, result.stderr
+
+    run_when_listed("DataConflict", "delete-data", "second-again-0")
+    writer.wait(lambda: not remains_of([unwanted]), "the unclaimed data is deleted")
+    run_when_listed("DataMissing", "start-empty", "second-again-0", "--to", writer.old)
+    run_when_listed("DataConflict", "use-data", "first-again-0", "--node", writer.old)
+    assert writer.read_volume("first")[: len(lines)] == lines
+    cluster.kubectl("delete", "statefulset", "again")
 
 
 def test_volume_fails_over_when_its_node_is_removed_but_not_when_its_pod_is_deleted(cluster, tmp_path):

@@ -76,6 +76,8 @@ class DiskState:
     can_take_back: bool = False
     has_copy: bool = False
     """Whether a complete standby copy exists."""
+    copy_epoch: int = 0
+    """The epoch of the newest such copy."""
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
     set_aside_paths: tuple[str, ...] = ()
@@ -107,10 +109,10 @@ class VolumeDisk:
         self._set_aside = self.private_dir / "set-aside"
         self._store = CopyStore(self.private_dir)
 
-    def inspect(self) -> DiskState:
-        """Return the current state of the directories."""
+    def inspect(self, *, repairs: bool = True) -> DiskState:
+        """Return the current state of the directories. Without `repairs`, this writes nothing."""
         file = self._identity_file()
-        identity = file.load()
+        identity = file.load(repairs=repairs)
         if identity is not None and identity.volume != self._name:
             identity = None
         has_image = self.image.is_file()
@@ -137,6 +139,7 @@ class VolumeDisk:
             was_recreated=is_replaced and _is_empty(self.directory),
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).exists() and not is_overwritten,
             has_copy=copy is not None,
+            copy_epoch=copy.epoch if copy else 0,
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).exists(),
             set_aside_paths=paths if len(paths) <= MAX_SET_ASIDE_PATHS else (str(self._set_aside),),
             unmounted=missing_mount(self.directory),

@@ -38,6 +38,8 @@ class Outcome:
 
 def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> Step | Outcome:
     """Return the next step for this node's placement, or the outcome if no step remains."""
+    if spec.review:
+        return Outcome("Pending")
     if disk.identity is not None and disk.identity.incoming:
         is_abandoned = disk.epoch < spec.epoch or placement.role == "Deleted"
         return Step.CANCEL_INSTALL if is_abandoned and disk.can_cancel_install else Step.FINISH_INSTALL
@@ -102,12 +104,17 @@ def needs_conversion(spec: LocalVolumeSpec, *, has_image: bool) -> bool:
 
 def has_obsolete_copies(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> bool:
     """Return whether a primary still has copies from its time as a standby, which no revert can need."""
-    is_settled = placement.role == "Primary" and not (spec.source or spec.transition)
+    is_settled = placement.role == "Primary" and not (spec.source or spec.transition or spec.review)
     return is_settled and disk.has_copy and disk.holds(spec.epoch)
 
 
 def refusal(volume: LocalVolume, outcome: Outcome) -> str:
     """Return why the primary's data cannot be used, as the message of a pod's event, or "" if it can."""
+    if volume.spec.review:
+        return (
+            "the server was restored from a snapshot, and another node may have newer data. If this lasts, "
+            "run `edgekube volume list`"
+        )
     if outcome.is_active:
         return ""
     if outcome.state != "Missing":

@@ -2,7 +2,10 @@
 
 from edgekube.lib.problems.entry import (
     Entry,
+    Fix,
 )
+
+_USE_DATA = "edgekube volume use-data {name} -n {namespace} --node {node}"
 
 ENTRIES = {
     "DataMissing": Entry(
@@ -26,6 +29,32 @@ ENTRIES = {
         summary="has no working disk image for its copies and backups",
         remedy="Fix the cause on that node, which keeps retrying.",
         docs="volumes.md#a-volume-has-no-working-disk-image",
+    ),
+    "DataConflict": Entry(
+        summary="may have newer data than the restored server has recorded",
+        remedy="Select the data with which its pods continue. If you trust {node}, which reports the newest:",
+        command=_USE_DATA,
+        docs="volumes.md#a-volume-waits-after-a-restore-of-the-server",
+    ),
+    "DataUnconfirmed": Entry(
+        summary="waits for a node that may have newer data",
+        remedy="Bring that node or its disk back. Otherwise, turn it off, and continue without its data:",
+        command=_USE_DATA,
+        docs="volumes.md#a-volume-waits-after-a-restore-of-the-server",
+        variants={"NoData": Fix("Bring that node or its disk back. If it is lost, restore a backup.")},
+    ),
+    "DataUnclaimed": Entry(
+        severity="Warning",
+        summary="has data on a node that no volume uses",
+        remedy="Delete the data with `edgekube volume delete-data`, or make the claim use it:",
+        command=_USE_DATA,
+        docs="volumes.md#a-node-has-unclaimed-data",
+        variants={
+            "Surplus": Fix(
+                "If you do not need this data, delete it:",
+                "edgekube volume delete-data {name} -n {namespace} --node {node}",
+            )
+        },
     ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",

@@ -28,6 +28,7 @@ from edgekube.server.health.interruptions import InterruptionLog
 from edgekube.server.health.metrics import collect_metrics, collect_problem_metrics, collect_volume_metrics
 from edgekube.server.health.monitor import ProblemMonitor
 from edgekube.server.health.servers import ServerChecks
+from edgekube.server.health.unclaimed_data import unclaimed_data_check
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 
@@ -71,6 +72,7 @@ class Dashboards:
             *servers.checks(),
             *self.controller.checks(),
             volumes.check(),
+            unclaimed_data_check(informers),
             workloads.check(),
             *object_checks,
         ]

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from edgekube.api.edge.local_volumes import primary_of
+from edgekube.api.edge.volume_inventories import HeldData
 from edgekube.api.edge.volume_settings import PARAMETERS, PATH_PARAMETERS, PROVISIONERS, invalid_parameters
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.node_labels import HOSTNAME
@@ -23,6 +24,7 @@ from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.volumes.inventories import DiskReports, Inventories
 from edgekube.server.controllers.volumes.plan import PROVISIONER
 
 NAME = "edgekube.io/local-path"
@@ -35,6 +37,7 @@ CREATE_ON_NODE = "edgekube.io/create-on-node"
 Only such a volume starts with an empty directory. Any other volume must already have data.
 """
 DEFAULT_PATH = "/var/lib/edgekube/storage"
+RECHECK_SECONDS = 2.0
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 
@@ -82,6 +85,31 @@ def new_volume(claim: Claim, storage_class: storage_v1.StorageClass, node: core_
             local=core_v1.LocalVolumeSource(path=path),
             node_affinity=host_affinity(node),
         ),
+    )
+
+
+def with_existing_data(new: Volume, data: HeldData) -> Volume:
+    """Return a new PersistentVolume that uses data on its node, and never starts empty."""
+    meta = msgspec.structs.replace(new.metadata, name=data.volume, annotations={PROVISIONED_BY: NAME})
+    spec = msgspec.structs.replace(new.spec, local=core_v1.LocalVolumeSource(path=data.path))
+    return Volume(metadata=meta, spec=spec)
+
+
+def earlier_data_refusal(disks: DiskReports, node: str) -> str:
+    """Return why a claim must not start empty on a node after a restore of the server, or "" if it may."""
+    if disks.selected:
+        return ""
+    if disks.forgotten:
+        holder, data = disks.forgotten[0]
+        claim = f"{data.claim.name} -n {data.claim.namespace}"
+        return (
+            f"node {holder} reports data of an earlier claim with this name. Use it with `edgekube volume "
+            f"use-data {claim} --node {holder}`, or start empty with `edgekube volume delete-data {claim}`"
+        )
+    return (
+        f"node {node} has not reported its data since the server was restored"
+        if node in disks.awaited
+        else ""
     )
 
 
@@ -139,6 +167,10 @@ class LocalPathProvisioner:
         self.nodes = context.informers.of(core.NODES)
         self.classes = context.informers.of(storage.STORAGE_CLASSES)
         self.local_volumes = context.informers.of(LOCAL_VOLUMES)
+        self.inventories = Inventories(context)
+        self._volumes_by_claim = Index(
+            self.volumes, lambda each: [each.spec.claim_ref.uid] if each.spec.claim_ref else []
+        )
         self._writer = ObjectWriter(context.client, self.claims)
         self._volume_writer = ObjectWriter(context.client, self.volumes)
         self._events = context.events.recorder(NAME)
@@ -152,10 +184,13 @@ class LocalPathProvisioner:
         if not key.namespace:
             await self._update_finalizer(key)
         elif self._is_enabled:
-            await self._provision(key)
+            disks = self.inventories.about("", key)
+            if disks.is_collecting:
+                return RECHECK_SECONDS
+            await self._provision(key, disks)
         return None
 
-    async def _provision(self, key: Key) -> None:
+    async def _provision(self, key: Key, disks: DiskReports) -> None:
         claim = self.claims.get(key)
         if claim is None or not _needs_local_path_volume(claim) or claim.metadata.deletion_timestamp:
             return
@@ -163,6 +198,10 @@ class LocalPathProvisioner:
         name = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
         if storage_class is None or self.volumes.get(Key("", f"pvc-{claim.metadata.uid}")) is not None:
             return
+        if self._volumes_by_claim.count(claim.metadata.uid):
+            return
+        if disks.selected:
+            name = disks.selected.node
         if not name:
             if storage_class.volume_binding_mode != rules.WAIT_FOR_FIRST_CONSUMER:
                 text = (
@@ -172,8 +211,10 @@ class LocalPathProvisioner:
                 self._events.warning(claim, "ProvisioningFailed", text)
             return
         node = self.nodes.get(Key("", name))
-        if problem := unsupported_reason(claim) or (
-            _class_refusal(storage_class, node) if node else f'node "{name}" no longer exists'
+        if (
+            problem := unsupported_reason(claim)
+            or earlier_data_refusal(disks, name)
+            or (_class_refusal(storage_class, node) if node else f'node "{name}" no longer exists')
         ):
             cause = "AccessModeUnsupported" if set(claim.spec.access_modes) - MODES else ""
             self._events.warning(claim, "ProvisioningFailed", problem, cause=cause)
@@ -181,7 +222,21 @@ class LocalPathProvisioner:
                 await self._clear_selected_node(claim)
             return
         assert node is not None
-        volume = await self._volume_writer.create(new_volume(claim, storage_class, node))
+        await self._create(claim, storage_class, node=node, disks=disks)
+
+    async def _create(
+        self, claim: Claim, storage_class: storage_v1.StorageClass, *, node: core_v1.Node, disks: DiskReports
+    ) -> None:
+        volume = new_volume(claim, storage_class, node)
+        if disks.selected:
+            volume = with_existing_data(volume, disks.selected.data)
+        elif disks.awaited:
+            text = (
+                f"The volume starts empty. Node {min(disks.awaited)} has not reported since the server was "
+                "restored. If it has earlier data of this claim, `edgekube status` lists that when it returns"
+            )
+            self._events.warning(claim, "EarlierDataUnknown", text)
+        volume = await self._volume_writer.create(volume)
         self._events.normal(
             claim, "ProvisioningSucceeded", f"Successfully provisioned volume {volume.metadata.name}"
         )
@@ -243,8 +298,15 @@ def build(context: ControllerContext) -> Controller[Key]:
     )
     controller.watch(reconciler.volumes, lambda volume: [key_of(volume)])
     controller.watch(reconciler.nodes, lambda _: [key_of(volume) for volume in deleted_volumes.of("going")])
-    controller.watch(reconciler.local_volumes, lambda volume: [key_of(volume)])
+    unbound = Index(reconciler.claims, lambda claim: [_needs_local_path_volume(claim)])
+
+    def waiting_claims(_changed: object) -> Iterable[Key]:
+        return map(key_of, unbound.of(value=True))
+
     controller.watch(
-        reconciler.classes, lambda _: map(key_of, filter(_needs_local_path_volume, reconciler.claims))
+        reconciler.local_volumes,
+        lambda volume: [key_of(volume), *(waiting_claims(volume) if primary_of(volume) is None else ())],
     )
+    controller.watch(reconciler.classes, waiting_claims)
+    controller.watch(reconciler.inventories.informer, waiting_claims)
     return controller

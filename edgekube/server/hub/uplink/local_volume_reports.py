@@ -11,7 +11,13 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
-from edgekube.api.edge.local_volumes import LocalVolume, StandbyCopy, VolumeNodeStatus, placement_of
+from edgekube.api.edge.local_volumes import (
+    MAX_EPOCH,
+    LocalVolume,
+    StandbyCopy,
+    VolumeNodeStatus,
+    placement_of,
+)
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
@@ -29,8 +35,6 @@ from edgekube.server.hub.uplink.confirmation import MarkWritten, PendingLimit, a
 MAX_PENDING_PER_NODE = 500
 """The maximum number of volumes with unwritten reports of one node. The node repeats further reports."""
 MAX_REPORT_BYTES = 32 << 10
-MAX_EPOCH = 1 << 61
-"""The highest epoch to which a node can raise a volume. The controller can exceed it."""
 MAX_USED_BYTES = 1 << 60
 CLOCK_TOLERANCE_SECONDS = 10.0
 """A smaller difference between the clocks is ignored, because it may be the delay of the message."""

@@ -19,6 +19,7 @@ MAX_BYTES_BY_KIND: Mapping[int, int] = {
     MessageKind.POD_STATUS: 1 << 20,
     MessageKind.STATS: 1 << 20,
     MessageKind.NODE_STATUS: 256 << 10,
+    MessageKind.VOLUME_INVENTORY: 256 << 10,
     MessageKind.MIRROR_POD: 128 << 10,
     MessageKind.COPY_CHECKS: 32 << 10,
     MessageKind.CLAIM_EXPANSION: 12 << 10,

@@ -3,7 +3,8 @@
 import re
 
 from edgekube.api.edge.local_volumes import placement_of
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.edge.volume_inventories import unclaimed_data
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.lib.clock import parse_time
 from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
@@ -94,6 +95,11 @@ def data_on_a_disk_is_listed(world, _app, _claim, disks):
 
 def _is_listed(world, node, *, path):
     server = world.server
+    unclaimed = unclaimed_data(
+        server.informers.of(VOLUME_INVENTORIES), server.informers.of(LOCAL_VOLUMES), persistent=()
+    )
+    if any(each.node == node.name and path.startswith(each.data.path) for each in unclaimed):
+        return True
     if "/set-aside/" in path:
         listed = tuple(each for summary in server.volumes.summaries for each in summary.set_aside)
         return f"{node.name}:{path}".startswith(listed)

@@ -6,9 +6,11 @@ import uuid
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import VolumeRequest
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
-from edgekube.api.resource import key_of
+from edgekube.api.edge.local_volumes import VolumeRequest, placement_of
+from edgekube.api.edge.volume_inventories import holdings
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
+from edgekube.api.resource import Key, key_of
+from edgekube.cli.volume.held_data import deletion_order
 from tests.support.simulation.determinism import now
 from tests.support.simulation.volumes.ledger import Decision
 
@@ -35,6 +37,13 @@ async def _run(world, command):
     match command.split():
         case ["kubectl", "taint", "node", name, taint] if taint.endswith("nodeshutdown:NoExecute"):
             await _take_out_of_service(world, world.nodes[name])
+        case ["edgekube", "volume", "use-data" | "delete-data" as name, claim, "-n", _, "--node", node]:
+            world.counts["command", name] += 1
+            decide = _use_data if name == "use-data" else _delete_data
+            held = holdings(world.server.informers.of(VOLUME_INVENTORIES))
+            found = [each for each in held if (each.node, each.data.claim.name) == (node, claim)]
+            if found:
+                await decide(world, world.claims[claim], max(found, key=lambda each: each.data.is_forgotten))
         case ["edgekube", "volume" | "backup", name, *arguments] if name in ACTIONS:
             options = _parse(arguments)
             world.counts["command", name] += 1
@@ -44,6 +53,37 @@ async def _run(world, command):
                 action=ACTIONS[name],
                 node=options.to,
                 discard_standby=options.discard_standby,
+            )
+
+
+async def _use_data(world, claim, holding):
+    if claim.volume and claim.volume.metadata.name == holding.data.volume:
+        await request(world, claim, action="UseData", node=holding.node)
+    elif claim.volume:
+        # The app has continued with another volume, which this owner keeps.
+        await _delete_data(world, claim, holding)
+    else:
+        async with world.owner(f"selects the data of {claim.name} on {holding.node}"):
+            claim.decisions.append(Decision(action="UseData", at=now(), ended_at=now()))
+            patch = {"spec": {"selected": [*_selected(world, holding.node), holding.data.path]}}
+            await world.server.client.patch(VOLUME_INVENTORIES, Key("", holding.node), patch)
+
+
+def _selected(world, node):
+    return world.server.informers.of(VOLUME_INVENTORIES).get(Key("", node)).spec.selected
+
+
+async def _delete_data(world, claim, holding):
+    order = deletion_order([holding])
+    async with world.owner(f"deletes the unclaimed data of {claim.name} on {holding.node}"):
+        claim.kept &= claim.rows
+        volume = world.server.informers.of(LOCAL_VOLUMES).get(key_of(order))
+        if volume is None:
+            await world.server.client.create(LOCAL_VOLUMES, order)
+        elif not (volume.spec.review or placement_of(volume, holding.node)):
+            placements = msgspec.to_builtins(volume.spec.placements + order.spec.placements)
+            await world.server.client.patch(
+                LOCAL_VOLUMES, key_of(order), {"spec": {"placements": placements}}
             )
 
 

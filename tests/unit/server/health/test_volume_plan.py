@@ -147,3 +147,13 @@ def test_problem_with_the_disk_image_of_any_node_is_reported(node, fields, reaso
     volume["status"]["nodes"][node] |= fields
     (problem,) = plan_summary(msgspec.convert(volume, LocalVolume), ONLINE, now=NOW).problems
     assert (problem.reason, problem.message.split()[0]) == (reason, list(ONLINE)[node])
+
+
+@pytest.mark.parametrize(
+    ("finding", "reason"), [("Conflict", "DataConflict"), ("Unreachable", "DataUnconfirmed")]
+)
+def test_review_names_the_decision_of_the_owner(finding, reason):
+    tree = local_volume(state="Pending")
+    tree["spec"]["review"] = {"finding": finding, "suggestedNode": "shed"}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
+    assert (problem.reason, problem.command.endswith("--node shed")) == (reason, True)

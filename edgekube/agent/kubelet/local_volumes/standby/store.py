@@ -117,4 +117,5 @@ def _record_file(private_dir: Path) -> StateFile[_Record]:
 
 
 def _load(private_dir: Path) -> _Record:
-    return _record_file(private_dir).load() or _Record()
+    # Other threads read the record while it is saved, so only the next save repairs a damaged copy.
+    return _record_file(private_dir).load(repairs=False) or _Record()

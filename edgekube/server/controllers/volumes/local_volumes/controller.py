@@ -25,6 +25,7 @@ from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.devices.expected_claims import with_released_devices
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.nodes.taint_eviction import evict
+from edgekube.server.controllers.volumes.inventories import Inventories
 from edgekube.server.controllers.volumes.local_volumes.next_pods import NextPods, patterns_of
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
 from edgekube.server.controllers.volumes.local_volumes.plan import (
@@ -33,6 +34,7 @@ from edgekube.server.controllers.volumes.local_volumes.plan import (
     planned_status,
     sends_data_elsewhere,
 )
+from edgekube.server.controllers.volumes.local_volumes.review import with_review
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name
 from edgekube.server.controllers.volumes.local_volumes.transitions import step_error
@@ -83,6 +85,7 @@ class LocalVolumeReconciler:
         self._by_pattern = Index(self._volumes, lambda volume: patterns_of(_claim_key(volume)))
         self._next_pods = NextPods(context)
         self._device_templates = of(RESOURCE_CLAIM_TEMPLATES)
+        self._inventories = Inventories(context)
         self._writer = ObjectWriter(context.client, self._volumes)
         self._persistent_writer = ObjectWriter(context.client, self._persistent)
         self._pod_writer = ObjectWriter(context.client, self._all_pods)
@@ -94,6 +97,7 @@ class LocalVolumeReconciler:
         self._error_timer = _ChangeTimer(context.tick)
         # With one worker, each volume of a pod sees the decisions that were made for the others.
         self.controller: Controller[Key] = Controller("local-volumes", self, workers=1)
+        self.controller.wait_for(self._inventories.informer)
         watch = self.controller.watch
         watch(self._volumes, lambda volume: {key_of(volume), *self._keys_of_group(_claim_key(volume))})
         watch(self._persistent, lambda each: [key_of(each)])
@@ -177,6 +181,7 @@ class LocalVolumeReconciler:
             if persistent and (created := new_local_volume(persistent, nodes, claim=claim)):
                 # A node must not create a plain directory that it would have to convert at once.
                 state = self._read_state(created, persistent, claim=claim, placement=placement)
+                created = with_review(created, state.disks)
                 await self._writer.create(replace(created, spec=with_settings(state, created.spec)))
             return None
         state = self._read_state(volume, persistent, claim=claim, placement=placement)
@@ -215,6 +220,7 @@ class LocalVolumeReconciler:
         return VolumeState(
             volume=volume,
             persistent=persistent,
+            disks=self._inventories.about(key.name, _claim_key(volume)),
             nodes=nodes,
             placement=placement,
             claim=claim,

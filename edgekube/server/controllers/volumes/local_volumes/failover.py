@@ -135,8 +135,8 @@ def _data_refusal(state: VolumeState, target: str, *, lost: str) -> str:
         return "" if state.primary == target else f"{claim} of the same pod is on {state.primary}"
     if not has_complete_copy(state.volume, target) or permission_refusal(state, target):
         return f"{claim} of the same pod has no usable copy on {target}"
-    if state.has_newer_data(target):
-        return ""
+    if newer := next(filter(state.has_newer_data, standby_names(state.volume)), ""):
+        return f"{newer} reports data of {claim} that the server has no record of"
     if error := copy_on(state.volume, target).error:
         return f"the last copy of {claim} to {target} has failed: {error.rstrip('.')}"
     # By removing the node, the owner has already given up its data.
@@ -169,8 +169,7 @@ def promote(state: VolumeState, transition: VolumeTransition) -> Plan:
     """Make the target of a transition the primary with its own copy, and report the loss."""
     target = transition.to_node
     source = VolumeSource(type="Standby", epoch=state.spec.epoch + 1)
-    loss = "That node has the newest data." if state.has_newer_data(target) else _describe_loss(state, target)
-    text = f"The volume fails over from {state.primary} to {target}. {loss}"
+    text = f"The volume fails over from {state.primary} to {target}. {_describe_loss(state, target)}"
     event = EventToRecord(WARNING, "VolumeFailover", text)
     return Plan(spec=switch(state, transition, source=source), event=event)
 

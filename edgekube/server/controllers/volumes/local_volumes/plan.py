@@ -16,6 +16,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
     new_local_volume,
     on_primary,
 )
+from edgekube.server.controllers.volumes.local_volumes.review import plan_review
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
     failover_obstacle,
@@ -48,9 +49,13 @@ def plan(state: VolumeState) -> Plan:
     """Return the next step for a volume. Each write causes another call, until nothing changes."""
     persistent = state.persistent
     if persistent is None or is_deleted_and_unbound(persistent):
-        return Plan(spec=_deleted_spec(state))
+        return Plan(spec=replace(_deleted_spec(state), review=None))
     if not state.primary:
         return Plan(spec=_recreated_spec(state, persistent))
+    return plan_review(state) or _plan_confirmed(state, persistent)
+
+
+def _plan_confirmed(state: VolumeState, persistent: Volume) -> Plan:
     transition = state.spec.transition
     spec = _refreshed_spec(state, persistent)
     updated = None if transition else on_primary(state)
@@ -104,6 +109,7 @@ def depends_on_time(state: VolumeState) -> bool:
     is_draining = bool(standbys) and any(not pod.spec.node_name for pod in state.pods)
     return (
         has_offline_node
+        or state.spec.review is not None
         or is_draining
         or has_departing_users(state)
         or bool(step_error(state.volume))
@@ -119,7 +125,7 @@ def _plan_protection(state: VolumeState) -> Plan:
     planned = (plan_drain(state) or plan_standbys(state)) if state.is_primary_healthy else Plan(spec=spec)
     others = (each.node for each in spec.placements if each.role != "Primary")
     if newer := next(filter(state.has_newer_data, others), ""):
-        command = f"{state.use_standby_command} --to {newer}"
+        command = f"edgekube volume use-data {spec.claim_name} -n {spec.claim_namespace} --node {newer}"
         message = f"Node {newer} reports newer data. To use it, run `{command}`."
         return Plan(spec=planned.spec, event=planned.event, message=message)
     return planned

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
 from edgekube.api.edge.local_volumes import (
+    MAX_EPOCH,
     LocalVolume,
     LocalVolumeSpec,
     RequestResult,
@@ -20,6 +21,7 @@ from edgekube.client.control.events import EventToRecord
 from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pod_gc import is_out_of_service
+from edgekube.server.controllers.volumes.inventories import DiskReports
 from edgekube.server.scheduler.placement import Placement
 
 
@@ -31,6 +33,7 @@ class VolumeState:
     persistent: Volume | None
     nodes: Mapping[str, core_v1.Node]
     placement: Placement
+    disks: DiskReports = field(default_factory=DiskReports)
     claim: Claim | None = None
     storage_class: storage_v1.StorageClass | None = None
     pods: Sequence[core_v1.Pod] = ()
@@ -81,11 +84,13 @@ class VolumeState:
         """An epoch that no node has used yet.
 
         After the server was restored from a snapshot, any node may hold data of a later epoch than the spec
-        shows. The resourceVersion is higher than all of them, because a restore advances it.
+        shows. The resourceVersion is higher than all of them, because a restore advances it. The inventories
+        cover a snapshot that was restored on a blank disk twice, which repeats the resourceVersions.
         """
         reports = filter(None, (self.report(each.node) for each in self.spec.placements))
         newest = max((each.epoch for each in reports), default=self.spec.epoch)
-        return max(newest + 1, int(self.volume.metadata.resource_version))
+        held = max((min(each.data.newest_epoch, MAX_EPOCH) for each in self.disks.held), default=0)
+        return max(newest + 1, held + 1, int(self.volume.metadata.resource_version))
 
     @property
     def is_primary_healthy(self) -> bool:

@@ -204,6 +204,7 @@ def _finish(state: VolumeState, transition: VolumeTransition) -> Plan:
     target = transition.to_node
     text = {
         "Move": f"The volume has moved to {target}.",
+        "UseData": f"The volume now uses the data on {target}.",
         "Restore": f"The backup was restored on {target}.",
         "Import": f"The files were imported on {target}.",
         "StartEmpty": f"The volume has started empty on {target}.",

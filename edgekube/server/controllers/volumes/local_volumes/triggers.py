@@ -9,7 +9,6 @@ from edgekube.api.edge.local_volumes import (
     VolumeRequest,
     VolumeSource,
     VolumeTransition,
-    placement_of,
     report_of,
 )
 from edgekube.client.control.events import WARNING, EventToRecord
@@ -24,7 +23,6 @@ from edgekube.server.controllers.volumes.local_volumes.standbys import (
     candidates,
     shortage_reason,
     target_refusal,
-    with_roles,
 )
 from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
@@ -38,7 +36,7 @@ from edgekube.server.controllers.volumes.local_volumes.users import permission_r
 
 def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
     """Start or refuse an administrator's request, or remove it if it has ended."""
-    if _has_ended(state, request.id):
+    if has_ended(state, request.id):
         return Plan(spec=replace(state.spec, request=None))
     target = request.node or _default_target(state, request)
     if request.action == "Move" and target == state.primary:
@@ -49,7 +47,7 @@ def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
         or _requested_target_refusal(state, request.action, target=target)
         or _copy_refusal(state, request)
     ):
-        return _refuse(state, request.id, message=refusal)
+        return refuse(state, request.id, message=refusal)
     transition = VolumeTransition(
         id=request.id, action=request.action, from_node=state.primary, to_node=target, is_requested=True
     )
@@ -59,7 +57,7 @@ def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
 
 
 def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: VolumeTransition) -> Plan:
-    if transition.to_node != state.primary and (stopping := _stop_pods(state, request.id)):
+    if transition.to_node != state.primary and (stopping := stop_pods(state, request.id)):
         return stopping
     if request.action == "UseStandby":
         return _use_standby(state, transition, is_target_named=bool(request.node))
@@ -78,10 +76,8 @@ def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_
     """
     target = transition.to_node
     if (report := state.report(target)) is None:
-        # After the server was restored, the data can be on a node without a role, which sends no reports.
-        spec = state.spec if placement_of(state.volume, target) else with_roles(state, {target: "Retired"})
         text = f"Waiting for {target} to report its data."
-        return Plan(spec=spec, result=RequestResult(id=transition.id, state="Running", message=text))
+        return Plan(spec=state.spec, result=RequestResult(id=transition.id, state="Running", message=text))
     if report.state == "Ready" or report.has_copy or state.has_newer_data(target):
         return promote(state, transition)
     if not is_target_named:
@@ -93,13 +89,13 @@ def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_
                 f" It has set data aside in {report.set_aside_paths[-1]}. To use the data that it last had "
                 f"as the primary, repeat the command with --to {target}."
             )
-        return _refuse(state, transition.id, message=message)
+        return refuse(state, transition.id, message=message)
     text = f"The volume returns to the data that {target} had as the primary. All later changes are lost."
     spec = switch(state, transition, source=VolumeSource(type="Existing", epoch=1))
     return Plan(spec=spec, event=EventToRecord(WARNING, "VolumeFailover", text))
 
 
-def _stop_pods(state: VolumeState, request_id: str) -> Plan | None:
+def stop_pods(state: VolumeState, request_id: str) -> Plan | None:
     """Make an online primary stop its pods. Return None when it has confirmed that, or if it is offline.
 
     A container keeps running when its disk is unmounted, so missing data is no proof that it has stopped.
@@ -140,12 +136,14 @@ def _copy_refusal(state: VolumeState, request: VolumeRequest) -> str:
     )
 
 
-def _has_ended(state: VolumeState, transition_id: str) -> bool:
+def has_ended(state: VolumeState, transition_id: str) -> bool:
+    """Return whether the status shows the final result of a request or a transition."""
     result = state.volume.status.result
     return result is not None and result.id == transition_id and result.state != "Running"
 
 
-def _refuse(state: VolumeState, transition_id: str, *, message: str) -> Plan:
+def refuse(state: VolumeState, transition_id: str, *, message: str) -> Plan:
+    """Return the plan that fails a request without changing the volume."""
     result = RequestResult(id=transition_id, state="Failed", message=message)
     return Plan(spec=state.spec, result=result, event=EventToRecord(WARNING, "VolumeChangeFailed", message))
 
@@ -196,9 +194,8 @@ def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -
     if action == "UseStandby":
         if target in nodes_with_copies(state):
             return f"Node {target} {refusal}." if (refusal := permission_refusal(state, target)) else ""
-        if not target or placement_of(state.volume, target):
-            subject = f"Node {target} is not a" if target else "The volume has no"
-            return f"{subject} standby node that is Ready."
+        subject = f"Node {target} is not a" if target else "The volume has no"
+        return f"{subject} standby node that is Ready."
     if not target:
         return f"No other node can take the volume: {shortage_reason(state)}."
     if target == state.primary and state.is_online(target) and not _is_misplaced(state):
@@ -212,11 +209,11 @@ def follow_sibling(state: VolumeState) -> Plan | None:
         if (
             move
             and (move.action, move.from_node) == ("Move", state.primary)
-            and not _has_ended(state, move.id)
+            and not has_ended(state, move.id)
         ):
             refusal = _primary_refusal(state, "Move", target=move.to_node)
             if refusal := refusal or _requested_target_refusal(state, "Move", target=move.to_node):
-                return _refuse(state, move.id, message=refusal)
+                return refuse(state, move.id, message=refusal)
             return begin_move(state, replace(move, is_requested=False))
     return None
 
@@ -238,4 +235,4 @@ def plan_drain(state: VolumeState) -> Plan | None:
     attempt = (min(pod.metadata.uid for pod in state.pods), target, state.readiness_changed_at(target))
     move_id = f"drain-{zlib.crc32(repr(attempt).encode()):08x}"
     move = VolumeTransition(id=move_id, action="Move", from_node=state.primary, to_node=target)
-    return None if _has_ended(state, move_id) else begin_move(state, move)
+    return None if has_ended(state, move_id) else begin_move(state, move)

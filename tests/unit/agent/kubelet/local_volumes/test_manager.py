@@ -170,7 +170,7 @@ async def test_promotion_keeps_data_that_is_newer_than_the_restored_server_knows
 async def test_primary_without_data_confirms_a_handover_after_it_has_stopped_the_pod(
     node, monkeypatch, is_disk_failing
 ):
-    def fail(_disk):
+    def fail(_disk, **_options):
         raise OSError(errno.EIO, "Input/output error")
 
     await start_with_data(node)
@@ -337,3 +337,35 @@ async def test_pod_never_starts_on_the_empty_mount_point(node, damage):
     image.rename(node.private / "image")
     await asyncio.sleep(60)
     assert (bool(node.running()), node.file.read_text()) == (True, "original")
+
+
+async def test_review_keeps_running_containers_but_starts_none_and_changes_no_data(node):
+    await start_with_data(node)
+    running = node.running()
+    await node.assign(review={}, epoch=2, source="Empty")
+    assert (node.running(), node.handles) == (running, {})
+    await node.assign(review={})
+    await node.restart_container()
+    assert "restored from a snapshot" in node.refusal
+    await node.assign("Deleted", review={})
+    await node.assign()
+    assert node.running()
+    assert node.file.read_text() == "original"
+
+
+async def test_inventory_remembers_a_custom_path_and_the_standby_that_a_restored_server_has_lost(
+    node, tmp_path
+):
+    await start_with_data(node)
+    await node.assign(other="Standby")
+    await node.assign(review={})
+    await node.harness.stop()
+    node.harness.cache.local_volumes.delete(Key("", "pv1"))
+    node.harness.reporter.inventory = None
+    node.harness.start()
+    await asyncio.sleep(12)
+    entry = {"path": str(node.directory), "peers": ["pi2"]}
+    assert node.harness.reporter.inventory == [entry | {"epoch": 1, "isLive": True}]
+    (tmp_path / "fstab").write_text(f"/dev/sda1 {node.disk} ext4")
+    await asyncio.sleep(62)
+    assert node.harness.reporter.inventory == [entry | {"isUnreadable": True}]

@@ -709,9 +709,7 @@ def test_restored_server_offers_the_newer_data_of_a_former_standby(make, has_old
     assert cluster.served() == ("b", "after the snapshot")
 
 
-@pytest.mark.parametrize(
-    ("action", "data"), [("UseStandby", "after the snapshot"), ("Restore", "backup"), ("StartEmpty", "")]
-)
+@pytest.mark.parametrize(("action", "data"), [("Restore", "backup"), ("StartEmpty", "")])
 def test_restored_server_controls_the_data_on_a_node_that_had_no_role_in_the_snapshot(make, action, data):
     cluster = make(copies=[1])
     snapshot = (dict(cluster.volumes), dict(cluster.persistent))
@@ -720,8 +718,7 @@ def test_restored_server_controls_the_data_on_a_node_that_had_no_role_in_the_sna
     cluster.volumes, cluster.persistent = snapshot
     cluster.settle()
     assert cluster.served() == ("a", None)
-    if action == "UseStandby":
-        assert "does not exist" in cluster.request(action, node="b").message
+    assert "not a standby" in cluster.request("UseStandby", node="c").message
     assert cluster.request(action, node="c").state == "Succeeded"
     assert cluster.served() == ("c", data)
 

@@ -47,7 +47,7 @@ def target(planned):
         "pod cannot run there": ({}, {"pods": [pod("", nodeSelector={"usb": "yes"})]}, None),
         "one other volume is not there": ({}, {"siblings": [volume(), volume(roles={"b": "Retired"})]}, None),
         "newest copy": (TWO_STANDBYS | {"reports": NEWER_ON_C}, {}, "c"),
-        "data of a later epoch": (TWO_STANDBYS | {"reports": {"c": {"epoch": 6}}}, {}, "c"),
+        "data of a later epoch": (TWO_STANDBYS | {"reports": {"c": {"epoch": 6}}}, {}, None),
         "first standby is cordoned": (TWO_STANDBYS, {"b": CORDONED}, "c"),
         "other volume has failed over": (
             TWO_STANDBYS,

@@ -1,0 +1,32 @@
+"""Tests which data on the nodes' disks is listed as unclaimed."""
+
+import pytest
+
+from edgekube.api.edge.volume_inventories import (
+    HeldData,
+    VolumeInventory,
+    VolumeInventoryStatus,
+    unclaimed_data,
+)
+from edgekube.api.types import meta_v1
+from edgekube.server.health.unclaimed_data import plan_problems
+from tests.support.controllers.local_volumes import persistent_volume, volume
+
+
+@pytest.mark.parametrize(
+    ("epoch", "volumes", "persistent", "commands"),
+    [
+        (1, [], [], ["use-data"]),
+        (1, [], [persistent_volume()], []),
+        (9, [volume()], [persistent_volume()], ["use-data"]),
+        (1, [volume()], [persistent_volume()], ["delete-data"]),
+        (1, [volume(roles={"c": "Retired"})], [], []),
+    ],
+)
+def test_data_is_listed_unless_a_volume_accounts_for_it(epoch, volumes, persistent, commands):
+    status = VolumeInventoryStatus(data=(HeldData(path="/ssd/pvc-1_shop_db", epoch=epoch, is_live=True),))
+    inventory = VolumeInventory(metadata=meta_v1.ObjectMeta(name="c"), status=status)
+    problems = plan_problems(unclaimed_data([inventory], volumes, persistent=persistent), volumes)
+    assert [each.command for each in problems] == [
+        f"edgekube volume {each} db -n shop --node c" for each in commands
+    ]

@@ -1,0 +1,94 @@
+"""Tests that a restored store contains no order that could destroy newer data."""
+
+import json
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.volume_inventories import HeldData, VolumeInventory, VolumeInventoryStatus
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
+from edgekube.api.resource import key_of
+from edgekube.api.types import meta_v1
+from edgekube.apiserver.cache.store_keys import path_of
+from edgekube.apiserver.store.base import Record
+from edgekube.apiserver.store.sqlite import backup
+from edgekube.config.paths import ServerPaths
+from edgekube.server.snapshots.restore import Admitted, OpenedSnapshot, restore_snapshot
+from edgekube.server.snapshots.restored_records import mark_restored
+from tests.support.controllers.local_volumes import CLAIM, TIME, WRITTEN_OFF, node, persistent_volume, volume
+
+RESOURCES = {
+    each.type: each
+    for each in (NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, LOCAL_VOLUMES, VOLUME_INVENTORIES)
+}
+BOUND = (CLAIM, persistent_volume())
+INVENTORY = VolumeInventory(
+    metadata=meta_v1.ObjectMeta(name="a"),
+    status=VolumeInventoryStatus(data=(HeldData(path="/ssd/pvc-1_shop_db"),)),
+)
+
+
+def records(objects):
+    return [
+        Record(path_of(RESOURCES[type(each)], key_of(each)), msgspec.json.encode(each), 1, 1)
+        for each in objects
+    ]
+
+
+def by_resource(found):
+    return {each.key.split("/")[3]: json.loads(each.value) for each in found}
+
+
+def restored(*objects, previous=()):
+    return by_resource(mark_restored(records(objects), previous=records(previous)))
+
+
+def test_restore_awaits_each_node_and_records_the_holders_of_the_replaced_store(tmp_path):
+    paths = ServerPaths(tmp_path)
+    backup.write_new(paths.store, records([node("c"), volume(epoch=9, roles={"c": "Standby"})]), 1)
+    backup.write_new(tmp_path / "saved", records([*BOUND, node("a"), volume()]), 1)
+    restore_snapshot(paths, OpenedSnapshot(tmp_path / "saved"), revoked=Admitted())
+    found = by_resource(backup.read_all(paths.store).records)
+    assert found["localvolumes"]["spec"]["review"] == {"nodes": ["c"], "epoch": 9}
+    assert found["volumeinventories"]["status"] == {"isAwaited": True}
+
+
+def test_orders_and_reports_in_a_snapshot_no_longer_apply():
+    saved = volume(
+        roles={"b": "Deleted"},
+        request={"id": "1", "action": "StartEmpty"},
+        handover="1",
+        transition={"action": "Move", "fromNode": "a", "toNode": "c"},
+    )
+    found = restored(*BOUND, saved)["localvolumes"]
+    assert not found["spec"].keys() & {"request", "handover", "transition"}
+    assert [each["role"] for each in found["spec"]["placements"]] == ["Primary", "Retired"]
+    assert not any("state" in each for each in found["status"]["nodes"])
+
+
+def test_deletion_continues_only_if_the_replaced_store_confirms_it():
+    deleted = volume(roles={"a": "Deleted"})
+    assert "localvolumes" in restored(deleted, previous=[deleted])
+    found = restored(deleted, INVENTORY)
+    assert "localvolumes" not in found
+    assert found["volumeinventories"]["status"]["data"][0]["isForgotten"]
+
+
+def test_volume_of_a_terminating_claim_is_retained():
+    for timestamp, policy in ((TIME, "Retain"), ("", "Delete")):
+        claim = replace(CLAIM, metadata=replace(CLAIM.metadata, deletion_timestamp=timestamp))
+        assert (
+            restored(claim, persistent_volume())["persistentvolumes"]["spec"]["persistentVolumeReclaimPolicy"]
+            == policy
+        )
+
+
+def test_old_taint_is_no_proof_that_a_node_is_off():
+    tainted = node("a", **WRITTEN_OFF)
+    assert "out-of-service" not in str(restored(tainted))
+    assert "out-of-service" in str(restored(tainted, previous=[tainted]))
+
+
+def test_data_on_a_node_that_joined_later_stays_listed():
+    assert restored(previous=[INVENTORY])["volumeinventories"]["status"]["data"][0]["isForgotten"]
