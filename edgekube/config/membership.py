@@ -41,6 +41,10 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """The IPv6 CIDR for Services, or "" if Services have only IPv4 addresses."""
     network: str = "auto"
     """The routing mode for pod traffic between nodes: `auto`, `routes` or `vxlan`. A node can override it."""
+    server_id: str = ""
+    """Identifies the machine of a single server. See `edgekube.server.snapshots.succession`."""
+    replaced_servers: tuple[str, ...] = ()
+    """The IDs of the servers that a node has replaced. Their data is outdated, so nodes refuse them."""
 
     @property
     def dual_stack(self) -> bool:
@@ -80,6 +84,14 @@ def load(path: Path) -> Membership:
         return msgspec.json.decode(read_checked_mirror(path), type=Membership)
     except (FileNotFoundError, DamagedFile, msgspec.DecodeError) as error:
         raise NotJoined(f"{path}: {error}") from error
+
+
+def joined_name(paths: AgentPaths) -> str:
+    """Return the name with which an agent has joined, or "" if it is unknown."""
+    try:
+        return load(paths.membership).node_name
+    except (NotJoined, OSError):
+        return ""
 
 
 def save(path: Path, membership: Membership) -> None:

@@ -137,6 +137,16 @@ class ServerPaths:
         return self.root / "backup.key"
 
     @property
+    def key_export(self) -> Path:
+        """The file with the hash of the backup key that an administrator last requested."""
+        return self.root / "backup-key-exported"
+
+    @property
+    def successor(self) -> Path:
+        """The file that names the node that has replaced this server. It keeps the server from starting."""
+        return self.root / "replaced-by"
+
+    @property
     def name(self) -> Path:
         """The file that holds the cluster name. MQTT topics contain the name, so it never changes."""
         return self.root / "cluster-name"
@@ -245,6 +255,11 @@ class AgentPaths:
         They include the MQTT broker URLs, the cluster name and the DNS address.
         """
         return self.root / "membership.json"
+
+    @property
+    def server_snapshot(self) -> Path:
+        """The encrypted snapshot with which this node can replace the server. Few nodes have one."""
+        return self.root / "server.snapshot"
 
     @property
     def clock(self) -> Path:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from edgekube.agent.app import health, host_conflicts, nameservers
 from edgekube.agent.app.authority import AuthorityExchange
-from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
+from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList, joined_brokers
 from edgekube.agent.app.components import Agent
 from edgekube.agent.app.kubelet_api.activation import AllowedSources, KubeletPort
 from edgekube.agent.app.local_api.activation import serve_on_demand
@@ -44,7 +44,7 @@ from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
 from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
+from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, SNAPSHOT_HOLDER_LABEL
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.api.edge.offline_policy import FENCING_LABEL
 from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD, NEIGHBORS, SSH
@@ -110,9 +110,9 @@ async def build_agent(
     paths = AgentPaths(options.data_dir)
     facts = member.facts
     name = member.node_name
-    transport = open_transport(_transport_options(options, facts, name, paths))
+    transport = open_transport(_transport_options(options, member, paths=paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state, problems=problems)
-    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
+    brokers = BrokerList(joined_brokers(options, member), link.cache.endpoint_slices, transport=transport)
     network = await _node_network(options, paths, member=member, link=link, problems=problems)
     policies = NetworkPolicyEnforcer(
         link.cache,
@@ -148,7 +148,7 @@ async def build_agent(
     usage = ServiceUsage(
         link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
     )
-    guard = PortGuard(name, servers=_servers(options, facts), reporter=link.reporter)
+    guard = PortGuard(name, servers=_servers(options, member), reporter=link.reporter)
     proxy = ServiceProxy(
         link.cache,
         rules,
@@ -201,7 +201,7 @@ async def build_agent(
     follow_metering(link, transport, name=name)
 
     def server_found(current: Membership) -> None:
-        brokers.set_joined(_brokers(options, current.facts))
+        brokers.set_joined(joined_brokers(options, current))
         if current.node_name != name:
             log.warning("this node's new key was approved as node %s, restarting", current.node_name)
             stop()
@@ -264,7 +264,9 @@ def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
     return (
         health.disk_check(agent.options.data_dir),
         health.runtime_check(agent.runtime),
-        health.connection_check(agent.link, agent.transport, brokers=_brokers(agent.options, facts)),
+        health.connection_check(
+            agent.link, agent.transport, brokers=joined_brokers(agent.options, agent.member)
+        ),
         health.online_check(agent.link, agent.transport),
         health.dns_check(facts.cluster_dns, facts.cluster_domain),
     )
@@ -295,18 +297,6 @@ def _runtime(
     return open_runtime(url, pulls=pulls, problems=problems, is_idle=podman.is_idle), paths.podman
 
 
-def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
-    """Return the URLs of the MQTT brokers that the agent can connect to.
-
-    The last URL uses the host from `--server`, in case the server's address has changed since the node
-    joined.
-    """
-    host = urlsplit(options.server).hostname
-    port = urlsplit(facts.brokers[0]).port
-    configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
-    return tuple(dict.fromkeys((*facts.brokers, *configured)))
-
-
 async def _reaches_server(link: NodeLink, transport: MqttTransport) -> bool:
     """Return whether the server responds, and whether the node could connect to it again.
 
@@ -324,17 +314,17 @@ def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...
     )
 
 
-def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:
+def _servers(options: AgentOptions, member: Membership) -> set[tuple[str, int]]:
     """Return the host and port of each MQTT broker and of the API server given by `--server`."""
-    urls = [urlsplit(url) for url in (*_brokers(options, facts), options.server)]
+    urls = [urlsplit(url) for url in (*joined_brokers(options, member), options.server)]
     return {(url.hostname, url.port) for url in urls if url.hostname and url.port}
 
 
-def _transport_options(
-    options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths
-) -> TransportOptions:
+def _transport_options(options: AgentOptions, member: Membership, *, paths: AgentPaths) -> TransportOptions:
+    facts = member.facts
+    name = member.node_name
     settings = TransportOptions(
-        brokers=_brokers(options, facts),
+        brokers=joined_brokers(options, member),
         client_id=f"{facts.cluster}-{name}",
         ca_certificate=paths.broker_authority,
         certificate=paths.broker_certificate,
@@ -395,6 +385,7 @@ def _kubelet_config(
         manifests=node.manifests,
         **node.kubelet,
     )
+    config = replace(config, labels={**config.labels, SNAPSHOT_HOLDER_LABEL: "true"})
     # The fencing guard finds pods by their cgroups, which an external runtime may name differently.
     return (
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})

@@ -5,11 +5,14 @@ that join after the node are added to it.
 """
 
 from collections.abc import Sequence
+from urllib.parse import urlsplit
 
 from edgekube.api.edge.servers import BROKER_PORT_NAME, SERVERS_SLICE
 from edgekube.api.resource import key_of
 from edgekube.api.types import discovery_v1
 from edgekube.client.control.object_cache import Lister
+from edgekube.config.membership import Membership
+from edgekube.config.options import AgentOptions
 from edgekube.lib.net.hosts import url_host
 from edgekube.protocol.mqtt import MqttTransport
 
@@ -18,6 +21,19 @@ KEEP_ALIVE_SECONDS = 15
 
 The agent leaves an unresponsive broker after two intervals, which is before the node would be marked offline.
 """
+
+
+def joined_brokers(options: AgentOptions, member: Membership) -> tuple[str, ...]:
+    """Return the URLs of the MQTT brokers that the agent can connect to.
+
+    The last URL uses the host from `--server`, in case the server's address has changed since the node
+    joined. If a server was replaced, that host may be the old server, so the last verified URL is used.
+    """
+    facts = member.facts
+    host = urlsplit(member.server if facts.replaced_servers else options.server).hostname
+    port = urlsplit(facts.brokers[0]).port
+    configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
+    return tuple(dict.fromkeys((*facts.brokers, *configured)))
 
 
 class BrokerList:

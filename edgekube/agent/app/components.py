@@ -11,12 +11,14 @@ from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.kubelet_api.activation import KubeletPort
 from edgekube.agent.app.listeners import report_closed_ports
 from edgekube.agent.app.network import NodeNetwork
+from edgekube.agent.app.server_snapshot import SnapshotKeeper
 from edgekube.agent.app.sites import AgentParts
 from edgekube.agent.joining import node_certificates
 from edgekube.agent.joining.credential_repair import CredentialRepair
 from edgekube.agent.joining.enroll_process import (
     ServerSearch,
     stop_when_refused,
+    stop_when_replaced,
     warn_of_ignored_options,
 )
 from edgekube.agent.kubelet.kubelet import Kubelet
@@ -102,7 +104,8 @@ class Agent:
 
         # The connection to the server.
         yield Component("time", self.time_sync.run)
-        yield Component("link", partial(link.run, kubelet.stream_handler))
+        streams = SnapshotKeeper(self.paths.server_snapshot, kubelet.stream_handler)
+        yield Component("link", partial(link.run, streams.serve))
         yield Component("server-search", self.server_search.run)
         yield Component("credentials", self.credential_repair.run)
         yield Component(
@@ -111,6 +114,7 @@ class Agent:
         yield Component("authority", self.authority.run)
         yield until_done("ignored-options", partial(warn_of_ignored_options, self.options, self.member))
         yield until_done("duplicate", partial(stop_when_refused, link.refused, self.paths, stop=self.stop))
+        yield until_done("succession", partial(stop_when_replaced, self.options, self.paths, stop=self.stop))
 
         # The pods and the node.
         if self.podman is not None:

@@ -19,6 +19,7 @@ from edgekube.agent.joining.credential_repair import repair_credentials, report_
 from edgekube.agent.joining.enroll_process import (
     ensure_member,
     leave_if_copied,
+    leave_if_replaced,
 )
 from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
 from edgekube.config.membership import Membership, forget_command
@@ -80,6 +81,7 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
     report_repairs(repair_credentials(paths), problems)
+    leave_if_replaced(options, paths)
     with notifier.waiting("waiting to join a cluster"):
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
@@ -88,6 +90,7 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     single_heap.share_between_threads()
     asyncio.run(publisher.monitor(_run_until_signal(options, member, notifier=notifier, problems=problems)))
     leave_if_copied(options, paths)
+    leave_if_replaced(options, paths)
     return 0
 
 

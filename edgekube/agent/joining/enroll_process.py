@@ -27,6 +27,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback, url_host
+from edgekube.lib.problems import Problem, ProblemError
 from edgekube.lib.process.children import die_with_parent
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.protocol.base import ConnectionState
@@ -38,6 +39,7 @@ FIRST_SEARCH_SECONDS = 20.0
 """The time without a broker connection before the first search for the server."""
 MAX_SEARCH_SECONDS = 200.0
 """The maximum delay between searches. The delay doubles after each search."""
+REPLACEMENT_CHECK_SECONDS = 5.0
 FIRST_SWITCH_SECONDS = 0.5
 """The time after a broker could not be verified until the node requests new CAs. The delay then doubles."""
 
@@ -176,6 +178,26 @@ def leave_if_copied(options: AgentOptions, paths: AgentPaths) -> None:
         )
 
 
+async def stop_when_replaced(options: AgentOptions, paths: AgentPaths, *, stop: Callable[[], object]) -> None:
+    """Stop the agent on a server's machine when that server has found that another one has replaced it."""
+    if _is_on_server(options, paths):
+        while not paths.local_server.successor.exists():  # noqa: ASYNC110 - another process writes the file
+            await asyncio.sleep(REPLACEMENT_CHECK_SECONDS)
+        stop()
+
+
+def leave_if_replaced(options: AgentOptions, paths: AgentPaths) -> None:
+    """Stop all pods and raise ProblemError if this machine's server was replaced.
+
+    The new server has started the same apps on other nodes.
+    """
+    if _is_on_server(options, paths) and paths.local_server.successor.exists():
+        from edgekube.agent.joining.node_cleanup import clear_node  # noqa: PLC0415 - rarely needed
+
+        clear_node(paths, options.cgroup_root, root_dir=options.node.kubelet["root_dir"])
+        raise ProblemError(Problem(reason="ServerReplaced", message="the pods on this machine were stopped"))
+
+
 class ServerSearch:
     """Reconnects a node whose server has a new address or new CAs, or whose certificates have expired.
 
@@ -218,7 +240,17 @@ class ServerSearch:
                 from edgekube.config.joining import status as join_status  # noqa: PLC0415 - rarely needed
 
                 await asyncio.to_thread(join_status.clear, self._paths, Path("/") if _is_service() else None)
+            if self._uses_new_server():
+                await self.refresh(self._options.server)
             await self._disconnected.wait()
+
+    def _uses_new_server(self) -> bool:
+        """Return whether a changed `--server` has led to a server whose settings the node has not saved."""
+        configured = urlsplit(self._options.server).hostname
+        is_changed = configured != urlsplit(self._member.server).hostname
+        return (
+            bool(self._member.facts.server_id) and is_changed and self._transport.connected_host == configured
+        )
 
     def _connection_changed(self, state: ConnectionState) -> None:
         if state is ConnectionState.CONNECTED:

@@ -193,6 +193,13 @@ class Enrollment:
             return replace(reply, problem=str(error))
         except JoinRefused as error:
             return ServerReply(server=server, certificate=certificate, problem=str(error))
+        member = self._applicant.member
+        if (
+            member
+            and isinstance(answer, JoinAnswer)
+            and answer.facts.server_id in member.facts.replaced_servers
+        ):
+            return ServerReply(server=server, problem="was replaced by another server")
         verified = server._replace(authority=pki.fingerprint(certificate))
         # An unverified server could name another cluster's CA here, to show that cluster's verification code.
         if is_pinned and isinstance(answer, JoinPending) and answer.authority:

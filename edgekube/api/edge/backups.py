@@ -37,6 +37,8 @@ KEY_PATH = f"{BACKUPS_PATH}/key"
 """GET returns the backup key as text."""
 DELETE_SNAPSHOTS_PATH = f"{BACKUPS_PATH}/delete-snapshots"
 """POST takes IDs of local snapshots, and returns the deleted ones. The newest intact snapshot is kept."""
+NODE_COPIES_PATH = f"{BACKUPS_PATH}/node-copies"
+"""GET returns a NodeCopiesStatus. The route does not exist in a control plane that uses etcd."""
 SNAPSHOT_MAGIC = b"edgekube snapshot 1\n"
 """The start of a snapshot file."""
 VERIFY_PATH = f"{BACKUPS_PATH}/verify"
@@ -126,6 +128,18 @@ class BackupList(_Value, frozen=True, kw_only=True):
     items: tuple[Backup, ...] = ()
     error: str = ""
     """The reason why the list is incomplete."""
+
+
+class NodeCopiesStatus(_Value, frozen=True, kw_only=True):
+    """Describes whether a node could replace the only server."""
+
+    holders: tuple[str, ...] = ()
+    """The connected nodes that have recently confirmed the snapshot from `time`."""
+    time: str = ""
+    is_current: bool = False
+    """Whether the last check found no changes after that snapshot."""
+    is_key_exported: bool = False
+    """Whether an administrator has ever requested the current backup key."""
 
 
 class RepositoryName(_Value, frozen=True, kw_only=True):

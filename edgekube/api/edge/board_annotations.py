@@ -53,6 +53,8 @@ PROBES_LABEL = "edgekube.io/neighbor-probes"
 
 Unlike an annotation, the label is removed when the agent is downgraded.
 """
+SNAPSHOT_HOLDER_LABEL = "edgekube.io/accepts-snapshots"
+"""The label of a Node whose agent can store the server's snapshot."""
 CONNECTION_ANNOTATION = "edgekube.io/connection"
 """The Node annotation that describes the node's connection.
 

@@ -1,7 +1,8 @@
 """Implement `edgekube backup`, which configures, takes and restores backups of volumes and of the server.
 
 The servers and the nodes do the work. `configure` sends the settings, `manage` lists, starts, verifies and
-deletes backups, and `restore` selects the backup for each claim. `server` restores the server.
+deletes backups, and `restore` selects the backup for each claim. `server` restores the server, and
+`takeover` does so on a node that holds its snapshot.
 """
 
 import argparse

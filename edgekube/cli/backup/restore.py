@@ -38,6 +38,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         Restore the server with sudo on the server itself. NAME can then also be a file from `edgekube backup
         export`. Pods keep running, volumes do not change, and `edgekube backup undo` returns to the previous
         state. On a new machine, restore before `edgekube install`.
+
+        If the only server has died, restore `server` on a node that holds its snapshot. That node becomes the
+        server, and the volumes of the old server fail over to their standby copies.
         """,
         examples="""
         # Restore the newest backup of a claim
@@ -48,6 +51,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
         # Restore the newest backup of the server
         sudo edgekube backup restore server --restart
+
+        # On a node, take over from a dead server
+        sudo edgekube backup restore server --key-file backup.key
 
         # Restore the server on a new machine
         sudo edgekube backup restore --from /mnt/usb --key-file backup.key --data-dir /var/lib/edgekube

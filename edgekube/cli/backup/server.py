@@ -175,10 +175,14 @@ def run_new_key(options: argparse.Namespace) -> None:
         print("To give all servers the same key again, run: sudo edgekube admin certificate rotate-ca")
 
 
-def _server_paths(options: argparse.Namespace) -> ServerPaths:
+def _require_local(options: argparse.Namespace) -> None:
     names_cluster = any(getattr(options, name, "") for name in ("context", "cluster", "server"))
     if names_cluster or sys.platform != "linux":
         raise UsageError("this command needs the server's files. Run it with sudo there, without --context")
+
+
+def _server_paths(options: argparse.Namespace) -> ServerPaths:
+    _require_local(options)
     return ServerPaths(server_directory(options.data_dir, options.kubeconfig))
 
 
@@ -229,7 +233,9 @@ def select_server_backup(name: str, listed: BackupList, *, before: float | None)
 
 def restore_server(options: argparse.Namespace) -> None:
     """Replace the state of the server on this machine with a file, a backup or an empty state."""
-    paths = _server_paths(options)
+    _require_local(options)
+    from edgekube.cli.backup import takeover
+
     if options.empty:
         return _restore_file(options, None, key_file=None, source="an empty state")
     name = options.backup or options.name or SERVER
@@ -240,6 +246,9 @@ def restore_server(options: argparse.Namespace) -> None:
             # A pipe can be read only once.
             key_file = Path(folder, "key")
             key_file.write_text(key)
+        if name == SERVER and not options.destination and takeover.applies(options.data_dir):
+            return takeover.run(options, key_file)
+        paths = _server_paths(options)
         if not options.destination and ("/" in name or Path(name).is_file()):
             return _restore_file(options, Path(name), key_file=key_file, source=name)
         listed = BackupList(items=tuple(read_without_server(options, key)))

@@ -1,13 +1,15 @@
 """Add the list of problems, and the numbers of nodes, workloads and volumes, to the status report."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.backups import NODE_COPIES_PATH, NodeCopiesStatus
 from edgekube.api.edge.problems import ProblemList, shortened
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, VolumeSummary
 from edgekube.cli.names import require_namespace
@@ -43,6 +45,22 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
         _add_volumes(report, list_summaries(session, namespace))
     except Forbidden:
         report.rows["Volumes"] = "not counted, because you do not have permission to list them"
+    if not namespace and report.counts.get("nodes", Count(0, 0)).total > 1:
+        with suppress(Forbidden, NotFound):
+            copies = msgspec.convert(session.get(NODE_COPIES_PATH), NodeCopiesStatus)
+            report.rows["Recovery"] = describe_recovery(copies)
+
+
+def describe_recovery(copies: NodeCopiesStatus) -> str:
+    """Describe whether the owner could replace the only server with one of the nodes."""
+    if not copies.holders:
+        return "no node has confirmed a snapshot of the server"
+    text = f"{' or '.join(copies.holders)} can replace the server"
+    if not copies.is_current:
+        text += f" with its state from {copies.time}"
+    if not copies.is_key_exported:
+        text += ", but ONLY IF you save the output of `edgekube backup key` now"
+    return text
 
 
 def add_problems(report: StatusReport, listed: ProblemList) -> None:

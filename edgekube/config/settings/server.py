@@ -289,6 +289,56 @@ _GROUPS = {
     ),
 }
 TABLE = Table(ServerOptions(), _GROUPS)
+PORTABLE_KEYS = frozenset(
+    {
+        "cluster",
+        "port",
+        "broker-port",
+        "dashboard-port",
+        "dashboard-broker-port",
+        "published-address",
+        "cluster-cidr",
+        "service-cidr",
+        "service-node-port-range",
+        "external-ip-cidr",
+        "cluster-domain",
+        "network",
+        "disable",
+        "ingress-trusted-proxies",
+        "cloud",
+        "profile",
+        "no-anonymous-auth",
+        "no-discovery",
+        "pod-security-default",
+        "pod-security-exempt-namespaces",
+        "tls-san",
+    }
+)
+"""The settings that a node inherits when it replaces the server. They refer to no local file or address."""
+_DERIVED_KEYS = frozenset({"data-dir", "advertise", "external", "node-name"})
+
+
+def portable_settings(options: ServerOptions) -> dict[str, Any]:
+    """Return the PORTABLE_KEYS that differ from their defaults, in the form of the settings file."""
+    return {key: value for key, value in _changed_settings(options).items() if key in PORTABLE_KEYS}
+
+
+def unportable_keys(options: ServerOptions) -> tuple[str, ...]:
+    """Return the settings that the owner must set again on a machine that replaces this server."""
+    return tuple(sorted(_changed_settings(options).keys() - PORTABLE_KEYS - _DERIVED_KEYS))
+
+
+def _changed_settings(options: ServerOptions) -> dict[str, Any]:
+    defaults = ServerOptions()
+    changed = {}
+    for setting in TABLE:
+        if setting.field is None or not setting.help:
+            continue
+        (name,) = setting.path
+        value = getattr(options, name)
+        if value != getattr(defaults, name):
+            changed[setting.key] = True if setting.syntax is SWITCH else value
+    return changed
 
 
 def options_of(parsed: Mapping[str, Any]) -> ServerOptions:

@@ -141,7 +141,8 @@ def check_change(before: Settings, after: Settings) -> None:
             f"node-name: this machine has joined as {joined.node_name} and cannot be renamed; {START_OVER}",
             problem_reason="SettingsPending",
         )
-    if before.role == AGENT and after.role in {BOTH, SANDBOX} and "server" not in after.values:
+    is_promoted = before.role == AGENT and after.role in {BOTH, SANDBOX}
+    if is_promoted and "server" not in after.values and not _has_taken_over(after):
         raise ProvisionError(
             f"role: this machine is a node of the cluster {joined.facts.cluster}, so it cannot create "
             f"a cluster of its own; {START_OVER}",
@@ -153,6 +154,13 @@ def check_change(before: Settings, after: Settings) -> None:
                 f"{key}: this setting cannot change while pods run. Stop them first with: sudo edgekube down",
                 problem_reason="SettingsPending",
             )
+
+
+def _has_taken_over(settings: Settings) -> bool:
+    """Return whether this node has restored the snapshot that it held for its server."""
+    from edgekube.server.snapshots.succession import read_record  # noqa: PLC0415 - loads an HTTP client
+
+    return bool(read_record(ServerPaths(settings.data_dir / SERVER)).predecessors)
 
 
 def _check_cluster(before: Settings, after: Settings) -> None:

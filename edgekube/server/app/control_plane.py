@@ -77,6 +77,7 @@ from edgekube.server.security.secrets_encryption import SecretsEncryption
 from edgekube.server.snapshots.archive import Snapshots
 from edgekube.server.snapshots.placements import PlacementSnapshots
 from edgekube.server.snapshots.recovery import keep_files_repaired
+from edgekube.server.snapshots.succession import Succession
 
 log = logging.getLogger(__name__)
 
@@ -116,6 +117,7 @@ class ControlPlane:
         gateway: StreamGateway,
         problems: Problems,
         ingress: IngressProxy,
+        succession: Succession,
         replica: ReplicaHooks | None = None,
     ) -> None:
         self.options = options = with_server_profile(options)
@@ -123,6 +125,7 @@ class ControlPlane:
         self.problems = problems
         self._encryption = encryption
         self._replica = replica
+        self._succession = succession
         name = replica.name if replica else socket.gethostname().lower()
         self.paths = paths = ServerPaths(options.data_dir)
         self.history_file = HistoryFile(ServerPaths(options.data_dir).history)
@@ -159,7 +162,7 @@ class ControlPlane:
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.joining = JoinHandler(
             client_for=lambda token: Client(self.api.local(_joining_user(token))),
-            facts=cluster_facts(options),
+            facts=succession.add_to(cluster_facts(options)),
             authorities=authority_history.authorities(paths.api_authority),
             renew=board_renewer(secret.authorities, self.manager),
             needs_token=not options.discovery,
@@ -167,7 +170,7 @@ class ControlPlane:
             local_agent=AgentPaths(paths.root.parent / "agent"),
             admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - created below
         )
-        self.api.routes.add(*self._routes(encryption))
+        self.api.routes.add(*self._routes(encryption), succession.route)
         self.informers = Informers(self.manager)
         self.api.errors.subscribe(self.informers.record_error)
         self._addons = Addons(
@@ -399,7 +402,7 @@ class ControlPlane:
         """Update the certificates, join settings and API endpoints after the server's address has changed."""
         self._renewal.set_address(address)
         options = self._renewal.options
-        self.joining.facts = cluster_facts(options)
+        self.joining.facts = self._succession.add_to(cluster_facts(options))
         await advertise(self.manager, [address], port=options.port)
         log.info("serving %s:%d", address, options.port)
 

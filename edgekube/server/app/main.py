@@ -9,6 +9,7 @@ from functools import partial
 
 import uvloop
 
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.apiserver.aggregation.extension_server import tls_context
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.open import open_store
@@ -21,6 +22,7 @@ from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier, is_listening
 from edgekube.lib.aio import race
 from edgekube.lib.filesystem.reserve import DiskReserve
+from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
 from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
@@ -38,9 +40,12 @@ from edgekube.server.security import credentials
 from edgekube.server.security.credentials import Credentials
 from edgekube.server.security.rotation_service import RestartRequested
 from edgekube.server.security.secrets_encryption import SecretsEncryption
+from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.node_copies import NodeCopies
 from edgekube.server.snapshots.recovery import recover_files
 from edgekube.server.snapshots.restore import pre_restore_file
 from edgekube.server.snapshots.server_lock import exclusive_use
+from edgekube.server.snapshots.succession import Succession
 
 YOUNG_COLLECTION_THRESHOLD = 10_000
 """The number of new objects after which Python's garbage collector scans the youngest generation.
@@ -138,6 +143,8 @@ async def _run_standalone(
     ingress: IngressProxy,
 ) -> None:
     paths = ServerPaths(options.data_dir)
+    succession = Succession(paths, options.port)
+    await succession.prepare()
     transport = open_transport(hub_transport(options, paths))
     downward = open_transport(downward_transport(options, paths))
     echo = BrokerEcho(Topics(options.cluster))
@@ -149,8 +156,24 @@ async def _run_standalone(
 
     gateway = NodeStreamGateway(transport, Topics(options.cluster), is_connected=is_connected)
     plane: ControlPlane = ControlPlane(
-        options, secret, encryption=encryption, gateway=gateway, problems=problems, ingress=ingress
+        options,
+        secret,
+        encryption=encryption,
+        gateway=gateway,
+        problems=problems,
+        ingress=ingress,
+        succession=succession,
     )
+    nodes = plane.informers.of(NODES)
+    copies = NodeCopies(
+        options,
+        Snapshots(encryption, paths.backup_key),
+        succession=succession,
+        nodes=nodes,
+        gateway=gateway,
+        is_connected=is_connected,
+    )
+    plane.api.routes.add(copies.route)
     leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
     async with LoopGroup() as group:
         group.start(Component("api", plane.api.run))
@@ -163,4 +186,7 @@ async def _run_standalone(
             Component("transport-down", downward.run),
             Component("streams", gateway.run),
             Component("leader", leader.run),
+            Component("snapshot-copies", copies.run, after=nodes.synced.wait),
+            Component("snapshot-copy-check", partial(keep_reporting, copies.find_problems, problems)),
+            Component("succession", partial(succession.watch, is_connected)),
         )

@@ -23,7 +23,7 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component
 from edgekube.server.backups.settings import BackupError, Settings
-from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.archive import Snapshots, record_key_export
 from edgekube.server.snapshots.folder import local_backups
 from edgekube.server.snapshots.scheduled import ScheduledSnapshots
 
@@ -169,7 +169,9 @@ class BackupService:
         return await self._configured().administration.delete(request)
 
     async def _show_key(self, _request: Request) -> bytes:
-        return f"{self._snapshots.key()}\n".encode()
+        key = self._snapshots.key()
+        await asyncio.to_thread(record_key_export, self._paths, key)
+        return f"{key}\n".encode()
 
     async def _list(self, _request: Request) -> backups.BackupList:
         items = await asyncio.to_thread(local_backups, self._paths)

@@ -222,7 +222,7 @@ class JoinHandler:
         if has_new_key:
             return True
         labels = [each for each in CONTROL_PLANE_LABELS if each in node.metadata.labels]
-        if labels or attempt.name == await asyncio.to_thread(_joined_name, self.local_agent):
+        if labels or attempt.name == await asyncio.to_thread(membership.joined_name, self.local_agent):
             raise Forbidden(
                 f"node {attempt.name} runs on a server, so it must replace its key through that server after "
                 "a CA rotation. If the machine is no longer a server, remove the Node's control-plane and "
@@ -421,14 +421,6 @@ def _rate_limit_error() -> TooManyRequests:
     return TooManyRequests(
         "too many join requests without a valid join token. Try again in a few seconds", retry_after=5
     )
-
-
-def _joined_name(paths: AgentPaths) -> str:
-    """Return the name with which an agent has joined, or "" if it is unknown."""
-    try:
-        return membership.load(paths.membership).node_name
-    except (membership.NotJoined, OSError):
-        return ""
 
 
 def _certified_identity(paths: AgentPaths) -> str:

@@ -43,6 +43,7 @@ IDENTITY_FILES: Mapping[str, Validator] = {
 ENCRYPTION_CONFIG = "encryption-config.json"
 BACKUP_KEY = "backup.key"
 ROTATION = "rotation.json"
+SUCCESSION = "succession.json"
 SECRET_FILES: Mapping[str, Callable[[], bytes]] = {
     SERVICE_ACCOUNT_KEY: pki.new_key,
     "admin-token": lambda: secrets.token_urlsafe(32).encode(),
@@ -73,6 +74,7 @@ FILES: Mapping[str, Validator] = {
     "node-token": lambda data: PATTERN.fullmatch(data.decode().strip()),
     "member.json": json.loads,
     ROTATION: json.loads,
+    SUCCESSION: json.loads,
 }
 
 

@@ -4,4 +4,7 @@
 snapshot when `digest` shows that data has changed, and `folder` lists and verifies the saved ones. `restore`
 puts a snapshot back into the data directory while it holds `server_lock`. `recovery` runs before the server
 starts. It completes an interrupted restore and repairs damaged keys.
+
+`node_copies` keeps the snapshot of a single server on other nodes. `takeover` restores it there, and
+`succession` stops the old server if it returns.
 """

@@ -26,16 +26,18 @@ CONTROLLER_LABELS = {
 """The labels that mark the endpoints that a controller derives, with the end of their values."""
 
 
+def volatile_prefixes() -> tuple[str, ...]:
+    """Return the key prefixes of the objects that are kept only in memory, such as Events."""
+    return tuple(prefix_of(each) for each in Scheme() if each.durability is Durability.VOLATILE)
+
+
 class DataDigest:
     """A digest of the identity files `files` and of the records that are added in key order."""
 
     def __init__(self, files: Mapping[str, bytes]) -> None:
         self._hash = hashlib.sha256(msgspec.msgpack.encode(sorted(files.items())))
-        resources = tuple(Scheme())
-        self._built_in = tuple(map(prefix_of, resources))
-        self._volatile = tuple(
-            prefix_of(each) for each in resources if each.durability is Durability.VOLATILE
-        )
+        self._built_in = tuple(map(prefix_of, Scheme()))
+        self._volatile = volatile_prefixes()
 
     def add(self, records: Iterable[Record]) -> None:
         """Add records whose values are decrypted."""

@@ -21,6 +21,7 @@ CHECK_INTERVAL_SECONDS = 600.0
 REPLACEABLE_FILES = {
     "admin-token": "It was replaced by a new token",
     "node-token": "It was replaced by a new token",
+    server_files.SUCCESSION: "If this server has replaced another one, keep that one turned off",
     server_files.ROTATION: "If a CA rotation was in progress, run `edgekube admin certificate check`",
     **dict.fromkeys(
         server_files.HISTORY_FILES, "Nodes that missed a CA rotation must now join again with a token"

@@ -40,7 +40,7 @@ from edgekube.server.security.ca_rotation import SERVER_CA
 from edgekube.server.security.revocations import removed_boards, spent_tokens
 from edgekube.server.security.secrets_encryption import Keys, encode_configuration, load_keys, new_key
 from edgekube.server.security.server_files import read_identity_files, write_identity_files
-from edgekube.server.snapshots.archive import open_snapshot, read_key
+from edgekube.server.snapshots.archive import Origin, open_snapshot, read_key
 from edgekube.server.snapshots.restored_records import mark_restored
 
 KUBE_SYSTEM_KEY = path_of(NAMESPACES, Key("", "kube-system"))
@@ -86,6 +86,7 @@ class OpenedSnapshot:
     key: bytes = b""
     files: Mapping[str, bytes] = field(default_factory=dict)
     """The cluster's identity files."""
+    origin: Origin | None = None
 
 
 def identity_of(file: Path) -> ClusterIdentity:
@@ -218,7 +219,7 @@ def decrypt_snapshot(
     state = paths.root / "snapshot.opened"
     write_atomic(state, content.state)
     try:
-        yield OpenedSnapshot(state, content.keys, key, content.files)
+        yield OpenedSnapshot(state, content.keys, key, content.files, content.origin)
     finally:
         state.unlink(missing_ok=True)
 
@@ -260,7 +261,12 @@ class _Journal(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def restore_snapshot(
-    paths: ServerPaths, snapshot: OpenedSnapshot, *, revoked: Admitted, member: bytes = b""
+    paths: ServerPaths,
+    snapshot: OpenedSnapshot,
+    *,
+    revoked: Admitted,
+    member: bytes = b"",
+    succession: bytes = b"",
 ) -> None:
     """Replace the server's state with a snapshot, and keep a copy of the previous state.
 
@@ -272,6 +278,7 @@ def restore_snapshot(
         snapshot: The snapshot to restore.
         revoked: The Nodes and tokens that the server deletes at its next start, before it serves requests.
         member: The new content of the etcd membership file, or b"" for a server without etcd.
+        succession: The encoded SuccessionRecord if this machine takes over from another server, or b"".
 
     Raises:
         StoreError, OSError: The restore failed. If it had begun, the server completes it at its next start.
@@ -287,6 +294,8 @@ def restore_snapshot(
         files[server_files.BACKUP_KEY] = f"{snapshot.key.hex()}\n".encode()
     if member:
         files[paths.member.name] = member
+    if succession:
+        files[server_files.SUCCESSION] = succession
     journal = _Journal(state=_marked_state(paths, snapshot.state), files=files, revoked=revoked)
     write_checked(paths.root / PLANNED_JOURNAL, msgspec.msgpack.encode(journal))
     complete_restore(paths)

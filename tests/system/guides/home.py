@@ -43,7 +43,7 @@ UserKnownHostsFile /dev/null
 KexAlgorithms curve25519-sha256
 LogLevel QUIET
 """
-# A lab needs loop devices, which systemd-nspawn does not create.
+# Labs and protected volumes need loop devices, which systemd-nspawn does not create.
 LOOP_DEVICES = "c /dev/loop-control 0600 - - - 10:237\n" + "".join(
     f"b /dev/loop{number} 0600 - - - 7:{number}\n" for number in range(64)
 )
@@ -54,8 +54,9 @@ UNINSTALL = "! command -v edgekube || edgekube uninstall --yes"
 class Home:
     """The reader's machines. A page starts either with the shared cluster or with blank machines."""
 
-    def __init__(self, lan: Lan) -> None:
-        self.machines = {name: Machine(lan, name) for name in HOSTS}
+    def __init__(self, lan: Lan, *, pis: Sequence[str] = PIS) -> None:
+        self._pis = pis
+        self.machines = {name: Machine(lan, name) for name in ("laptop", *pis)}
         self.has_cluster = False
         """Whether pi1, pi2 and pi3 form the shared cluster, in its original state."""
         self._lan = lan
@@ -64,17 +65,16 @@ class Home:
     def create(self) -> None:
         """Create and boot the machines, and install the laptop's programs."""
         package = current_package()
-        for name in HOSTS:
+        for name in self.machines:
             self._create_machine(name, package)
         laptop = self._laptop
-        laptop.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
         laptop.path("/etc/pip.conf").write_text("[global]\nno-index = yes\nfind-links = /srv/wheels\n")
         laptop.put(BIN / "kubectl", "/usr/bin/kubectl")
         laptop.put(find_helm(), "/usr/bin/helm")
         laptop.put(self._lan.directory / "key", f"{HOME}/.ssh/id_ed25519")
         laptop.copy_clone()
         laptop.put(package, f"{CLONE}/dist/{package.name}")
-        self._on_each(HOSTS, Machine.start)
+        self._on_each(self.machines, Machine.start)
         laptop.run(f"chown -R {USER}: {HOME}")
         laptop.run_in_terminal(f"{CLONE}/tools/install")
         # Some pages uninstall edgekube from the laptop. Restoring these copies is faster than installing it.
@@ -84,6 +84,7 @@ class Home:
         read_only = {"/srv/wheels": internet.locked_wheels(IMAGE.suite)}
         machine = self._lan.create(name, IMAGE, host=HOSTS[name], read_only=read_only)
         internet.connect(machine)
+        machine.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
         machine.put(package, "/srv/edgekube.deb")
         machine.path("/etc/ssh/ssh_config.d/guides.conf").write_text(SSH_CONFIG)
         with machine.path("/etc/hosts").open("a") as hosts:
@@ -103,16 +104,16 @@ class Home:
     def make_blank(self) -> None:
         """Remove the cluster, the Pis' packages, and the files that earlier pages have left."""
         self.has_cluster = False
-        self._on_each(HOSTS, self._uninstall)
-        self._on_each(PIS, lambda machine: machine.run("dpkg --purge edgekube"))
+        self._on_each(self.machines, self._uninstall)
+        self._on_each(self._pis, lambda machine: machine.run("dpkg --purge edgekube"))
         self._restore_laptop()
 
     def make_cluster(self) -> None:
         """Install the shared cluster, unless the previous page has left it intact."""
         if not self.has_cluster:
-            self._on_each(HOSTS, self._uninstall)
+            self._on_each(self.machines, self._uninstall)
             self._restore_laptop()
-            self._on_each(PIS, self._install_package)
+            self._on_each(self._pis, self._install_package)
             self._install_cluster()
             self.has_cluster = True
         # The previous page may have replaced the certificate authorities.
@@ -142,8 +143,9 @@ class Home:
         server.run("edgekube install both --wait 5m")
         token = server.run("edgekube token add")
         join = f"cat > token && edgekube install agent --server {SERVER_URL} --token-file token --wait 5m"
-        self._on_each(("pi2", "pi3"), lambda machine: machine.run(join, stdin=token))
-        self.machines["pi1"].wait_until("edgekube get node pi1 pi2 pi3")
+        agents = [name for name in self._pis if name not in {"pi1", SPARE}]
+        self._on_each(agents, lambda machine: machine.run(join, stdin=token))
+        self.machines["pi1"].wait_until(f"edgekube get node pi1 {' '.join(agents)}")
 
     def _restore_laptop(self) -> None:
         self._laptop.run(

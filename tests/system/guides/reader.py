@@ -48,7 +48,7 @@ class Reader:
         self._architecture = run("dpkg", "--print-architecture").strip()
 
     def follow(self, steps: tuple[Step, ...]) -> None:
-        self._start_sessions(HOSTS)
+        self._start_sessions(self._home.machines)
         try:
             for step in steps:
                 self._perform(step)

@@ -163,6 +163,22 @@ ENTRIES = {
             )
         },
     ),
+    "SnapshotNotCopied": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="has no current snapshot on another node",
+        remedy="If the server fails now, a node can take over only with older data, or not at all. Until you "
+        "have fixed the cause, keep a snapshot on your own computer:",
+        command="edgekube backup export cluster.snapshot",
+        docs="server.md#no-node-has-the-servers-snapshot",
+    ),
+    "ServerReplaced": Entry(
+        is_external=True,
+        summary="was replaced by another server",
+        remedy="Its data is outdated, so it runs neither the server nor pods. Copy the files that you still "
+        "need from its volumes. Then uninstall edgekube, and add the board as a new node.",
+        docs="server.md#the-server-was-replaced",
+    ),
     "SnapshotDamaged": Entry(
         is_external=True,
         summary="has a damaged snapshot",

@@ -50,6 +50,7 @@ from edgekube.server.ha.superseding import SUPERSEDE_METHOD
 from edgekube.server.health.history_recorder import record_on_follower
 from edgekube.server.security.credentials import Credentials, renew
 from edgekube.server.security.shared_revocations import read_records
+from edgekube.server.snapshots.succession import Succession
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +122,7 @@ class Replica:
             gateway=self._brokers.gateway,
             problems=problems,
             ingress=ingress,
+            succession=Succession(ServerPaths(options.data_dir), options.port),
             replica=hooks,
         )
         roster = Roster(options, durable, election=election, generation=state.generation)

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from edgekube.agent.app.broker_list import joined_brokers
 from edgekube.agent.joining.credential_repair import repair_credentials
 from edgekube.agent.joining.enroll_process import ServerSearch, ensure_member
 from edgekube.agent.joining.enrollment import Enrollment
@@ -896,3 +897,21 @@ async def test_new_card_can_replace_a_node_whose_name_ends_with_its_serial_numbe
     await fleet.run_cli(f"node approve {code} --name pi-bb --replace")
     assert await board.try_join() is None
     assert board.node == "pi-bb"
+
+
+async def test_node_that_has_found_a_new_server_refuses_the_replaced_one(fleet):
+    def serve_as(server_id, *replaced):
+        fleet.handler.facts = msgspec.structs.replace(FACTS, server_id=server_id, replaced_servers=replaced)
+
+    serve_as("old")
+    board = await fleet.joined_board("pi3", "aa")
+    serve_as("new", "old")
+    assert await board.try_join() is None
+    serve_as("old")
+    assert "was replaced by another server" in (await board.try_join()).text
+    options = AgentOptions(server="https://old.example:6443")
+    assert "old.example" not in str(joined_brokers(options, membership.load(board.paths.membership)))
+
+    serve_as("restored from a backup")
+    assert await board.try_join() is None
+    assert "old.example" in str(joined_brokers(options, membership.load(board.paths.membership)))
