@@ -324,6 +324,15 @@ def primary_of(volume: LocalVolume) -> VolumePlacement | None:
     return next((each for each in volume.spec.placements if each.role == "Primary"), None)
 
 
+def recorded_claims(volume: LocalVolume) -> set[str]:
+    """Return the names of all claims of a volume's last known pods.
+
+    Two volumes belong together only if each lists the other. A volume that was removed from a workload still
+    lists the workload's remaining claims.
+    """
+    return {name for user in volume.status.users for name in user.claims}
+
+
 def placement_of(volume: LocalVolume, node: str) -> VolumePlacement | None:
     """Return a node's placement, or None if the node has no role for the volume."""
     return next((each for each in volume.spec.placements if each.node == node), None)

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from edgekube.api.edge.backups import Backup
-from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest
+from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest, recorded_claims
 from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
@@ -130,10 +130,12 @@ def with_siblings(session: Session, volume: LocalVolume) -> list[LocalVolume]:
     }
     group = [volume]
     for member in group:
-        names = {
-            f"{volume.spec.claim_namespace}/{name}" for user in member.status.users for name in user.claims
-        }
-        group += [others.pop(name) for name in sorted(names & others.keys())]
+        names = {f"{volume.spec.claim_namespace}/{name}" for name in recorded_claims(member)} & others.keys()
+        group += [
+            others.pop(name)
+            for name in sorted(names)
+            if member.spec.claim_name in recorded_claims(others[name])
+        ]
     return group
 
 

@@ -110,8 +110,9 @@ async def test_request_needs_confirmation_and_reports_its_result(client, served,
 async def test_protect_names_the_restarts_and_covers_all_claims_of_the_pod(client, served, capsys):
     for name in ("db", "logs", "other"):
         await add_volume(client, name, copy=COPY)
-    users = [{"workload": "Pod/app", "claims": ["db", "logs"]}]
-    await client.patch(LOCAL_VOLUMES, VOLUME, {"status": {"users": users}}, subresource="status")
+    users = [{"workload": "Pod/app", "claims": ["db", "logs", "other"]}]
+    for key in (VOLUME, Key("", "pvc-logs")):
+        await client.patch(LOCAL_VOLUMES, key, {"status": {"users": users}}, subresource="status")
     volumes = [{"name": "v", "persistentVolumeClaim": {"claimName": "logs"}}]
     spec = {"containers": [{"name": "app", "image": "app"}], "volumes": volumes}
     await client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from edgekube.api.edge.backups import SECRET_FIELDS, configuration_in
-from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.local_volumes import LocalVolume, recorded_claims
 from edgekube.api.helpers.disruption_target import disruption_status
 from edgekube.api.helpers.persistent_volumes import Claim, Volume, is_bound_to_claim, storage_class_name
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -127,12 +127,14 @@ class LocalVolumeReconciler:
                     pending.append(other)
         return group
 
-    def _claims_beside(self, claim: Key) -> set[Key]:
+    def _recorded_beside(self, claim: Key) -> set[Key]:
         volumes = filter(None, map(self._volumes.get, self._keys_of_claims([claim])))
-        recorded = (name for volume in volumes for user in volume.status.users for name in user.claims)
+        return {Key(claim.namespace, name) for volume in volumes for name in recorded_claims(volume)}
+
+    def _claims_beside(self, claim: Key) -> set[Key]:
         return {
             *(key for pod in self._pods_of(claim) for key, _ in pod_claims(pod)),
-            *(Key(claim.namespace, name) for name in recorded),
+            *(other for other in self._recorded_beside(claim) if claim in self._recorded_beside(other)),
             *self._next_pods.claims_beside(claim),
         }
 

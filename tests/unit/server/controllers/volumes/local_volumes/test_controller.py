@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.backups import SECRET_FIELDS
+from edgekube.api.edge.local_volumes import LocalVolumeStatus, VolumeUser
 from edgekube.api.errors import StatusError
 from edgekube.api.helpers.pod_references import BACKUP_SECRET
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, SECRETS
@@ -156,3 +157,21 @@ async def test_change_of_any_related_object_or_of_a_possible_standby_causes_a_re
         call.args for call in controller.build(with_backups(offline_context(objects), b"")).watch.mock_calls
     )
     assert [set(keys_of(obj)) for cache, keys_of in watches for obj in cache] == [{KEY}] * (len(objects) + 1)
+
+
+@pytest.mark.parametrize(("claims", "siblings"), [(("db", "logs"), 1), (("logs",), 0)])
+async def test_volumes_stay_together_without_a_pod_until_the_workload_drops_one(plan, claims, siblings):
+    def used_with(*names):
+        return replace(
+            volume(), status=LocalVolumeStatus(users=(VolumeUser(workload="Pod/db", claims=names),))
+        )
+
+    reference = replace(persistent_volume().spec.claim_ref, name="logs", uid="logs")
+    objects = {
+        PODS: [],
+        PERSISTENT_VOLUME_CLAIMS: [CLAIM, renamed(CLAIM, "logs", volume_name="pvc-2")],
+        PERSISTENT_VOLUMES: [persistent_volume(), renamed(persistent_volume(), "pvc-2", claim_ref=reference)],
+        LOCAL_VOLUMES: [used_with("db", "logs"), renamed(used_with(*claims), "pvc-2")],
+    }
+    await controller.LocalVolumeReconciler(offline_context(OBJECTS | objects)).reconcile(KEY)
+    assert len(plan.call_args.args[0].siblings) == siblings
