@@ -16,6 +16,7 @@ from edgekube.api.edge.local_volumes import StandbyCopy
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.testing.board import FakeBoard
+from edgekube.testing.runtime import FakeRuntime
 from tests.support.kubelet.kubelet_harness import FACTS, USAGE
 from tests.support.kubelet.volume_node import start_with_data, volume_node
 
@@ -369,3 +370,10 @@ async def test_inventory_remembers_a_custom_path_and_the_standby_that_a_restored
     (tmp_path / "fstab").write_text(f"/dev/sda1 {node.disk} ext4")
     await asyncio.sleep(62)
     assert node.harness.reporter.inventory == [entry | {"isUnreadable": True}]
+
+
+async def test_standby_downloads_the_images_of_the_pod(node):
+    await start_with_data(node)
+    assert "postgres" not in str(await FakeRuntime(node.harness.machine).images.list())
+    await node.assign("Standby", other="Primary", standbyImages={"id": "standby", "images": ["postgres:17"]})
+    assert await FakeRuntime(node.harness.machine).images.inspect("postgres:17")
