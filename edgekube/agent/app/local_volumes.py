@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeHandle
     from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
     from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
+    from edgekube.agent.kubelet.local_volumes.standby.promise_requests import PromiseRequests
     from edgekube.agent.kubelet.local_volumes.standby.receiver import Receiver
     from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 
@@ -41,6 +42,7 @@ def volume_features(
         ),
         sources={"Standby": copies.promote, "Backup": backups.restore},
         images=lambda: snapshots.snapshotter.images,
+        request_promise=copies.request_promise,
     )
 
 
@@ -104,6 +106,15 @@ class _StandbyCopies:
         from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 
         return await finish_in_thread(Intake(handle, self._snapshots.snapshotter.images).promote)
+
+    async def request_promise(self, volume: LocalVolume, node: str, *, boot_id: str) -> None:
+        await self._promise_requests.send(volume, node, boot_id=boot_id)
+
+    @cached_property
+    def _promise_requests(self) -> "PromiseRequests":
+        from edgekube.agent.kubelet.local_volumes.standby.promise_requests import PromiseRequests
+
+        return PromiseRequests(self._peers())
 
     @cached_property
     def _scheduler(self) -> "CopyScheduler":

@@ -166,6 +166,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """A restore of the server sets this field. Nodes then start no container and change no data."""
     handover: str = ""
     """A unique text while the volume leaves its primary, which stops the pods and makes a final copy."""
+    released_promises: tuple[str, ...] = ()
+    """The values of `status.nodes.promise` that no longer bind their nodes."""
     backup_request: str = ""
     """A unique text. The primary takes a backup when it changes."""
     request: VolumeRequest | None = None
@@ -231,6 +233,11 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The value of `spec.handover`, after the primary has stopped all containers that use the volume."""
     image_error: str = ""
     """The reason why a standby does not have the images of `spec.standbyImages`."""
+    promise: str = ""
+    """The boot ID of a primary that has booted without the server, and whose role this node has confirmed.
+
+    The node refuses to become the primary until `spec.releasedPromises` contains this value.
+    """
     standbys: tuple[StandbyCopy, ...] = ()
     """The primary's copies to the standby nodes."""
     backup: BackupAttempt | None = None

@@ -5,7 +5,7 @@ Read `requests` first. It finds a claim's volume and requests actions on it, for
 
 import argparse
 
-from edgekube.cli.commands import Command
+from edgekube.cli.commands import LINUX, Command
 from edgekube.cli.parsing import describe
 
 SUBCOMMANDS = (
@@ -15,6 +15,9 @@ SUBCOMMANDS = (
     Command("import", "replace the files of a volume with a directory or an archive", "volume.transfer"),
     Command("export", "copy the files of a volume to this computer", "volume.transfer"),
     Command("move", "move a volume and its pods to another node", "volume.manage"),
+    Command(
+        "force-start", "start pods that wait for a standby node after a boot", "volume.force_start", LINUX
+    ),
     Command("use-standby", "replace a volume's lost data with its standby copy", "volume.manage"),
     Command("use-data", "select a node's data after a restore of the server", "volume.held_data"),
     Command("delete-data", "delete data that no volume uses", "volume.held_data"),

@@ -166,6 +166,7 @@ def _under_review(volume: LocalVolume, review: VolumeReview) -> LocalVolume:
         review=review,
         request=None,
         handover="",
+        released_promises=(),
         transition=spec.transition if has_switched else None,
         placements=tuple(
             replace(each, role="Retired") if each.role == "Deleted" else each for each in spec.placements

@@ -15,8 +15,6 @@ SEEDS_PER_TEST = 12
 EXPECTED_FAILURES = {
     # Snapshots of volumes
     "backup-of-two-volumes",
-    # Offline starts
-    "boot-without-server",
 }
 WITHOUT_WAVES = """
 import runpy

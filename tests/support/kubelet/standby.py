@@ -74,6 +74,9 @@ class Handle:
         self._events.append(asyncio.Event())
         yield self._events[-1]
 
+    def request_check(self):
+        pass
+
     def running_pods(self):
         return self.pods
 

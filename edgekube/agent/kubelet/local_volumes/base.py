@@ -62,6 +62,9 @@ class VolumeHandle(Protocol):
             VolumeError: The data is missing, for example because its disk was unmounted.
         """
 
+    def request_check(self) -> None:
+        """Make the worker inspect the disk and report its state."""
+
     def report_standbys(self, standbys: tuple[StandbyCopy, ...]) -> None:
         """Report the primary's copies. Their times refer to this node's wall clock."""
 
@@ -76,6 +79,13 @@ class VolumeHandle(Protocol):
 
     def report_copy(self, *, is_complete: bool, message: str = "") -> None:
         """Report whether this standby node has a complete copy, and why it cannot receive one."""
+
+
+class PromiseRequester(Protocol):
+    """Requests the promise of a standby node not to take over a volume."""
+
+    async def __call__(self, volume: LocalVolume, node: str, *, boot_id: str) -> None:
+        """Return when the node has recorded the promise. Otherwise, raise EdgekubeError or OSError."""
 
 
 PrepareData = Callable[[VolumeHandle, Path], Awaitable[Path]]
@@ -110,3 +120,4 @@ class VolumeFeatures:
     """The functions for the source types Standby and Backup."""
     images: Callable[[], DiskImages] | None = None
     """Returns the implementation of disk images. Without it, all volumes are plain directories."""
+    request_promise: PromiseRequester | None = None

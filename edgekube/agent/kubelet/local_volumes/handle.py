@@ -112,6 +112,10 @@ class NodeVolume:
         for event in self._listeners:
             event.set()
 
+    def request_check(self) -> None:
+        """Wake the worker."""
+        self.needs_check.set()
+
     def fs_groups(self) -> set[int]:
         """Return the fsGroup of each pod that uses the volume and has one."""
         return self._users.fs_groups(self.volume)

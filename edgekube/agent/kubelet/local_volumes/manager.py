@@ -9,6 +9,7 @@ from pathlib import Path
 from edgekube.agent.kubelet.common.loops import LoopSet
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.offline_start import Boot
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.local_volumes.worker import VolumeWorker
 from edgekube.agent.kubelet.volumes.base import VolumeError
@@ -57,7 +58,9 @@ class LocalVolumes:
         self._confirm_copy = confirm_copy
         self._is_in_sync = is_in_sync
         self._boot_id = boot_id.encode()
-        self._marker = (config.run_dir or config.data_dir) / "synchronized-boot"
+        run_dir = config.run_dir or config.data_dir
+        self._boot = Boot(id=boot_id, run_dir=run_dir, has_synchronized=lambda: self._has_synchronized)
+        self._marker = run_dir / "synchronized-boot"
         self._has_synchronized = has_content(self._marker, self._boot_id)
         self._workers: dict[str, VolumeWorker] = {}
         self._changed = Signal()
@@ -80,7 +83,11 @@ class LocalVolumes:
         """Inspect a volume's disk, so that the result of `refusal` is current."""
         name = volume.metadata.name
         primary = primary_of(volume)
-        if primary is None or primary.node != self._node or volume.spec.handover:
+        if primary is None or primary.node != self._node:
+            return
+        worker = self._workers.get(name)
+        # The worker's version lacks a handover that the owner has overridden.
+        if (worker.handle.volume if worker else volume).spec.handover:
             return
         with suppress(TimeoutError):
             async with time_limit(CHECK_TIMEOUT_SECONDS):
@@ -155,7 +162,7 @@ class LocalVolumes:
             handle,
             users=self._users,
             features=self._features,
-            has_synchronized=lambda: self._has_synchronized,
+            boot=self._boot,
             is_handed_over=primary is not None and primary.node in final_copy_holders,
         )
 

@@ -36,10 +36,18 @@ class Outcome:
     """Whether the node can act in its role, so that a primary runs pods and a standby receives copies."""
 
 
-def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) -> Step | Outcome:
-    """Return the next step for this node's placement, or the outcome if no step remains."""
+def plan(
+    spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState, has_promised: bool = False
+) -> Step | Outcome:
+    """Return the next step for this node's placement, or the outcome if no step remains.
+
+    Args:
+        has_promised: Whether this node is bound by a promise not to take over the volume.
+    """
     if spec.review:
         return Outcome("Pending")
+    if has_promised and placement.role == "Primary" and spec.source and disk.epoch < spec.epoch:
+        return Outcome("Pending", "the previous primary has booted without the server, and may run the pods")
     if disk.identity is not None and disk.identity.incoming:
         is_abandoned = disk.epoch < spec.epoch or placement.role == "Deleted"
         return Step.CANCEL_INSTALL if is_abandoned and disk.can_cancel_install else Step.FINISH_INSTALL
@@ -51,12 +59,12 @@ def plan(spec: LocalVolumeSpec, placement: VolumePlacement, *, disk: DiskState) 
         # The server was restored from a snapshot that was taken before this node became the primary.
         message = f"{placement.path} is newer than the server's record of the volume, so the node keeps it"
         return Outcome("Ready" if placement.role == "Standby" else "Pending", message)
-    if disk.unmounted:
-        return Outcome("Pending", unmounted_message(disk.unmounted))
     return _plan_other_role(placement.role, disk)
 
 
 def _plan_other_role(role: str, disk: DiskState) -> Step | Outcome:
+    if disk.unmounted:
+        return Outcome("Pending", unmounted_message(disk.unmounted))
     if role == "Deleted":
         return Step.DELETE if disk.has_directory or disk.has_private_dir else Outcome("Deleted")
     if disk.has_directory:

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
 from edgekube.agent.kubelet.local_volumes.disk import DiskState
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.offline_start import Boot, OfflineStart
 from edgekube.agent.kubelet.local_volumes.plan import (
     Outcome,
     Step,
@@ -20,8 +20,9 @@ from edgekube.agent.kubelet.local_volumes.plan import (
     refusal,
     size_to_report,
 )
+from edgekube.agent.kubelet.local_volumes.standby.promises import binding_promise
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
-from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of
 from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
@@ -38,16 +39,12 @@ CHECK_SECONDS = 60.0
 RECOVERY_CHECK_SECONDS = 5.0
 """The interval between checks while the data is unavailable, for example until its disk is mounted."""
 MAX_CONSECUTIVE_STEPS = 8
-NOT_SYNCHRONIZED = (
-    "the node has not reached the server since it booted, and a standby node may have taken over the volume"
-)
 
 
 class VolumeWorker:
     """Brings a volume's directories to the state that the node's role requires, and runs the features.
 
     Args:
-        has_synchronized: Returns whether the node has received the server's objects since it booted.
         is_handed_over: Whether the previous worker has handed all data over to the new primary.
     """
 
@@ -57,13 +54,15 @@ class VolumeWorker:
         *,
         users: VolumeUsers,
         features: VolumeFeatures,
-        has_synchronized: Callable[[], bool],
+        boot: Boot,
         is_handed_over: bool,
     ) -> None:
         self.handle = handle
         self._users = users
         self._features = features
-        self._has_synchronized = has_synchronized
+        self._offline_start = OfflineStart(handle, boot, request=features.request_promise)
+        self._received = handle.volume
+        self._promise = ""
         self._is_handed_over = is_handed_over
         self._outcome = Outcome("Pending")
         self._last_refusal: str | None = None
@@ -90,7 +89,8 @@ class VolumeWorker:
         else:
             if (volume.spec.source, volume.spec.handover) != (old.spec.source, old.spec.handover):
                 self._interrupted.set()
-            handle.volume = volume
+            self._received = volume
+            handle.volume = self._offline_start.in_effect(volume)
             handle.notify()
         handle.needs_check.set()
 
@@ -105,10 +105,10 @@ class VolumeWorker:
     def refusal(self) -> str:
         """Return why no container may start with this primary's data, or "" if containers may start."""
         volume = self.handle.volume
+        if self._outcome.is_active and (unconfirmed := self._offline_start.refusal()):
+            return unconfirmed
         if volume.spec.handover:
             return "the volume is moving to another node"
-        if self._may_be_replaced():
-            return NOT_SYNCHRONIZED
         return refusal(volume, Outcome("Pending") if self._superseded.is_set() else self._outcome)
 
     async def run(self) -> None:
@@ -120,6 +120,7 @@ class VolumeWorker:
             self._outcome = Outcome("Pending")
             self._last_refusal = None
             self._tasks.clear()
+            self._offline_start.clear_problems()
 
     async def _reconcile_until_superseded(self) -> None:
         async with LoopGroup() as group:
@@ -127,6 +128,7 @@ class VolumeWorker:
                 self.handle.needs_check.clear()
                 self._interrupted.clear()
                 self._is_checking = True
+                self.handle.volume = self._offline_start.in_effect(self._received)
                 delay = await self._reconcile_with_backoff(group)
                 self._is_checking = False
                 self._checked.notify()
@@ -136,10 +138,6 @@ class VolumeWorker:
                 await wait_for_event(self.handle.needs_check, delay)
             self._checked.notify()
             await group.stop(*self._tasks.values())
-
-    def _may_be_replaced(self) -> bool:
-        has_standby = any(each.role == "Standby" for each in self.handle.volume.spec.placements)
-        return has_standby and self.handle.placement.role == "Primary" and not self._has_synchronized()
 
     async def _reconcile_with_backoff(self, group: LoopGroup) -> float:
         """Reconcile the volume once, and return the seconds until the next check."""
@@ -158,11 +156,13 @@ class VolumeWorker:
 
     async def _reconcile(self, group: LoopGroup) -> None:
         handle = self.handle
+        read_promise = partial(binding_promise, handle.private_dir, handle.volume.spec.released_promises)
+        self._promise = await handle.on_disk(read_promise, timeout_seconds=DISK_TIMEOUT_SECONDS)
         for _ in range(MAX_CONSECUTIVE_STEPS):
             state = await handle.inspect()
             if self._interrupted.is_set():
                 return
-            step = plan(handle.volume.spec, handle.placement, disk=state)
+            step = plan(handle.volume.spec, handle.placement, disk=state, has_promised=bool(self._promise))
             if isinstance(step, Outcome) and step.is_active and self._is_conversion_prepared():
                 step = Step.CONVERT
             if isinstance(step, Outcome):
@@ -179,6 +179,7 @@ class VolumeWorker:
             raise VolumeError(f"the disk does not keep the changes to {handle.private_dir}")
         await self._update_tasks(group)
         await self._release()
+        await self._offline_start.report_unmerged_data()
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()
         if state.has_new_image and self._outcome.is_active and "conversion" not in self._tasks:
@@ -289,7 +290,7 @@ class VolumeWorker:
         handle = self.handle
         if outcome.message and outcome.message != self._outcome.message:
             log.warning("volume %s: %s", handle.volume.metadata.name, outcome.message)
-        fields: dict[str, object] = {}
+        fields: dict[str, object] = {"promise": self._promise}
         # While a standby is active, its feature reports the state.
         if outcome != self._outcome or not outcome.is_active:
             fields |= {"state": outcome.state, "message": outcome.message}
@@ -304,7 +305,9 @@ class VolumeWorker:
     async def _update_tasks(self, group: LoopGroup) -> None:
         handle = self.handle
         needed: dict[str, Loop] = {}
-        if self._outcome.is_active and not self._may_be_replaced():
+        if self._outcome.is_active and self._offline_start.is_needed:
+            needed["offline-start"] = self._offline_start.run
+        if self._outcome.is_active and not self._offline_start.refusal():
             for task in self._features.tasks:
                 if task.role == handle.placement.role and task.is_needed(handle.volume):
                     needed[task.name] = partial(task.run, handle)

@@ -24,6 +24,19 @@ ENTRIES = {
         command=EDIT_POOLS,
         docs="network.md#a-load-balancer-address-does-not-respond",
     ),
+    "VolumeRoleUnconfirmed": Entry(
+        is_external=True,
+        summary="has a volume that waits for the server or its standby",
+        remedy="Bring back the server or the standby. If the app runs on no other node, start it here:",
+        command="sudo edgekube volume force-start",
+        docs="volumes.md#a-pod-waits-for-its-standby-after-a-boot",
+    ),
+    "VolumeDiverged": Entry(
+        is_external=True,
+        summary="has changes to a volume that the app no longer sees",
+        remedy="Copy what you need from that path on the node, and then delete it.",
+        docs="volumes.md#a-volume-has-diverged",
+    ),
     "NotConnected": Entry(
         summary="cannot exchange messages with the server",
         remedy="Check the server with `edgekube status`. To find other causes, read the log:",

@@ -36,6 +36,7 @@ MAX_PENDING_PER_NODE = 500
 """The maximum number of volumes with unwritten reports of one node. The node repeats further reports."""
 MAX_REPORT_BYTES = 32 << 10
 MAX_USED_BYTES = 1 << 60
+MAX_PROMISE_LENGTH = 64
 CLOCK_TOLERANCE_SECONDS = 10.0
 """A smaller difference between the clocks is ignored, because it may be the delay of the message."""
 
@@ -64,6 +65,7 @@ def plan_status(
     if not (
         volume.spec.epoch <= entry.epoch <= max(MAX_EPOCH, volume.spec.epoch)
         and 0 <= (entry.used_bytes or 0) <= MAX_USED_BYTES
+        and len(entry.promise) <= MAX_PROMISE_LENGTH
         and math.isfinite(report.sent_at)
     ):
         return volume

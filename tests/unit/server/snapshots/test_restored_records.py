@@ -59,10 +59,11 @@ def test_orders_and_reports_in_a_snapshot_no_longer_apply():
         roles={"b": "Deleted"},
         request={"id": "1", "action": "StartEmpty"},
         handover="1",
+        releasedPromises=["boot"],
         transition={"action": "Move", "fromNode": "a", "toNode": "c"},
     )
     found = restored(*BOUND, saved)["localvolumes"]
-    assert not found["spec"].keys() & {"request", "handover", "transition"}
+    assert not found["spec"].keys() & {"request", "handover", "releasedPromises", "transition"}
     assert [each["role"] for each in found["spec"]["placements"]] == ["Primary", "Retired"]
     assert not any("state" in each for each in found["status"]["nodes"])
 

@@ -57,6 +57,18 @@ class Hello(Message, frozen=True):
     epoch: int
 
 
+class RequestPromise(Hello, frozen=True):
+    """Replaces Hello on a connection that carries no copy. The standby responds with Promise."""
+
+    boot_id: Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z.-]{1,64}\Z")]
+    standbys: tuple[str, ...]
+    """The nodes to which the primary sends this request."""
+
+
+class Promise(Message, frozen=True):
+    """Confirms that the standby will not take over the volume. See the module `promises`."""
+
+
 class Stored(Message, frozen=True):
     """Identifies a snapshot or the contents of a directory. An empty ID means that the standby has none."""
 
@@ -113,7 +125,9 @@ class Failed(Message, frozen=True):
     is_temporary: bool = False
 
 
-_ANY_MESSAGE: Any = Hello | Stored | Snapshot | Begin | Pass | Data | Exited | Commit | Failed
+_ANY_MESSAGE: Any = (
+    Hello | RequestPromise | Promise | Stored | Snapshot | Begin | Pass | Data | Exited | Commit | Failed
+)
 M = TypeVar("M", bound=Message)
 
 

@@ -12,11 +12,13 @@ from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
 from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 from edgekube.agent.kubelet.local_volumes.standby.peers import HANDSHAKE_TIMEOUT_SECONDS, Peers
+from edgekube.agent.kubelet.local_volumes.standby.promise_requests import answer_request
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Channel,
     CopyError,
     Disconnected,
     Hello,
+    RequestPromise,
     Stored,
 )
 from edgekube.api.edge.local_volumes import primary_of
@@ -103,6 +105,10 @@ class Receiver:
                 await channel.fail(
                     Disconnected(f"the standby expects epoch {volume.epoch}, not {hello.epoch}")
                 )
+            elif isinstance(hello, RequestPromise):
+                await answer_request(
+                    channel, hello, handle=volume.handle, is_standby=lambda: volume in self._volumes.values()
+                )
             else:
                 volume.offer(channel)
                 cleanup.pop_all()
@@ -128,6 +134,10 @@ class _StandbyVolume:
         self._next: Channel | None = None
         self._offered = Signal()
         self._problem = ""
+
+    @property
+    def handle(self) -> VolumeHandle:
+        return self._handle
 
     def primary_key(self) -> str:
         primary = primary_of(self._handle.volume)

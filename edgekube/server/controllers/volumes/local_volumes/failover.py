@@ -13,6 +13,7 @@ from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.client.control.events import WARNING, EventToRecord
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
+from edgekube.server.controllers.volumes.local_volumes.promises import has_binding_promise
 from edgekube.server.controllers.volumes.local_volumes.standbys import target_refusal
 from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
@@ -75,6 +76,12 @@ def plan_failover(state: VolumeState) -> Plan:
     remaining = [each for each in group if each.primary == state.primary and each.spec.copies > 1]
     if not all(map(have_pods_stopped, remaining)):
         return Plan(spec=state.spec, message=proof_instructions(state.primary))
+    if _may_have_booted(state, remaining):
+        message = (
+            f"Node {state.primary} has booted without the server, so its pods may be running again. "
+            "Turn it off before you use the copy."
+        )
+        return Plan(spec=state.spec, message=message, needs_decision=True)
     names = [name for name in nodes_with_copies(state) if has_complete_copy(state.volume, name)]
     if not names:
         message = "The volume cannot fail over, because no Ready node reports a complete copy."
@@ -98,6 +105,14 @@ def plan_failover(state: VolumeState) -> Plan:
     return Plan(
         spec=state.spec, message=f"The volume does not fail over, because {reason}.", needs_decision=True
     )
+
+
+def _may_have_booted(state: VolumeState, group: list[VolumeState]) -> bool:
+    """Return whether a standby's promise may be newer than the proof, and the owner has not decided yet."""
+    names = [name for name in standby_names(state.volume) if state.is_online(name)]
+    if any(each.is_requested for name in names for each in _promotions(state, name)):
+        return False
+    return any(has_binding_promise(each, name) for each in group for name in names)
 
 
 def _state_of(state: VolumeState, sibling: LocalVolume) -> VolumeState:

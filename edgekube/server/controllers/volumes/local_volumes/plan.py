@@ -16,6 +16,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
     new_local_volume,
     on_primary,
 )
+from edgekube.server.controllers.volumes.local_volumes.promises import promises_to_release
 from edgekube.server.controllers.volumes.local_volumes.review import plan_review
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
@@ -134,6 +135,7 @@ def _plan_protection(state: VolumeState) -> Plan:
 def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
     """Update the fields that follow from the claim, the StorageClass, the pods and the nodes' reports."""
     spec = replace(_without_deleted(state), fencing=fencing_to_record(state))
+    spec = replace(spec, released_promises=promises_to_release(state))
     if claim := persistent.spec.claim_ref:
         spec = replace(spec, claim_namespace=claim.namespace, claim_name=claim.name)
     if state.claim:

@@ -28,6 +28,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.events import NORMAL, WARNING, EventToRecord
 from edgekube.lib.clock import format_time
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import on_primary
+from edgekube.server.controllers.volumes.local_volumes.promises import has_binding_promise, reported_promises
 from edgekube.server.controllers.volumes.local_volumes.standbys import with_roles
 from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
@@ -54,6 +55,9 @@ def switch(state: VolumeState, transition: VolumeTransition, *, source: VolumeSo
     old = state.spec
     role: VolumeRole = "Standby" if transition.action == "Move" and old.copies > 1 else "Retired"
     spec = with_roles(state, {transition.from_node: role, transition.to_node: "Primary"})
+    if transition.is_approved or transition.action not in {"Move", "Failover"}:
+        # The owner has decided to abandon the data on the previous primary.
+        spec = replace(spec, released_promises=reported_promises(state))
     transition = replace(transition, from_epoch=old.source.epoch if old.source else old.epoch)
     return replace(spec, epoch=state.next_epoch, source=source, handover="", transition=transition)
 
@@ -177,6 +181,8 @@ def _copy_failure(state: VolumeState, transition: VolumeTransition) -> str:
 
 def _target_failure(state: VolumeState, transition: VolumeTransition) -> str:
     target = transition.to_node
+    if has_binding_promise(state, target):
+        return "that node has booted without the server, and may have newer data"
     if state.is_online(target):
         is_retried = transition.action in {"Move", "Failover"} and state.error_seconds < COPY_ERROR_SECONDS
         return "" if is_retried else step_error(state.volume)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
+from edgekube.agent.kubelet.local_volumes.offline_start import Boot
 from edgekube.agent.kubelet.local_volumes.worker import VolumeWorker
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import (
@@ -56,7 +57,7 @@ class Node:
                 tasks=(VolumeTask(name="copy", role="Primary", run=self._copy),),
                 sources={"Backup": self.restore},
             ),
-            has_synchronized=lambda: True,
+            boot=Boot(id="boot", run_dir=folder, has_synchronized=lambda: True),
             is_handed_over=False,
         )
 
