@@ -30,6 +30,9 @@ CONFIGURATION = BackupConfiguration(
 )
 
 
+NO_IMAGES = Mock(needed=AsyncMock(return_value={}))
+
+
 def digest(content):
     return hashlib.sha256(content).hexdigest()
 
@@ -147,7 +150,11 @@ class _Response:
         self.content = self
 
     async def json(self, **_options):
-        return [{"name": path.rpartition("/")[2]} for path in self._files if path.startswith(self._path)]
+        return [
+            {"name": path.rpartition("/")[2], "size": len(self._files[path])}
+            for path in self._files
+            if path.startswith(self._path)
+        ]
 
     async def readexactly(self, _size):
         return self._files[self._path]

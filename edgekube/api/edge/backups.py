@@ -10,6 +10,7 @@ later deletes all other snapshots. It ignores their tags and times, which a stol
 """
 
 import base64
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 import msgspec
@@ -44,7 +45,14 @@ SNAPSHOT_MAGIC = b"edgekube snapshot 1\n"
 VERIFY_PATH = f"{BACKUPS_PATH}/verify"
 """POST takes a RepositoryName, reads all data of that repository, and returns a Verification."""
 DELETE_PATH = f"{BACKUPS_PATH}/delete"
-"""POST takes the RepositoryName of a volume that no longer exists, and deletes all its backups."""
+"""POST takes the RepositoryName of a volume that no longer exists, and deletes all its backups.
+
+With `backups`, it deletes only those, from any repository. The newest backup then always stays.
+"""
+RECOVER_PATH = f"{BACKUPS_PATH}/recover"
+"""POST takes a RecoveryRequest, and returns a Recovery."""
+UNFINISHED_RESTORE = "edgekube.io/restore-of"
+"""The annotation of a namespace whose restore has not ended. It holds the UID of the deleted namespace."""
 SECRET_FIELDS = f"metadata.namespace={BACKUP_SECRET.namespace},metadata.name={BACKUP_SECRET.name}"
 """The field selector for the Secret that holds the BackupConfiguration."""
 CONFIGURATION_ENTRY = "configuration"
@@ -103,6 +111,8 @@ class BackupConfiguration(_Value, frozen=True, kw_only=True):
     verify_schedule: str = "0 5 * * 0"
     """The cron schedule, in UTC, on which the server reads all data and then applies the retention."""
     retention: Retention = Retention()
+    max_size_bytes: Annotated[int, msgspec.Meta(ge=1)] = 50 * 10**9
+    """The size of all backups above which the server reports a problem."""
 
 
 class Backup(_Value, frozen=True, kw_only=True):
@@ -118,6 +128,10 @@ class Backup(_Value, frozen=True, kw_only=True):
     claim_name: str = ""
     node: str = ""
     size_bytes: int | None = None
+    siblings: tuple[str, ...] = ()
+    """The other volumes of the volume's pods."""
+    moment: str = ""
+    """A text that is equal for the backups of siblings that were captured at one moment."""
     path: str = ""
     """The file of a local snapshot. It is empty for a backup at the destination."""
 
@@ -126,6 +140,8 @@ class BackupList(_Value, frozen=True, kw_only=True):
     """Local snapshots and backups. Those of each volume are in order, with the oldest first."""
 
     items: tuple[Backup, ...] = ()
+    size_bytes: int = 0
+    """The space that all backups use at the destination."""
     error: str = ""
     """The reason why the list is incomplete."""
 
@@ -146,6 +162,38 @@ class RepositoryName(_Value, frozen=True, kw_only=True):
     """Selects the backups of one volume, or those of the server if `volume` is empty."""
 
     volume: str = ""
+    backups: tuple[str, ...] = ()
+    """The full IDs of the backups to delete."""
+
+
+class RecoveryRequest(_Value, frozen=True, kw_only=True):
+    """Selects a deleted namespace, or one of its retained volumes."""
+
+    namespace: str
+    volume: str = ""
+    before: float | None = None
+    """The Unix time after which backups are ignored."""
+    node: str = ""
+    """The node that restores backups. If it is empty, each one returns to the node that took it."""
+    is_dry_run: bool = False
+
+
+class RecoveredClaim(_Value, frozen=True, kw_only=True):
+    """A claim, its volume and a description of its data. The last two are empty if no data is left."""
+
+    name: str
+    volume: str = ""
+    data: str = ""
+
+
+class Recovery(_Value, frozen=True, kw_only=True):
+    """The result of a RecoveryRequest. If it has failures, the request can be repeated."""
+
+    source: str
+    object_count: int = 0
+    claims: tuple[RecoveredClaim, ...] = ()
+    warnings: tuple[str, ...] = ()
+    failures: tuple[str, ...] = ()
 
 
 class Verification(_Value, frozen=True, kw_only=True):
@@ -170,3 +218,49 @@ def is_backup_requested(volume: LocalVolume) -> bool:
     """Return whether the server has yet to record the outcome of `spec.backupRequest`."""
     status = volume.status.backup
     return volume.spec.backup_request not in {"", status.request if status else ""}
+
+
+def backup_group(volume: LocalVolume, find: Callable[[str], LocalVolume | None]) -> list[LocalVolume]:
+    """Return a volume, followed by those that are backed up together with it."""
+    siblings = filter(None, map(find, volume.status.siblings))
+    return [volume, *(each for each in siblings if not (each.spec.is_ephemeral or each.spec.retention))]
+
+
+def at_one_moment(selected: Sequence[Backup], backups: Sequence[Backup]) -> list[Backup]:
+    """Replace the selected backups of each pod's volumes with the newest ones that share a moment.
+
+    No backup is replaced with a newer one. Volumes without a common moment keep their selection.
+
+    Args:
+        selected: At most one backup of each volume.
+        backups: All backups. Those of each volume are in order, with the oldest first.
+    """
+    result = {each.volume: each for each in selected}
+    groups: list[set[str]] = []
+    for backup in selected:
+        own = {backup.volume, *backup.siblings} & result.keys()
+        related = [each for each in groups if each & own]
+        groups = [*(each for each in groups if not each & own), own.union(*related)]
+    for group in (each for each in groups if len(each) > 1):
+        moments = {name: _moments_up_to(result[name], backups) for name in group}
+        if common := [each for each in moments[min(group)] if all(each in moments[name] for name in group)]:
+            result |= {name: moments[name][common[-1]] for name in group}
+    return [result[each.volume] for each in selected]
+
+
+def _moments_up_to(newest: Backup, backups: Sequence[Backup]) -> dict[str, Backup]:
+    earlier = backups[: backups.index(newest) + 1]
+    return {each.moment: each for each in earlier if each.volume == newest.volume and each.moment}
+
+
+def moment_warnings(selected: Sequence[Backup], backups: Sequence[Backup]) -> list[str]:
+    """Return a warning for each selected backup to whose moment another volume of its pod does not return."""
+    claims = {each.volume: each.claim_name for each in backups}
+    restored = {(each.volume, each.moment) for each in selected if each.moment}
+    return [
+        f"{each.claim_namespace}/{each.claim_name} shares a pod with {claims[sibling]}, which does not "
+        "return to the same moment. The pod may find data that does not fit together."
+        for each in selected
+        for sibling in each.siblings
+        if sibling in claims and (sibling, each.moment) not in restored
+    ]

@@ -2,7 +2,8 @@
 
 Each local-path PersistentVolume has a LocalVolume with the same name. A controller writes the spec, which
 assigns a role to each node that holds data. Those nodes receive the spec, and each reports its own entry of
-the status. An administrator changes only `spec.request` and `spec.backupRequest`.
+the status. An administrator changes only `spec.request`, `spec.backupRequest`, `spec.discard` and
+`spec.retention.hours`.
 
 All times have RFC 3339 format and refer to the server's clock.
 """
@@ -19,6 +20,7 @@ MAX_EPOCH = 1 << 61
 """The highest epoch to which a node can raise a volume. The controller can exceed it."""
 MAX_SET_ASIDE_PATHS = 20
 """A node that has more such directories reports their parent, because the size of a report is limited."""
+RETENTION_HOURS = 7 * 24
 ARCHIVE_SUBRESOURCE = "archive"
 """A WebSocket with the protocol of `kubectl exec`, whose standard output is a tar archive of the volume.
 
@@ -120,6 +122,24 @@ class VolumeReview(_Value, frozen=True, kw_only=True):
     """The node that reports the newest data. Only the owner can select it."""
 
 
+class VolumeRetention(_Value, frozen=True, kw_only=True):
+    """The period for which the nodes keep the data of a deleted volume."""
+
+    since: str
+    """The time of the deletion."""
+    hours: int | None = None
+    """The value of `status.retainedHours` at which the data is deleted. Without it, there is no limit."""
+
+
+class VolumeDiscard(_Value, frozen=True, kw_only=True):
+    """Data that was set aside, and that an administrator has selected for deletion."""
+
+    epoch: int
+    """The epoch in which the data was selected. The selection applies to no other one."""
+    locations: tuple[str, ...]
+    """Entries of `setAsidePaths`, each as NODE:PATH."""
+
+
 class VolumeFencing(_Value, frozen=True, kw_only=True):
     """Whether the pods on the primary stop when it is offline. This includes pods deleted by force."""
 
@@ -152,6 +172,10 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
 
     A node creates data only while this field is set, so lost data is never replaced by an empty directory.
     """
+    retention: VolumeRetention | None = None
+    """The retention of the data, if the volume is protected and its PersistentVolume was deleted."""
+    discard: VolumeDiscard | None = None
+    """The set-aside data to delete. The controller removes this field when the nodes have done that."""
     restored_at: str = ""
     """The time at which a restore, an import or an empty start last replaced the data."""
     copies: int = 1
@@ -219,6 +243,10 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The reason why the node has not completed the work of its role."""
     used_bytes: int | None = None
     """The approximate size of the data."""
+    set_aside_bytes: int = 0
+    """The size of the data in `setAsidePaths`."""
+    disk_bytes: int = 0
+    """The size of the volume's disk. A node reports it if it has set data aside or retains it."""
     set_aside_paths: tuple[str, ...] = ()
     """The directories with data that the node has set aside, oldest first."""
     has_snapshots: bool = False
@@ -265,6 +293,25 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     """The reason why the last verification failed. Old backups are deleted only after a successful one."""
     is_in_maintenance: bool = False
     """Whether the server is verifying backups and deleting old ones. New backups wait until it has ended."""
+    discard: tuple[str, ...] = ()
+    """The IDs of backups that this maintenance deletes at an administrator's request."""
+
+
+class SavedClaim(_Value, frozen=True, kw_only=True):
+    """The settings with which a deleted claim and its PersistentVolume are created again."""
+
+    labels: dict[str, str] = msgspec.field(default_factory=dict)
+    """The labels of the claim."""
+    annotations: dict[str, str] = msgspec.field(default_factory=dict)
+    """The annotations of the claim."""
+    storage_class_name: str = ""
+    """The name of the StorageClass."""
+    storage: str = "1Gi"
+    """The capacity of the volume."""
+    access_modes: tuple[str, ...] = ("ReadWriteOnce",)
+    """The access modes of the volume."""
+    reclaim_policy: str = "Retain"
+    """The reclaim policy of the volume."""
 
 
 class RequestResult(_Value, frozen=True, kw_only=True):
@@ -304,6 +351,12 @@ class LocalVolumeStatus(_Value, frozen=True, kw_only=True):
     """The last report of each node in `spec.placements`."""
     backup: VolumeBackupStatus | None = None
     """The state of the backups. It is absent if backups are not configured."""
+    siblings: tuple[str, ...] = ()
+    """The volumes that share a pod with this protected one, directly or through other volumes."""
+    claim: SavedClaim | None = None
+    """The last settings of a protected volume's claim."""
+    retained_hours: int = 0
+    """The whole hours for which a server has run since `spec.retention` was set."""
     result: RequestResult | None = None
     """The progress of the last request."""
     message: str = ""
@@ -338,6 +391,18 @@ def recorded_claims(volume: LocalVolume) -> set[str]:
     lists the workload's remaining claims.
     """
     return {name for user in volume.status.users for name in user.claims}
+
+
+def outlives_claim(spec: LocalVolumeSpec) -> bool:
+    """Return whether a volume's data is retained after its claim was deleted."""
+    return spec.is_protected and not spec.is_ephemeral
+
+
+def used_bytes_of(volume: LocalVolume) -> int:
+    """Return the size that the primary has reported, or 0 if it is unknown."""
+    primary = primary_of(volume)
+    report = report_of(volume, primary.node) if primary else None
+    return (report.used_bytes or 0) if report else 0
 
 
 def placement_of(volume: LocalVolume, node: str) -> VolumePlacement | None:

@@ -138,6 +138,11 @@ def pushed_image_names(pod: core_v1.Pod) -> set[str]:
     return set(map(pushed_image_name, images)) - {""}
 
 
+def kept_digests(pushed: PushedImage) -> set[str]:
+    """Return the index digests of those pushes of an image that the servers keep."""
+    return {pushed.spec.digest, *pushed.spec.previous_digests, *pushed.status.retained_digests}
+
+
 def local_reference(pushed: PushedImage) -> str:
     """Return the name under which a node stores the newest push of an image."""
     return push_reference(pushed.metadata.namespace, pushed.metadata.name, digest=pushed.spec.digest)

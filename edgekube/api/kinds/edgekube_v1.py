@@ -120,8 +120,13 @@ class Interruption(_Value, frozen=True, kw_only=True):
     end: str = ""
 
 
-VolumeStatus = Literal["Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded"]
-"""Offline and Stranded mean that the volume's node is offline or was removed."""
+VolumeStatus = Literal[
+    "Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded", "Retained"
+]
+"""Offline and Stranded mean that the volume's node is offline or was removed.
+
+Retained means that the claim was deleted. Only `edgekube volume list` builds such summaries.
+"""
 
 
 class VolumeCopy(_Value, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 The servers and the nodes do the work. `configure` sends the settings, `manage` lists, starts, verifies and
 deletes backups, and `restore` selects the backup for each claim. `server` restores the server, and
 `takeover` does so on a node that holds its snapshot.
+`deleted` restores deleted claims and namespaces, and `prune` deletes unused data.
 """
 
 import argparse
@@ -13,11 +14,11 @@ from edgekube.cli.parsing import describe
 SUBCOMMANDS = (
     Command("list", "list the local snapshots and the backups", "backup.manage", API),
     Command("add", "take backups now", "backup.manage", API, aliases=("run", "now")),
-    Command("restore", "return volumes or the server to a backup", "backup.restore", API),
+    Command("restore", "restore volumes, a deleted namespace or the server", "backup.restore", API),
     Command("undo", "undo the last restore of the server", "backup.server", API),
     Command("export", "save the server's state in a local file", "backup.server", API, aliases=("save",)),
     Command("verify", "check that the backups are intact", "backup.manage", API),
-    Command("remove", "delete local snapshots, or the backups of a deleted volume", "backup.manage", API),
+    Command("remove", "delete backups, or prune data that no app uses", "backup.manage", API),
     Command("configure", "set the destination, the schedule and the retention", "backup.configure", API),
     Command("disable", "stop sending backups to the destination", "backup.configure"),
     Command("key", "print the key that encrypts the backups", "backup.configure"),

@@ -12,6 +12,7 @@ from edgekube.api.edge.backups import (
     Destination,
     Retention,
 )
+from edgekube.api.quantity import parse_size
 from edgekube.cli.backup.catalog import open_backup_session
 from edgekube.cli.backup.destination import add_destination_options, read_destination, read_secret
 from edgekube.cli.confirmation import add_yes, confirm
@@ -60,10 +61,24 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         metavar="CRON",
         help=f"when to verify backups and delete old ones, in UTC (default: `{defaults.verify_schedule}`)",
     )
+    parser.add_argument(
+        "--max-size",
+        type=_size,
+        metavar="SIZE",
+        help="the size of all backups above which `edgekube status` warns "
+        f"(default: {defaults.max_size_bytes / 1e9:g}G)",
+    )
     for name, count in asdict(Retention()).items():
         parser.add_argument(
             f"--keep-{name}", type=int, metavar="N", help=f"{RETENTION_HELP[name]} (default: {count})"
         )
+
+
+def _size(text: str) -> int:
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def add_key(parser: argparse.ArgumentParser) -> None:
@@ -112,6 +127,7 @@ def run_configure(options: argparse.Namespace) -> None:
     print(
         f"Retention:     {', '.join(f'{name} {count}' for name, count in asdict(settings.retention).items())}"
     )
+    print(f"Size limit:    {settings.max_size_bytes / 1e9:g}G")
     if options.destination:
         print(KEY_REMINDER)
 
@@ -152,4 +168,5 @@ def _with_options(current: BackupConfiguration, options: argparse.Namespace) -> 
         schedule=options.schedule or current.schedule,
         verify_schedule=options.verify_schedule or current.verify_schedule,
         retention=replace(current.retention, **counts),
+        max_size_bytes=current.max_size_bytes if options.max_size is None else options.max_size,
     )

@@ -16,6 +16,7 @@ from edgekube.api.edge.backups import (
     Backup,
     BackupList,
     Verification,
+    backup_group,
     is_backup_requested,
 )
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of
@@ -24,8 +25,9 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, SHORT_ID_LENGTH, short_id, source_of
 from edgekube.cli.backup.configure import read_configuration
+from edgekube.cli.backup.prune import prune
 from edgekube.cli.confirmation import add_yes, confirm
-from edgekube.cli.names import select
+from edgekube.cli.names import node_name, select
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.progress import Progress
@@ -102,14 +104,28 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         """
         The backups of a deleted volume stay at the destination until you run this command. It refuses a
         volume that still exists. `server` selects all local snapshots, but the newest intact one is kept.
+
+        `--prune` instead lists and deletes the data that nodes have set aside, and the retained data of
+        deleted claims. If the backups exceed their size limit, it also deletes the older half of them. It
+        verifies them first, and keeps the newest one of each volume. With a NAME, it also deletes the data
+        that `edgekube volume list` shows as unclaimed. A claim that was waiting for it then starts empty.
         """,
         examples="""
         # Delete the backups of a deleted claim
         edgekube backup remove shop/db
+
+        # Free the space of all data that no app uses
+        edgekube backup remove --prune
         """,
     )
     parser.add_argument(
-        "names", nargs="+", metavar="NAME", help="a claim, a volume, a local snapshot or `server`"
+        "names", nargs="*", metavar="NAME", help="a claim, a volume, a local snapshot or `server`"
+    )
+    parser.add_argument(
+        "--prune", action="store_true", help="delete the unused data of NAME, or all unused data"
+    )
+    parser.add_argument(
+        "--node", type=node_name, help="prune only the unclaimed data on this node (default: all data)"
     )
     add_yes(parser)
 
@@ -184,9 +200,13 @@ def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_se
     """Request a backup of each volume, wait for all of them, and return a message for each failure."""
     request = str(uuid.uuid4())
     deadline = deadline_after(timeout_seconds)
-    pending = {each.metadata.name for each in volumes}
+    known = {each.metadata.name: each for each in list_volumes(session)} if volumes else {}
+    names = dict.fromkeys(
+        each.metadata.name for volume in volumes for each in backup_group(volume, known.get)
+    )
+    pending = set(names)
     patch = {"spec": {"backupRequest": request}}
-    for name in pending:
+    for name in names:  # A pod's volumes follow each other, so that their node receives them together.
         session.patch(LOCAL_VOLUMES.path("", name), patch)
     failures = []
     waiting: list[str] = []
@@ -255,13 +275,25 @@ def _verify(session: Session, volume: str, *, name: str) -> str:
 
 
 def run_remove(options: argparse.Namespace) -> None:
-    """Delete local snapshots, or the backups of deleted volumes."""
+    """Delete local snapshots, the backups of deleted volumes, or unused data."""
+    names = list(filter(None, ",".join(options.names).split(",")))
+    if not (names or options.prune):
+        raise UsageError("specify a NAME or --prune")
+    if options.node and not options.prune:
+        raise UsageError("--node requires --prune")
     with catalog.open_backup_session(options) as session:
+        if options.prune:
+            prune(session, names, options=options)
+            return
         listed = catalog.list_backups(session)
-        in_use = {each.metadata.name for each in list_volumes(session) if primary_of(each)}
+        in_use = {
+            each.metadata.name
+            for each in list_volumes(session)
+            if primary_of(each) and not each.spec.retention
+        }
         backups = [
             each
-            for name in filter(None, ",".join(options.names).split(","))
+            for name in names
             for each in removable(catalog.read_selection(session, listed, name=name), listed, in_use=in_use)
         ]
         sources = ", ".join(sorted(set(map(source_of, backups))))
@@ -282,6 +314,6 @@ def removable(selection: catalog.Selection, listed: BackupList, *, in_use: Colle
         return found
     catalog.require_complete(listed)
     raise UsageError(
-        f"{selection.name} has no backup that can be removed. Only the retention deletes single backups at "
-        "the destination, and those of a volume that still exists"
+        f"{selection.name} has no backup that can be removed. Only the retention and --prune delete single "
+        "backups at the destination, and those of a volume that still exists"
     )

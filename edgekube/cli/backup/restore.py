@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, BackupList
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, BackupList, at_one_moment, moment_warnings
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, short_id, source_of
+from edgekube.cli.backup.deleted import restore_deleted
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, deadline_after, describe
@@ -35,6 +36,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         If the data is lost but a standby node has a copy of it, the restore requires `--discard-standby`.
         That copy is usually newer than the backup, so consider `edgekube volume use-standby` first.
 
+        A deleted claim returns with its retained data, if the nodes still have it. For a deleted namespace,
+        `--all` also restores the objects and the pushed images.
+
         Restore the server with sudo on the server itself. NAME can then also be a file from `edgekube backup
         export`. Pods keep running, volumes do not change, and `edgekube backup undo` returns to the previous
         state. On a new machine, restore before `edgekube install`.
@@ -45,6 +49,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         examples="""
         # Restore the newest backup of a claim
         edgekube backup restore shop/db
+
+        # Bring back a deleted namespace
+        edgekube backup restore --all --namespace shop
 
         # Return all volumes of a namespace to an earlier day
         edgekube backup restore --all --namespace shop --before 2026-05-04T12:00:00Z
@@ -60,7 +67,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     catalog.add_selection(parser)
-    parser.add_argument("--all", action="store_true", help="restore all claims in the namespace")
+    parser.add_argument(
+        "--all", action="store_true", help="restore all claims in the namespace, or a deleted namespace"
+    )
     parser.add_argument(
         "-A", "--all-namespaces", action="store_true", help="restore all claims in the cluster"
     )
@@ -132,6 +141,19 @@ def select_source(name: str, listed: BackupList, *, volume: LocalVolume) -> Back
     return found[-1]
 
 
+def align(
+    selected: Sequence[tuple[LocalVolume, Backup]], backups: Sequence[Backup]
+) -> list[tuple[LocalVolume, Backup]]:
+    """Select backups of one moment for the volumes of each pod, and warn where that is impossible."""
+    aligned = at_one_moment([backup for _, backup in selected], backups)
+    for warning in moment_warnings(aligned, backups):
+        warn(warning)
+    for (volume, newest), backup in zip(selected, aligned, strict=True):
+        if backup != newest:
+            warn(f"{claim_of(volume)} has a newer backup from {newest.time}, unlike the pod's other volumes")
+    return [(volume, backup) for (volume, _), backup in zip(selected, aligned, strict=True)]
+
+
 def run(options: argparse.Namespace) -> None:
     """Restore the server or the selected volumes."""
     is_for_server = _is_for_server(options)
@@ -140,6 +162,8 @@ def run(options: argparse.Namespace) -> None:
         server.restore_server(options)
         return
     with catalog.open_backup_session(options) as session:
+        if restore_deleted(session, options):
+            return
         listed = catalog.list_backups(session)
         namespace = "" if options.all_namespaces else session.namespace
         selection = catalog.read_selection(session, listed, name=options.name, namespace=namespace)
@@ -164,6 +188,7 @@ def run(options: argparse.Namespace) -> None:
             else:
                 failures.append(f"{claim_of(volume)} has no matching backup, so it is not restored.")
         if selected:
+            selected = align(selected, listed.items)
             rows = [
                 [claim_of(volume), short_id(each), each.time, source_of(each)] for volume, each in selected
             ]
@@ -179,7 +204,10 @@ def _volumes_to_restore(
     session: Session, selection: catalog.Selection, *, node: str | None
 ) -> list[LocalVolume]:
     if selection.name:
-        volumes = [requests.provision(session, each, node=node) for each in selection.claims]
+        last_node = max(selection.backups, key=lambda each: each.time).node if selection.backups else ""
+        volumes = [
+            requests.provision(session, each, node=node, preferred=last_node) for each in selection.claims
+        ]
     else:
         volumes = catalog.selected_volumes(session, selection)
     backed_up = {source_of(each) for each in selection.backups if each.volume}

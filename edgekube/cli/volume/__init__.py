@@ -20,7 +20,6 @@ SUBCOMMANDS = (
     ),
     Command("use-standby", "replace a volume's lost data with its standby copy", "volume.manage"),
     Command("use-data", "select a node's data after a restore of the server", "volume.held_data"),
-    Command("delete-data", "delete data that no volume uses", "volume.held_data"),
     Command("start-empty", "replace a volume's lost data with an empty directory", "volume.manage"),
 )
 

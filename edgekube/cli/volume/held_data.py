@@ -1,4 +1,4 @@
-"""Implement `edgekube volume use-data` and `delete-data`, which act on the data that nodes report."""
+"""Implement `edgekube volume use-data`, and list the data that nodes report but that no volume uses."""
 
 import argparse
 from collections.abc import Iterable, Sequence
@@ -13,7 +13,7 @@ from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.api.helpers.persistent_volumes import Claim, without_binding_annotations
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
+from edgekube.api.kinds.edgekube_v1 import VOLUME_INVENTORIES
 from edgekube.api.resource import Object, Resource, key_of
 from edgekube.api.types import meta_v1
 from edgekube.cli.confirmation import add_yes, confirm
@@ -57,31 +57,12 @@ def add_use_data(parser: argparse.ArgumentParser) -> None:
     add_yes(parser)
 
 
-def add_delete_data(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube volume delete-data`."""
-    describe(
-        parser,
-        """
-        This command deletes only data that `edgekube volume list` shows as unclaimed. A new claim that was
-        waiting for your decision then starts empty. An offline node deletes the data when it returns.
-        """,
-        examples="""
-        # Delete the data of a claim that was created after the restored snapshot
-        edgekube volume delete-data cache --namespace shop
-        """,
-    )
-    add_claim(parser)
-    parser.add_argument(
-        "--node", type=node_name, help="delete only the data on this node (default: all nodes)"
-    )
-    add_yes(parser)
-
-
 def _list(session: Session, resource: Resource[T], *, namespace: str = "") -> list[T]:
     return [msgspec.convert(each, resource.type) for each in session.get(resource.path(namespace))["items"]]
 
 
-def _unclaimed(session: Session) -> list[Holding]:
+def list_unclaimed(session: Session) -> list[Holding]:
+    """Return the data for which its node has no role, newest first."""
     inventories = _list(session, VOLUME_INVENTORIES)
     return unclaimed_data(inventories, list_volumes(session), persistent=_list(session, PERSISTENT_VOLUMES))
 
@@ -95,11 +76,13 @@ def print_unclaimed(session: Session, namespace: str) -> None:
     """Print the unclaimed data of a namespace, or of all namespaces, if the user may list it."""
     with suppress(Forbidden):
         if found := [
-            each for each in _unclaimed(session) if not namespace or each.data.claim.namespace == namespace
+            each
+            for each in list_unclaimed(session)
+            if not namespace or each.data.claim.namespace == namespace
         ]:
             print(f"\nUnclaimed data:\n{_table(found)}")
             print("To use it, run: edgekube volume use-data CLAIM --node NODE")
-            print("To delete it, run: edgekube volume delete-data CLAIM")
+            print("To delete it, run: edgekube backup remove --prune CLAIM")
 
 
 def _select(session: Session, options: argparse.Namespace, *, found: Iterable[Holding]) -> list[Holding]:
@@ -109,7 +92,7 @@ def _select(session: Session, options: argparse.Namespace, *, found: Iterable[Ho
     selected = [
         Holding(node, data)
         for node, data in found
-        if options.node in {None, node} and names & {data.volume, claims.get(data.volume, str(data.claim))}
+        if options.node == node and names & {data.volume, claims.get(data.volume, str(data.claim))}
     ]
     if not selected:
         raise VolumeError(f"no such data of {options.claim} is listed. To see it, run: edgekube volume list")
@@ -193,40 +176,6 @@ def _create_again(session: Session, claim: Claim) -> None:
     with suppress(AlreadyExists):  # A StatefulSet creates its claims itself.
         session.client.request(
             "POST", PERSISTENT_VOLUME_CLAIMS.path(meta.namespace), body=msgspec.json.encode(new)
-        )
-
-
-def run_delete_data(session: Session, options: argparse.Namespace) -> None:
-    """Make the nodes delete unclaimed data."""
-    found = _select(session, options, found=_unclaimed(session))
-    volumes = {each.metadata.name: each for each in list_volumes(session)}
-    for node, data in found:
-        volume = volumes.get(data.volume)
-        if volume and (volume.spec.review or data.newest_epoch > volume.spec.epoch):
-            raise VolumeError(
-                f"{node} may have the newest data of {data.claim}. First select the data to keep with "
-                "`edgekube volume use-data`"
-            )
-    confirm(options, f"{_table(found)}\nThis data will be deleted permanently.")
-    for name in sorted({each.data.volume for each in found}):
-        _order_deletion(
-            session, [each for each in found if each.data.volume == name], volume=volumes.get(name)
-        )
-    print(f"The data is being deleted on {', '.join(sorted({each.node for each in found}))}.")
-
-
-def _order_deletion(session: Session, found: Sequence[Holding], *, volume: LocalVolume | None) -> None:
-    """Give the nodes the role Deleted. The server removes each placement when its node has finished."""
-    if volume:
-        placements = msgspec.to_builtins(volume.spec.placements + deletion_order(found).spec.placements)
-        patch = {
-            "metadata": {"resourceVersion": volume.metadata.resource_version},
-            "spec": {"placements": placements},
-        }
-        session.patch(LOCAL_VOLUMES.path("", volume.metadata.name), patch)
-    else:
-        session.client.request(
-            "POST", LOCAL_VOLUMES.path(""), body=msgspec.json.encode(deletion_order(found))
         )
 
 

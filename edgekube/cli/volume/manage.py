@@ -25,6 +25,7 @@ from edgekube.cli.volume.requests import (
     wait_for_result,
     with_siblings,
 )
+from edgekube.cli.volume.retained import retained_rows
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -104,7 +105,7 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
     """Print the table of volumes, followed by their problems."""
     namespace = "" if options.claim else options.namespace
     table = session.get_permitted(VOLUME_SUMMARIES.path, namespace, accept=TABLE, includeObject="Object")
-    table["rows"] = table["rows"] or []
+    table["rows"] = [*(table["rows"] or ()), *retained_rows(session, namespace, table=table)]
     if options.claim:
         name = find_claim(session, options.claim).volume
         table["rows"] = [row for row in table["rows"] if row["object"]["volume"] == name]

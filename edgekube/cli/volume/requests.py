@@ -139,8 +139,8 @@ def with_siblings(session: Session, volume: LocalVolume) -> list[LocalVolume]:
     return group
 
 
-def provision(session: Session, claim: Claim, *, node: str | None) -> LocalVolume:
-    """Return the LocalVolume of a claim. If it is not bound, first select a node for it."""
+def provision(session: Session, claim: Claim, *, node: str | None, preferred: str = "") -> LocalVolume:
+    """Return the LocalVolume of a claim. If it is not bound, first select `node`, `preferred` or any node."""
     if claim.volume:
         return volume_of(session, claim)
     usable = [
@@ -148,6 +148,7 @@ def provision(session: Session, claim: Claim, *, node: str | None) -> LocalVolum
         for each in session.get("/api/v1/nodes")["items"]
         if node or not each.get("spec", {}).get("taints")  # Offline and cordoned nodes have taints too.
     ]
+    usable.sort(key=lambda name: name != preferred)
     if not usable:
         raise VolumeError(f"no node is available for the volume of {claim}. Select one with --to")
     path = f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}"
@@ -191,6 +192,10 @@ def send_request(
     name = volume.metadata.name
     for _ in range(MAX_ATTEMPTS):
         current = _read(session, name)
+        if current.spec.retention:
+            raise VolumeError(
+                f"{claim_of(volume)} was deleted. To restore it, run: edgekube backup restore {name}"
+            )
         if pending := current.spec.request:
             if action != "Import" and pending == msgspec.structs.replace(request, id=pending.id):
                 return pending.id

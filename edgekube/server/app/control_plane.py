@@ -199,14 +199,17 @@ class ControlPlane:
             informers=self.informers,
             server=name,
             others=replica.others if replica else None,
+            read_backup=lambda chunk: self.backups.read_image(chunk),  # noqa: PLW0108 - created below
             problems=problems,
         )
         self.api.upstreams.add_subresource(
             PUSHED_IMAGES, REGISTRY_SUBRESOURCE, upstream=self.images.gateway.serve
         )
-        self.backups = BackupService(
+        self.backups: BackupService = BackupService(
             self.manager,
             self.informers,
+            images=self.images,
+            scheme=self.api.scheme,
             snapshots=Snapshots(encryption, paths.backup_key),
             paths=paths,
             problems=problems,

@@ -7,4 +7,5 @@ through `gateway`, which lets each node add files to the repositories of its own
 which restic snapshots count as backups, and how long they are kept. `repository` creates, verifies and prunes
 one repository, and `destination` holds all of them. On the leader, `volume_schedule` and
 `server_schedule` decide when that happens. `administration` serves the requests of `edgekube backup`.
+`images` stores the pushed images, and `recovery` brings back deleted claims and namespaces.
 """

@@ -2,26 +2,37 @@
 
 import asyncio
 import time
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
 from edgekube.api import cron, names
-from edgekube.api.edge.backups import Backup, BackupConfiguration, RepositoryName, Verification
+from edgekube.api.edge.backups import (
+    Backup,
+    BackupConfiguration,
+    RepositoryName,
+    Verification,
+    is_backup_requested,
+)
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of
 from edgekube.api.errors import BadRequest, Conflict
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.routes import json_body
 from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import DestinationConnection, Repositories, master_key
+from edgekube.server.backups.images import LocalImages
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import RECORDS
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import BackupError, Settings
-from edgekube.server.backups.volume_schedule import damage_fields, patch_status
+from edgekube.server.backups.volume_schedule import damage_fields, if_unchanged, patch_status
 from edgekube.server.snapshots.archive import Snapshots
 
+MAINTENANCE_POLL_SECONDS = 1.0
+MAINTENANCE_TIMEOUT_SECONDS = 6 * 3600.0
 MIN_KEY_LENGTH = 20
 """A node can read the key files of its repositories, so it could guess a short master key offline."""
 
@@ -53,12 +64,14 @@ class Administration:
         *,
         volumes: ObjectWriter[LocalVolume],
         snapshots: Snapshots,
+        images: LocalImages,
         schedule: ServerSchedule,
     ) -> None:
         self._settings = settings
         self._destination = destination
         self._volumes = volumes
         self._snapshots = snapshots
+        self._images = images
         self._schedule = schedule
         self._configuring = asyncio.Lock()
 
@@ -89,6 +102,7 @@ class Administration:
             async with self._destination.open() as repositories:
                 record = await repositories.back_up_server(self._snapshots)
                 self._schedule.retry()
+                await repositories.images.store(record.snapshot, self._images)
                 return await repositories.server.describe(record)
         except BackupError:
             self._schedule.request_backup()
@@ -100,6 +114,7 @@ class Administration:
         async with self._destination.open() as repositories:
             damage = await repositories.of(name).verify()
             if not name:
+                damage = damage or await repositories.images.verify(self._images)
                 if damage:
                     await repositories.forget_verification()
                 self._schedule.retry()
@@ -111,18 +126,60 @@ class Administration:
         return Verification(error=damage)
 
     async def delete(self, request: Request) -> RepositoryName:
-        """Delete all backups of a volume that no longer exists."""
+        """Delete all backups of a volume that no longer exists, or the selected ones of any repository."""
         name = _volume_name(request)
+        if backups := json_body(request, RepositoryName).backups:
+            if damage := await self._discard(name, backups):
+                raise BackupError(f"the old backups are kept, because {damage}")
+        else:
+            await self._delete_all(name)
+        self._schedule.retry()
+        return RepositoryName(volume=name)
+
+    async def _discard(self, name: str, backups: Collection[str]) -> str:
+        """Delete some backups if all are intact. Return the damage, or ""."""
+        if name and (volume := await self._volumes.get_live(Key("", name))):
+            return await self._discard_on_leader(volume, backups)
+        retention = self._settings.current().retention
+        async with self._destination.open() as repositories:
+            if name:
+                return await repositories.of(name).maintain(retention, discard=backups)
+            return await repositories.maintain_server(retention, self._images, discard=backups)
+
+    async def _discard_on_leader(self, volume: LocalVolume, backups: Collection[str]) -> str:
+        """Start a maintenance, which keeps the volume's node out of the repository, and wait for its end."""
+        status = volume.status.backup
+        spec = volume.spec
+        if (
+            not status
+            or status.is_in_maintenance
+            or is_backup_requested(volume)
+            or spec.source
+            or spec.request
+        ):
+            raise Conflict("a backup, a verification or a restore is in progress. Try again later")
+        start = if_unchanged(volume, status={"backup": {"isInMaintenance": True, "discard": backups}})
+        await self._volumes.patch(key_of(volume), start, subresource="status")
+        try:
+            async with time_limit(MAINTENANCE_TIMEOUT_SECONDS):
+                while (current := await self._volumes.get_live(key_of(volume))) and current.status.backup:
+                    if not current.status.backup.is_in_maintenance:
+                        return current.status.backup.damage
+                    await asyncio.sleep(MAINTENANCE_POLL_SECONDS)
+        except TimeoutError as error:
+            raise BackupError("the server is still verifying the backups, and prunes them later") from error
+        raise Conflict("the volume or the destination was removed in the meantime. Try again")
+
+    async def _delete_all(self, name: str) -> None:
         if not name:
             raise BadRequest("volume is required, because the backups of the server cannot be deleted")
         volume = await self._volumes.get_live(Key("", name))
-        if volume and primary_of(volume):
+        if volume and primary_of(volume) and not volume.spec.retention:
             raise Conflict(f"the volume {name} still exists. Delete its claim first")
         async with self._destination.open() as repositories:
             repository = repositories.of(name)
             select_record(await repository.records(), "", owner=repository.owner)
             await repository.delete()
-        return RepositoryName(volume=name)
 
 
 def _volume_name(request: Request) -> str:

@@ -5,6 +5,7 @@ from functools import partial
 
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.resource import Key, key_of
+from edgekube.api.scheme import Scheme
 from edgekube.client.control.informer import Informer
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
@@ -15,6 +16,9 @@ from edgekube.lib.supervisor import Component, LoopGroup, Restart, supervise
 from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.gateway import BackupGateway
+from edgekube.server.backups.images import LocalImages
+from edgekube.server.backups.recovery.service import Recoverer
+from edgekube.server.backups.recovery.sources import Sources
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import VolumeSchedule
@@ -31,16 +35,28 @@ class Components:
         *,
         volumes: Informer[LocalVolume],
         snapshots: Snapshots,
+        images: LocalImages,
+        scheme: Scheme,
         problems: Problems,
     ) -> None:
         self._client = client
         self._settings = settings
         writer = ObjectWriter(client, volumes)
         self.destination = DestinationConnection(settings)
-        self.server = ServerSchedule(settings, self.destination, snapshots=snapshots, problems=problems)
+        self.server = ServerSchedule(
+            settings, self.destination, snapshots=snapshots, images=images, problems=problems
+        )
+        self.recoverer = Recoverer(
+            client, Sources(client, self.destination, snapshots=snapshots), scheme=scheme
+        )
         self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
         self.administration = Administration(
-            settings, self.destination, volumes=writer, snapshots=snapshots, schedule=self.server
+            settings,
+            self.destination,
+            volumes=writer,
+            snapshots=snapshots,
+            images=images,
+            schedule=self.server,
         )
 
     def schedules(self, volumes: Informer[LocalVolume]) -> Callable[[], Awaitable[None]]:

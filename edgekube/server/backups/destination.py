@@ -8,16 +8,17 @@ Each snapshot is also encrypted with the backup key of its time, so an earlier k
 import asyncio
 import hmac
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
-from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination
+from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination, Retention
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
+from edgekube.server.backups.images import CHUNKS, ImageArchive, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
@@ -42,6 +43,7 @@ class Repositories:
         self._restic_slot = asyncio.Lock()
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
         self.server = self.of("")
+        self.images = ImageArchive(files, key)
 
     def of(self, volume: str) -> Repository:
         """Return the repository of a volume, or that of the server if `volume` is empty."""
@@ -77,6 +79,23 @@ class Repositories:
         if not any(each.claim_name or each.size_bytes for each in found):
             await self.server.check_key()
         return found
+
+    async def size_bytes(self) -> int:
+        """Return the space that the backups use."""
+        return sum([sum((await self.files.sizes(each)).values()) for each in ("server", "volumes", CHUNKS)])
+
+    async def maintain_server(
+        self, retention: Retention, images: LocalImages, *, discard: Collection[str] = ()
+    ) -> str:
+        """Apply `Repository.maintain` to the server's backups and their images."""
+
+        async def backups() -> list[str]:
+            return [each.snapshot for each in await self.server.records()]
+
+        damage = await self.images.verify(images) or await self.server.maintain(retention, discard=discard)
+        if not damage:
+            await self.images.prune(images, backups=backups)
+        return damage
 
     async def forget_verification(self) -> None:
         """Make the verification of the server's backups due."""

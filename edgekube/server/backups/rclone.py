@@ -52,7 +52,7 @@ START_TIMEOUT_SECONDS = 120.0
 RESPONSE_TIMEOUT_SECONDS = 600.0
 LOG_WAIT_SECONDS = 1.0
 MAX_MESSAGE_LENGTH = 400
-SMALL_FILE_BYTES = 4096
+SMALL_FILE_BYTES = 64 << 10
 SSH_PORT = 22
 REMEDIES = {
     "knownhosts:": "The SFTP server's host key is not among the configured ones. If it has really changed, "
@@ -237,14 +237,18 @@ class Rclone:
 
     async def names(self, folder: str) -> frozenset[str]:
         """Return the base names of all files below a directory. A missing directory has none."""
-        async with self.request("GET", f"{folder}/") as response:
-            return frozenset(entry["name"] for entry in await response.json(content_type=None))
+        return frozenset(await self.sizes(folder))
 
-    async def read(self, path: str) -> bytes:
-        """Return the first `SMALL_FILE_BYTES` of a file."""
+    async def sizes(self, folder: str) -> dict[str, int]:
+        """Return the size in bytes of each file below a directory, by its base name."""
+        async with self.request("GET", f"{folder}/") as response:
+            return {entry["name"]: entry["size"] for entry in await response.json(content_type=None)}
+
+    async def read(self, path: str, *, limit: int = SMALL_FILE_BYTES) -> bytes:
+        """Return the first `limit` bytes of a file."""
         async with self.request("GET", path) as response:
             try:
-                return await response.content.readexactly(SMALL_FILE_BYTES)
+                return await response.content.readexactly(limit)
             except asyncio.IncompleteReadError as end:
                 return end.partial
 

@@ -5,6 +5,7 @@ import hashlib
 import hmac
 import re
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from typing import NoReturn
 
@@ -16,6 +17,7 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.server.backups.programs import background_command, go_environment
@@ -33,6 +35,10 @@ RESTIC_OPTIONS = ("--no-cache", "--quiet", f"--pack-size={PACK_SIZE_MIB}", "--op
 
 class ResticFailed(BackupError):
     """restic has reported an error."""
+
+
+class _Snapshot(msgspec.Struct, frozen=True):
+    time: str
 
 
 class Repository:
@@ -191,6 +197,19 @@ class Repository:
         await self.files.sync()
         return record
 
+    async def moment_of(self, snapshot: str, *, request: str) -> str:
+        """Return the value for `Backup.moment`, or "" if the snapshot cannot be read.
+
+        The request alone is no proof, because an agent that restarts captures the remaining volumes again.
+        """
+        if not FILE_NAME.fullmatch(snapshot):
+            return ""
+        try:
+            captured = decode_json(await self.restic("cat", "snapshot", snapshot, "--no-lock"), _Snapshot)
+        except (ResticFailed, MalformedData):
+            return ""
+        return hashlib.sha256(f"{request} {captured.time}".encode()).hexdigest()[:16]
+
     async def describe(self, record: Record) -> Backup:
         """Return the details of a backup. If its record is damaged, the claim, node and size are missing."""
         backup = Backup(id=record.snapshot, time="")
@@ -231,12 +250,17 @@ class Repository:
             await self._rebuild_index()
             await self.restic(*command)
 
-    async def maintain(self, retention: Retention) -> str:
-        """Verify the backups, and apply the retention only if all are intact. Return the damage, or ""."""
+    async def maintain(self, retention: Retention, *, discard: Collection[str] = ()) -> str:
+        """Verify the backups, and apply the retention only if all are intact. Return the damage, or "".
+
+        With `discard`, delete the backups with these IDs instead, except for the newest backup.
+        """
         if damage := await self.verify():
             return damage
         records = await self.records()
         kept = plan_retention(records, retention)
+        if discard:
+            kept = {*records[-1:], *(each for each in records if each.snapshot not in discard)}
         # A snapshot of the server that has no record may be one that another server is about to record.
         candidates = await self.names("snapshots") if self._volume else {each.snapshot for each in records}
         surplus = candidates - {record.snapshot for record in kept}

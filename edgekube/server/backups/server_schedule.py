@@ -15,6 +15,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
+from edgekube.server.backups.images import LocalImages
 from edgekube.server.backups.records import Record, seconds_until_due
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
@@ -22,6 +23,7 @@ from edgekube.server.snapshots.archive import Snapshots
 
 FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
+OVER_LIMIT = "BackupsOverLimit"
 REACH_CHECK_SECONDS = 45.0
 CONNECT_SECONDS = 10.0
 DEFAULT_PORTS = {"sftp": 22, "http": 80, "https": 443}
@@ -61,11 +63,13 @@ class ServerSchedule:
         destination: DestinationConnection,
         *,
         snapshots: Snapshots,
+        images: LocalImages,
         problems: Problems,
     ) -> None:
         self._settings = settings
         self._destination = destination
         self._snapshots = snapshots
+        self._images = images
         self._problems = problems
         self._wake = asyncio.Event()
         self._is_outdated = False
@@ -91,7 +95,11 @@ class ServerSchedule:
                     configuration = self._settings.current()
                     async with self._destination.open() as repositories:
                         self.last_backup = await self._back_up(repositories, configuration)
-                        self._report(DAMAGED, await self._maintain(repositories, configuration))
+                        damage = await self._maintain(repositories, configuration)
+                        for newest in (await repositories.server.records())[-1:]:
+                            await repositories.images.store(newest.snapshot, self._images)
+                        self._report(DAMAGED, damage)
+                        await self._check_size(repositories)
                     backoff.forget(FAILED)
                     await self._wait_until_due(configuration.schedule, self.last_backup)
                 except (StatusError, StoreError) as error:
@@ -100,6 +108,15 @@ class ServerSchedule:
         finally:
             self.last_backup = 0
             self._report(FAILED, "")
+            self._problems.clear(OVER_LIMIT)
+
+    async def _check_size(self, repositories: Repositories) -> None:
+        limit = self._settings.current().max_size_bytes
+        if (size := await repositories.size_bytes()) > limit:
+            message = f"the backups use {size / 1e6:.0f} MB, and their limit is {limit / 1e6:.0f} MB"
+            self._problems.report(Problem(reason=OVER_LIMIT, message=message))
+        else:
+            self._problems.clear(OVER_LIMIT)
 
     async def watch_destination(self) -> None:
         """Test the destination fully whenever a cheap check or any use of it has a new result."""
@@ -129,7 +146,8 @@ class ServerSchedule:
         unchecked_seconds = 0.0
         while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
             if unchecked_seconds >= CONNECTION_CHECK_SECONDS:
-                async with self._destination.open(check=True):
+                async with self._destination.open(check=True) as repositories:
+                    await self._check_size(repositories)
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)
             unchecked_seconds += wait
@@ -157,7 +175,7 @@ class ServerSchedule:
         times = [int(name) for name in await files.names(VERIFIED) if name.isdecimal()]
         if seconds_until_due(configuration.verify_schedule, last=max(times, default=None), now=time.time()):
             return ""
-        if damage := await repositories.server.maintain(configuration.retention):
+        if damage := await repositories.maintain_server(configuration.retention, self._images):
             return damage
         await repositories.forget_verification()
         await files.write(f"{VERIFIED}/{int(time.time())}", b"\n")

@@ -12,6 +12,7 @@ from edgekube.api.edge import backups
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import Audience, Route, json_body, json_response
 from edgekube.apiserver.store.base import StoreError
@@ -23,6 +24,8 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component
 from edgekube.server.backups.settings import BackupError, Settings
+from edgekube.server.images.replication import Chunk
+from edgekube.server.images.service import ImageRegistry
 from edgekube.server.snapshots.archive import Snapshots, record_key_export
 from edgekube.server.snapshots.folder import local_backups
 from edgekube.server.snapshots.scheduled import ScheduledSnapshots
@@ -41,12 +44,16 @@ class BackupService:
         client: Client,
         informers: Informers,
         *,
+        images: ImageRegistry,
+        scheme: Scheme,
         snapshots: Snapshots,
         paths: ServerPaths,
         problems: Problems,
     ) -> None:
         self._client = client
         self._informers = informers
+        self._images = images
+        self._scheme = scheme
         self._snapshots = snapshots
         self._problems = problems
         self._settings = Settings(client, informers)
@@ -66,6 +73,8 @@ class BackupService:
                 self._settings,
                 volumes=self._informers.of(LOCAL_VOLUMES),
                 snapshots=self._snapshots,
+                images=self._images,
+                scheme=self._scheme,
                 problems=self._problems,
             )
             self._loaded.set()
@@ -127,6 +136,11 @@ class BackupService:
             await self._settings.refresh()
         return await self._configured().gateway.serve(raw, request)
 
+    async def read_image(self, chunk: Chunk) -> bytes:
+        """Return a chunk of a pushed image from the destination. Raise StatusError if that fails."""
+        async with self._configured().destination.open(check=False) as repositories:
+            return await repositories.images.read(chunk)
+
     def routes(self) -> Sequence[Route]:
         """Return the routes for administrators."""
         handlers: dict[tuple[str, str], Handler] = {
@@ -141,6 +155,7 @@ class BackupService:
             ),
             ("POST", backups.VERIFY_PATH): self._verify,
             ("POST", backups.DELETE_PATH): self._delete,
+            ("POST", backups.RECOVER_PATH): self._recover,
         }
         return [
             Route(method, path, handler=partial(self._respond, handler), allow=Audience.ADMINISTRATORS)
@@ -168,6 +183,12 @@ class BackupService:
     async def _delete(self, request: Request) -> object:
         return await self._configured().administration.delete(request)
 
+    async def _recover(self, request: Request) -> backups.Recovery:
+        recovery = json_body(request, backups.RecoveryRequest)
+        if recovery.volume:
+            return await self._load().recoverer.recover_claim(recovery)
+        return await self._load().recoverer.recover_namespace(recovery, await self._list(request))
+
     async def _show_key(self, _request: Request) -> bytes:
         key = self._snapshots.key()
         await asyncio.to_thread(record_key_export, self._paths, key)
@@ -179,6 +200,7 @@ class BackupService:
             if self._settings.encoded():
                 async with self._load().destination.open() as repositories:
                     items += await repositories.backups()
+                    return backups.BackupList(items=tuple(items), size_bytes=await repositories.size_bytes())
         except BackupError as error:
             return backups.BackupList(items=tuple(items), error=str(error))
         return backups.BackupList(items=tuple(items))

@@ -3,10 +3,12 @@
 import asyncio
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from edgekube.api.edge.backups import Backup, BackupConfiguration, is_backup_requested
+from msgspec.structs import replace
+
+from edgekube.api.edge.backups import Backup, BackupConfiguration, backup_group, is_backup_requested
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, primary_of, report_of
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.object_cache import Lister
@@ -20,6 +22,7 @@ from edgekube.server.backups.settings import BackupError, Settings
 FIRST_RETRY_SECONDS = 60.0
 MAX_RETRY_SECONDS = 3600.0
 MAINTENANCE_WAIT_SECONDS = 10.0
+SIBLING_WAIT_SECONDS = 2.0
 
 
 class Step(Enum):
@@ -65,7 +68,7 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
         return Step.MAINTAIN if status.is_in_maintenance else Step.CONCLUDE
     last = parse_time(status.time) if status.time else None
     until_backup = seconds_until_due(configuration.schedule, last=last, now=now)
-    if volume.spec.is_ephemeral:
+    if volume.spec.is_ephemeral or volume.spec.retention:
         until_backup = CLOCK_CHECK_SECONDS
     if not (until_backup or status.due_since) and primary_of(volume):
         return Step.MARK_DUE
@@ -77,6 +80,23 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
     if not until_maintenance:
         return Step.MAINTAIN
     return Step.REQUEST if status.due_since else min(until_backup, until_maintenance)
+
+
+def plan_request(group: Sequence[LocalVolume]) -> list[LocalVolume]:
+    """Return the volumes of a pod to back up with the first one, or none while one of them is busy.
+
+    A volume that is on another node, or whose data is unavailable, must not prevent the others' backups.
+    """
+    first = _primary_report(group[0])
+    available = [
+        each
+        for each in group
+        if first
+        and (report := _primary_report(each))
+        and (report.node, report.state) == (first.node, "Ready")
+    ]
+    is_maintained = any(each.status.backup and each.status.backup.is_in_maintenance for each in available)
+    return available if all(map(_is_settled, available)) and not is_maintained else []
 
 
 async def patch_status(writer: ObjectWriter[LocalVolume], volume: LocalVolume, **fields: object) -> None:
@@ -104,6 +124,7 @@ class VolumeSchedule:
         self._on_first_backup = on_first_backup
         self._backoff = Backoff[Key](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         self._retry_times: dict[Key, float] = {}
+        self._requesting = asyncio.Lock()
         self._maintenance = asyncio.Lock()
 
     async def reconcile(self, key: Key) -> float | None:
@@ -131,9 +152,7 @@ class VolumeSchedule:
             case Step.REQUEST if delay > 0:
                 return delay
             case Step.REQUEST:
-                await self._writer.patch(
-                    key, _if_unchanged(volume, spec={"backupRequest": secrets.token_hex(8)})
-                )
+                return await self._request(volume)
             case Step.CONCLUDE:
                 await self._conclude(volume)
             case Step.MAINTAIN if self._maintenance.locked():
@@ -144,6 +163,18 @@ class VolumeSchedule:
                     await self._maintain(volume, configuration)
             case _:
                 return step
+        return None
+
+    async def _request(self, volume: LocalVolume) -> float | None:
+        """Give all volumes of a pod the same request, which makes their node capture them at one moment."""
+        async with self._requesting:
+            group = plan_request(backup_group(volume, lambda name: self._volumes.get(Key("", name))))
+            if not group:
+                return SIBLING_WAIT_SECONDS
+            spec = {"backupRequest": secrets.token_hex(8)}
+            await self._writer.patch(key_of(volume), if_unchanged(volume, spec=spec))
+            for sibling in group[1:]:
+                await self._writer.patch(key_of(sibling), {"spec": spec})
         return None
 
     def _forget_failures(self, key: Key) -> None:
@@ -189,25 +220,30 @@ class VolumeSchedule:
             claim_name=volume.spec.claim_name,
             node=report.node,
             size_bytes=report.used_bytes,
+            siblings=volume.status.siblings,
         )
         async with self._destination.open() as repositories:
-            return await repositories.of(volume.metadata.name).add_record(
-                backup, request=report.backup.request
-            )
+            repository = repositories.of(volume.metadata.name)
+            request = report.backup.request
+            moment = await repository.moment_of(backup.id, request=request) if backup.siblings else ""
+            return await repository.add_record(replace(backup, moment=moment), request=request)
 
     async def _maintain(self, volume: LocalVolume, configuration: BackupConfiguration) -> None:
         # The flag closes the gateways of all servers. If this server fails, the next leader starts again.
-        start = _if_unchanged(volume, status={"backup": {"isInMaintenance": True}})
+        start = if_unchanged(volume, status={"backup": {"isInMaintenance": True}})
         await self._writer.patch(key_of(volume), start, subresource="status")
         try:
             async with self._destination.open() as repositories:
-                damage = await repositories.of(volume.metadata.name).maintain(configuration.retention)
+                repository = repositories.of(volume.metadata.name)
+                discard = volume.status.backup.discard if volume.status.backup else ()
+                damage = await repository.maintain(configuration.retention, discard=discard)
         except BackupError as error:
             damage = f"the server could not verify and prune the backups: {error}"
         await patch_status(
             self._writer,
             volume,
             isInMaintenance=False,
+            discard=(),
             verifiedAt=format_time(time.time()),
             **damage_fields(volume, damage),
         )
@@ -220,5 +256,6 @@ def damage_fields(volume: LocalVolume, damage: str) -> dict[str, str]:
     return {"damage": damage, "error": failure or damage}
 
 
-def _if_unchanged(volume: LocalVolume, **patch: object) -> dict[str, object]:
+def if_unchanged(volume: LocalVolume, **patch: object) -> dict[str, object]:
+    """Return a merge patch that fails if the volume has changed since it was read."""
     return {"metadata": {"resourceVersion": volume.metadata.resource_version}, **patch}

@@ -3,6 +3,7 @@
 Pods are deleted before all other objects (KEP-5080).
 """
 
+import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -22,6 +23,9 @@ from edgekube.lib.clock import format_time
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.job.pods import TRACKING_FINALIZER
 from edgekube.server.controllers.partial_object import PartialObject
+from edgekube.server.controllers.saved_namespaces import save_namespace
+
+log = logging.getLogger(__name__)
 
 FINALIZER = "kubernetes"
 RETRY_SECONDS = 1.0
@@ -135,6 +139,8 @@ class NamespaceReconciler:
         ):
             self._attempts.pop(key, None)
             return None
+        if not namespace.status.conditions:
+            await self._save(namespace)
         remaining = await self._delete_all_content(key.name)
         # The objects of a quarantined definition cannot be listed, but must not outlive their namespace.
         # The selector matches no definition, because only the quarantined ones are of interest.
@@ -156,6 +162,14 @@ class NamespaceReconciler:
         )
         self._attempts[key] += 1
         return RETRY_SECONDS if self._attempts[key] < PROMPT_ATTEMPTS else SLOW_RETRY_SECONDS
+
+    async def _save(self, namespace: core_v1.Namespace) -> None:
+        """Save the objects for a restore. A failure must not prevent a deletion, which may free the disk."""
+        try:
+            await save_namespace(self._client, namespace, scheme=self._scheme)
+        except StatusError as error:
+            name = namespace.metadata.name
+            log.warning("cannot save the namespace %s, so a restore needs a snapshot: %s", name, error)
 
     async def _delete_all_content(self, namespace: str) -> RemainingContent:
         remaining = RemainingContent()

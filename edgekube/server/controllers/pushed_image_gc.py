@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pushed_images import (
     PushedImage,
+    kept_digests,
     pod_spec_images,
     pushed_image_name,
     pushed_image_names,
@@ -83,8 +84,7 @@ def plan(
     for pushed in images:
         before = pushed.status.unused_since
         after = "" if pushed.metadata.name in used else before or format_time(now)
-        stored = {pushed.spec.digest, *pushed.spec.previous_digests, *pushed.status.retained_digests}
-        retained = tuple(sorted(digest for digest in stored if digest in pinned))
+        retained = tuple(sorted(digest for digest in kept_digests(pushed) if digest in pinned))
         status = replace(pushed.status, unused_since=after, retained_digests=retained)
         if status != pushed.status:
             updates.append(replace(pushed, status=status))

@@ -2,11 +2,12 @@
 
 A user pushes to one server. That server records its copy in the object's status, and the others then fetch
 the parts that they lack over the peer port. The same steps replace a damaged layer and fill a new server.
+If no server has an image, as after a restore, it is copied from the backups.
 """
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from urllib.parse import parse_qsl, urlsplit
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.pushed_images import ImageCopy, PushedImage
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.store.peers import PeerMethods
 from edgekube.client.control.informer import Informer
 from edgekube.client.control.writer import ObjectWriter
@@ -31,28 +32,39 @@ from edgekube.server.security.rotation_service import OtherServers
 
 READ_METHOD = "read-image"
 CHUNK_BYTES = 2 << 20
+BACKUP_AFTER_SECONDS = 3.0
+"""The time for which an image must be missing, so that a new push does not open the backup destination."""
+BACKUPS = "the backups"
 RETAINED_RETRY_SECONDS = 120.0
 PROBLEM_AFTER_SECONDS = 60.0
 """The time for which an image may be missing before that is a problem. A new push needs time to spread."""
 
 
-class _Read(msgspec.Struct, frozen=True):
-    """The argument of the call that reads one chunk of a blob or a manifest from another server."""
+class Chunk(msgspec.Struct, frozen=True):
+    """Selects up to `CHUNK_BYTES` of a blob or a manifest."""
 
     namespace: str
     digest: Digest
     offset: int
 
 
+ReadChunk = Callable[[Chunk], Awaitable[bytes]]
+
+
+async def read_chunk(storage: ImageStorage, chunk: Chunk) -> bytes:
+    """Return a chunk of this server's images. Raise MissingContent unless its blob is intact."""
+    return await storage.run(
+        partial(storage.read, chunk.namespace, chunk.digest, offset=chunk.offset, limit=CHUNK_BYTES)
+    )
+
+
 def peer_methods(storage: ImageStorage) -> PeerMethods:
     """Return the method with which the other servers read this server's images."""
 
-    async def read(_peer: object, part: _Read) -> bytes:
-        return await storage.run(
-            partial(storage.read, part.namespace, part.digest, offset=part.offset, limit=CHUNK_BYTES)
-        )
+    async def read(_peer: object, part: Chunk) -> bytes:
+        return await read_chunk(storage, part)
 
-    return {READ_METHOD: (_Read, read)}
+    return {READ_METHOD: (Chunk, read)}
 
 
 def plan_copies(
@@ -75,32 +87,50 @@ def plan_copies(
 
 
 class ImageCopier:
-    """Copies images from another server into this server's registry, which verifies their digests."""
+    """Copies images into this server's registry, which verifies their digests.
 
-    def __init__(self, registry: RegistryProcess, storage: ImageStorage, *, others: OtherServers) -> None:
+    Args:
+        others: The other servers, or None if the cluster has only one.
+        read_backup: Reads from the backup destination.
+    """
+
+    def __init__(
+        self,
+        registry: RegistryProcess,
+        storage: ImageStorage,
+        *,
+        others: OtherServers | None,
+        read_backup: ReadChunk,
+    ) -> None:
         self._registry = registry
         self._storage = storage
-        self.others = others
+        self._others = others
+        self._read_backup = read_backup
 
-    async def copy(self, server: str, namespace: str, *, digest: str) -> None:
-        """Copy the missing parts of the image whose index has this digest.
+    def servers(self) -> Sequence[str]:
+        """Return the names of the other servers."""
+        return self._others.names() if self._others else ()
+
+    async def copy(self, source: str, namespace: str, *, digest: str) -> None:
+        """Copy the missing parts of the image whose index has this digest from a server or from `BACKUPS`.
 
         Raises:
-            EdgekubeError: The other server or the registry has failed, or the disk is too full.
+            EdgekubeError: The source or the registry has failed, or the disk is too full.
             OSError: The disk has failed.
         """
-        await self._copy_manifest(server, namespace, digest=digest, media_type=INDEX_TYPE)
+        read = partial(self._read, source)
+        await self._copy_manifest(read, namespace, digest=digest, media_type=INDEX_TYPE)
         await asyncio.to_thread(self._storage.sync)
 
-    async def _copy_manifest(self, server: str, namespace: str, *, digest: str, media_type: str) -> None:
+    async def _copy_manifest(self, read: ReadChunk, namespace: str, *, digest: str, media_type: str) -> None:
         storage = self._storage
-        data = await self._read(server, _Read(namespace, digest, 0))
+        data = await read(Chunk(namespace, digest, 0))
         for part in references_of(media_type, data):
             await storage.run(storage.protect, namespace, part.digest)
             if media_type == INDEX_TYPE:
-                await self._copy_manifest(server, namespace, digest=part.digest, media_type=MANIFEST_TYPE)
+                await self._copy_manifest(read, namespace, digest=part.digest, media_type=MANIFEST_TYPE)
             elif not await storage.run(storage.has_blob_file, namespace, part):
-                await self._copy_blob(server, namespace, blob=part)
+                await self._copy_blob(read, namespace, blob=part)
         await storage.run(storage.protect, namespace, digest)
         path = f"/v2/{namespace}/manifests/{digest}"
         async with self._registry.request(
@@ -108,7 +138,7 @@ class ImageCopier:
         ) as reply:
             await _require_success(reply)
 
-    async def _copy_blob(self, server: str, namespace: str, *, blob: Descriptor) -> None:
+    async def _copy_blob(self, read: ReadChunk, namespace: str, *, blob: Descriptor) -> None:
         await asyncio.to_thread(self._storage.require_space, blob.size)
         async with self._registry.request("POST", f"/v2/{namespace}/blobs/uploads/") as reply:
             await _require_success(reply)
@@ -119,7 +149,7 @@ class ImageCopier:
         async def chunks() -> AsyncIterator[bytes]:
             try:
                 for offset in range(0, blob.size, CHUNK_BYTES):
-                    yield await self._read(server, _Read(namespace, blob.digest, offset))
+                    yield await read(Chunk(namespace, blob.digest, offset))
             except EdgekubeError as error:
                 # Ending the body early makes the registry reject the digest and delete the upload.
                 failures.append(error)
@@ -129,8 +159,10 @@ class ImageCopier:
                 raise failures.pop()
             await _require_success(reply)
 
-    async def _read(self, server: str, part: _Read) -> bytes:
-        return await self.others.call(server, READ_METHOD, argument=part, returns=bytes)
+    async def _read(self, source: str, part: Chunk) -> bytes:
+        if source == BACKUPS or self._others is None:
+            return await self._read_backup(part)
+        return await self._others.call(source, READ_METHOD, argument=part, returns=bytes)
 
 
 async def _require_success(reply: aiohttp.ClientResponse) -> None:
@@ -147,7 +179,7 @@ class CopyReconciler:
         writer: Writes their status.
         server: The name of this server.
         storage: This server's images.
-        copier: Fetches images from the other servers, or None if this is the only server.
+        copier: Fetches images from the other servers and from the backups.
         problems: Receives the problem that an image stays missing.
     """
 
@@ -158,7 +190,7 @@ class CopyReconciler:
         *,
         server: str,
         storage: ImageStorage,
-        copier: ImageCopier | None,
+        copier: ImageCopier,
         problems: Problems,
     ) -> None:
         self._images = images
@@ -183,7 +215,7 @@ class CopyReconciler:
             self._missing.setdefault(key, (time.monotonic(), description))
         # The other servers may have written their entries during the copy.
         if own is not None and (current := self._images.get(key)) is not None:
-            others = self._copier.others.names() if self._copier else ()
+            others = self._copier.servers()
             copies = plan_copies(current.status.copies, own, others=others)
             if copies != current.status.copies:
                 status = replace(current.status, copies=copies)
@@ -196,11 +228,9 @@ class CopyReconciler:
 
     async def _obtain_retained(self, pushed: PushedImage) -> bool:
         """Copy the earlier pushes that revisions contain. Return False if that must be tried again."""
-        if self._copier is None:
-            return True
         namespace = pushed.metadata.namespace
         missing = set(pushed.status.retained_digests) - {pushed.spec.digest}
-        for source in self._copier.others.names():
+        for source in (*self._copier.servers(), BACKUPS):
             for digest in sorted(missing):
                 # The status does not show which server has an earlier push, so each one is tried.
                 with suppress(EdgekubeError, OSError):
@@ -216,13 +246,15 @@ class CopyReconciler:
         entry = ImageCopy(server=self._server, observed_generation=pushed.metadata.generation or 0)
         is_complete = partial(self._storage.run, self._storage.is_complete, namespace, digest)
         sources = [copy.server for copy in pushed.status.copies if copy.digest == digest]
+        sources = [each for each in sources if each in self._copier.servers()]
+        missing = self._missing.get(key_of(pushed))
+        if missing and time.monotonic() - missing[0] >= BACKUP_AFTER_SECONDS:
+            sources.append(BACKUPS)
         errors = []
         with suppress(OSError):
             if await is_complete():
                 return replace(entry, digest=digest)
         for source in sources:
-            if self._copier is None or source == self._server:
-                continue
             try:
                 await self._copier.copy(source, namespace, digest=digest)
                 if await is_complete():

@@ -7,7 +7,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from edgekube.api.edge.pushed_images import PushedImage
+from edgekube.api.edge.pushed_images import PushedImage, kept_digests
+from edgekube.api.errors import StatusError
+from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.informer import Informers
@@ -18,10 +20,18 @@ from edgekube.config.paths import HELD_IMAGES_SUFFIX
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Component, supervise
+from edgekube.server.controllers.saved_namespaces import HOME, IMAGES_ANNOTATION, NAME_LABEL
 from edgekube.server.images.deltas import DeltaCache
-from edgekube.server.images.gateway import RegistryGateway
+from edgekube.server.images.gateway import DIGEST, RegistryGateway
 from edgekube.server.images.process import DATA, RegistryProcess
-from edgekube.server.images.replication import CopyReconciler, ImageCopier, peer_methods
+from edgekube.server.images.replication import (
+    Chunk,
+    CopyReconciler,
+    ImageCopier,
+    ReadChunk,
+    peer_methods,
+    read_chunk,
+)
 from edgekube.server.images.storage import ImageStorage
 from edgekube.server.images.undo_hold import UndoHold
 from edgekube.server.security.rotation_service import OtherServers
@@ -38,11 +48,7 @@ def needed_digests(images: Iterable[PushedImage]) -> dict[str, set[str]]:
     """Return the index digests of the images that a server keeps, by namespace."""
     digests = defaultdict[str, set[str]](set)
     for pushed in images:
-        digests[pushed.metadata.namespace] |= {
-            pushed.spec.digest,
-            *pushed.spec.previous_digests,
-            *pushed.status.retained_digests,
-        }
+        digests[pushed.metadata.namespace] |= kept_digests(pushed)
     return digests
 
 
@@ -57,6 +63,7 @@ class ImageRegistry:
         informers: The shared informers, which the caller runs.
         server: The name of this server.
         others: The other servers, or None if the cluster has only one.
+        read_backup: Reads from the backup destination.
         problems: Receives the problem that an image stays missing.
     """
 
@@ -68,8 +75,10 @@ class ImageRegistry:
         informers: Informers,
         server: str,
         others: OtherServers | None,
+        read_backup: ReadChunk,
         problems: Problems,
     ) -> None:
+        self._client = client
         self._images = images = informers.of(PUSHED_IMAGES)
         self._registry = registry = RegistryProcess(folder)
         self._storage = storage = ImageStorage(folder / DATA)
@@ -81,7 +90,7 @@ class ImageRegistry:
             ObjectWriter(client, images),
             server=server,
             storage=storage,
-            copier=ImageCopier(registry, storage, others=others) if others else None,
+            copier=ImageCopier(registry, storage, others=others, read_backup=read_backup),
             problems=problems,
         )
         # With two workers, the copy of a large image does not delay all other pushes.
@@ -103,6 +112,23 @@ class ImageRegistry:
             Component("cleanup", self._collect_garbage),
             Component("undo-hold", self._expire_hold),
         )
+
+    async def needed(self) -> dict[str, set[str]]:
+        """Return the index digests of all pushed images by namespace, including those of saved namespaces."""
+        await self._images.synced.wait()
+        digests = needed_digests(self._images)
+        # A cache could still lack the namespace that was saved just before its images were deleted.
+        for saved in (await self._client.list(SECRETS, namespace=HOME, labels=NAME_LABEL)).items:
+            found = DIGEST.findall(saved.metadata.annotations.get(IMAGES_ANNOTATION, ""))
+            digests.setdefault(saved.metadata.labels[NAME_LABEL], set()).update(found)
+        # A restore can have replaced a saved namespace with its images in the meantime.
+        for namespace, current in needed_digests(self._images).items():
+            digests.setdefault(namespace, set()).update(current)
+        return digests
+
+    async def read(self, chunk: Chunk) -> bytes:
+        """Return a chunk of an image. Raise MissingContent unless its blob is intact."""
+        return await read_chunk(self._storage, chunk)
 
     def close(self) -> None:
         """Stop the storage's thread. The registry cannot run again afterward."""
@@ -131,8 +157,8 @@ class ImageRegistry:
             # A quarantined PushedImage is missing from the cache, but its layers are still needed.
             if not self._images.quarantined and self._folder.exists():
                 try:
-                    await self._storage.run(self._delete_unneeded, needed_digests(self._images))
-                except OSError as error:
+                    await self._storage.run(self._delete_unneeded, await self.needed())
+                except (OSError, StatusError) as error:
                     log.warning("cannot delete the unused layers of pushed images: %s", error)
             await wait_for_event(self._spec_changed, COLLECTION_PERIOD_SECONDS)
 

@@ -10,6 +10,7 @@ The changes are part of the restored store, so no controller and no node ever re
 | The role Deleted | The node has received newer data. | The role becomes Retired. |
 | The nodes' reports | The data has changed. | They no longer count. |
 | A volume that is being deleted | The owner has rescued it. | Its data is kept and listed. |
+| A retained volume | It was restored and used. | Its retention loses its limit. |
 | Backups that are due for pruning | The retention was extended. | Pruning waits for its schedule. |
 | The taint out-of-service | The node runs pods again. | It is removed. |
 """
@@ -53,7 +54,9 @@ class _Objects:
     def is_deleted(self, key: Key) -> bool:
         """Return whether a LocalVolume remains only until its data is deleted."""
         persistent = self.persistent.get(key)
-        return key in self.volumes and (persistent is None or is_deleted_and_unbound(persistent))
+        if key not in self.volumes or self.volumes[key].spec.retention:
+            return False
+        return persistent is None or is_deleted_and_unbound(persistent)
 
     def is_losing_claim(self, volume: Volume) -> bool:
         """Return whether a volume's claim is gone or is being deleted."""
@@ -165,6 +168,8 @@ def _under_review(volume: LocalVolume, review: VolumeReview) -> LocalVolume:
         spec,
         review=review,
         request=None,
+        discard=None,
+        retention=spec.retention and replace(spec.retention, hours=None),
         handover="",
         released_promises=(),
         transition=spec.transition if has_switched else None,
@@ -183,7 +188,9 @@ def _under_review(volume: LocalVolume, review: VolumeReview) -> LocalVolume:
         )
         for each in volume.status.nodes
     )
-    backup = volume.status.backup and replace(volume.status.backup, verified_at="", is_in_maintenance=False)
+    backup = volume.status.backup and replace(
+        volume.status.backup, verified_at="", is_in_maintenance=False, discard=()
+    )
     return replace(
         volume,
         spec=spec,

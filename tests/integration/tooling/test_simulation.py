@@ -12,10 +12,7 @@ from tests.support.simulation.volumes.examples import EXAMPLES
 pytestmark = pytest.mark.timeout(600)
 
 SEEDS_PER_TEST = 12
-EXPECTED_FAILURES = {
-    # Snapshots of volumes
-    "backup-of-two-volumes",
-}
+EXPECTED_FAILURES = set()
 WITHOUT_WAVES = """
 import runpy
 from tests.support.simulation import determinism

@@ -142,6 +142,8 @@ def test_printed_names_restore_a_deleted_claim_and_the_server(owner):
     owner.run("edgekube backup add; edgekube backup list")
     owner.cluster.kubectl("delete", "pod/app", "pvc/notes")
     newest = json.loads(owner.run("edgekube backup list default/notes -o json 2>/dev/null"))["items"][-1]
+    eventually(lambda: "Retained" in owner.run("edgekube volume list"), "the data is retained")
+    owner.run("edgekube backup remove --prune default/notes --yes")
     assert "claim again" in owner.run("edgekube backup restore default/notes", fails=True)
     owner.create_claim()
     owner.run(f"edgekube backup restore {newest['id'][:8]} --yes")

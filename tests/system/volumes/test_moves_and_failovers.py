@@ -153,7 +153,12 @@ class Writer:
         paths = self.paths()
         self.cluster.kubectl("delete", "statefulset", self.name)
         self.cluster.kubectl("delete", "pvc", "-l", f"app={self.name}")
-        self.wait(lambda: not self.volumes(), "the LocalVolumes are deleted")
+
+        def is_pruned():
+            self.cluster.edgekube("backup", "remove", "--prune", "--yes")
+            return not self.volumes()
+
+        self.wait(is_pruned, "the LocalVolumes are deleted")
         assert not remains_of(paths)
         self.wait(
             lambda: self.name not in self.cluster.kubectl("get", "pv"), "the PersistentVolumes are deleted"
@@ -355,12 +360,12 @@ def test_restored_claim_takes_the_data_of_its_successor_or_deletes_it(cluster, t
     cluster.edgekube("backup", "restore", snapshot, "--data-dir", data_dir).check_returncode()
     cluster.lab.power("server1", "on")
 
-    def run_when_listed(problem, *command):
+    def run_when_listed(problem, *command, group="volume"):
         writer.wait(lambda: problem in cluster.edgekube("volume", "list", command[1]).stdout, problem)
-        result = cluster.edgekube("volume", *command, "--yes")
+        result = cluster.edgekube(group, *command, "--yes")
         assert result.returncode == 0, result.stderr
 
-    run_when_listed("DataConflict", "delete-data", "second-again-0")
+    run_when_listed("DataConflict", "remove", "second-again-0", "--prune", group="backup")
     writer.wait(lambda: not remains_of([unwanted]), "the unclaimed data is deleted")
     run_when_listed("DataMissing", "start-empty", "second-again-0", "--to", writer.old)
     run_when_listed("DataConflict", "use-data", "first-again-0", "--node", writer.old)

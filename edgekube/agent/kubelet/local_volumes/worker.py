@@ -20,6 +20,7 @@ from edgekube.agent.kubelet.local_volumes.plan import (
     refusal,
     size_to_report,
 )
+from edgekube.agent.kubelet.local_volumes.set_aside import SetAsideData
 from edgekube.agent.kubelet.local_volumes.standby.promises import binding_promise
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError
@@ -65,6 +66,7 @@ class VolumeWorker:
         self._promise = ""
         self._is_handed_over = is_handed_over
         self._outcome = Outcome("Pending")
+        self._set_aside = SetAsideData(handle)
         self._last_refusal: str | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._conversion: Conversion | None = None
@@ -180,6 +182,7 @@ class VolumeWorker:
         await self._update_tasks(group)
         await self._release()
         await self._offline_start.report_unmerged_data()
+        await self._set_aside.reconcile(state)
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()
         if state.has_new_image and self._outcome.is_active and "conversion" not in self._tasks:

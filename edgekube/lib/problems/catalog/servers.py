@@ -219,6 +219,14 @@ ENTRIES = {
         command="sudo edgekube backup verify server",
         docs="server.md#the-backup-of-the-server-fails",
     ),
+    "BackupsOverLimit": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="has backups that exceed their size limit",
+        remedy="Raise the limit with `edgekube backup configure --max-size`, or delete old backups:",
+        command="edgekube backup remove --prune",
+        docs="volumes.md#backups-or-unused-data-are-over-their-limit",
+    ),
     "ManifestDamaged": Entry(
         is_external=True,
         summary="has a damaged manifest",

@@ -46,13 +46,13 @@ ENTRIES = {
     "DataUnclaimed": Entry(
         severity="Warning",
         summary="has data on a node that no volume uses",
-        remedy="Delete the data with `edgekube volume delete-data`, or make the claim use it:",
+        remedy="Delete the data with `edgekube backup remove --prune CLAIM`, or make the claim use it:",
         command=_USE_DATA,
         docs="volumes.md#a-node-has-unclaimed-data",
         variants={
             "Surplus": Fix(
                 "If you do not need this data, delete it:",
-                "edgekube volume delete-data {name} -n {namespace} --node {node}",
+                "edgekube backup remove --prune {namespace}/{name} --node {node}",
             )
         },
     ),
@@ -109,6 +109,13 @@ ENTRIES = {
         summary="is overdue for a backup",
         remedy="Check that the volume's node is online and within its data budget.",
         docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
+    "UnusedDataOverLimit": Entry(
+        severity="Warning",
+        summary="keeps too much unused volume data",
+        remedy="List the data, and confirm its deletion:",
+        command="edgekube backup remove --prune",
+        docs="volumes.md#backups-or-unused-data-are-over-their-limit",
     ),
     "VolumeOffline": Entry(
         summary="is on an offline node",

@@ -29,6 +29,7 @@ from edgekube.server.health.metrics import collect_metrics, collect_problem_metr
 from edgekube.server.health.monitor import ProblemMonitor
 from edgekube.server.health.servers import ServerChecks
 from edgekube.server.health.unclaimed_data import unclaimed_data_check
+from edgekube.server.health.unused_data import unused_data_check
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 
@@ -74,6 +75,7 @@ class Dashboards:
             volumes.check(),
             unclaimed_data_check(informers),
             workloads.check(),
+            unused_data_check(informers),
             *object_checks,
         ]
         self.problems = ProblemMonitor(checks, informers.of(CONFIG_MAPS, fields=f"metadata.name={SILENCES}"))

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import primary_of
+from edgekube.api.edge.local_volumes import outlives_claim, primary_of
 from edgekube.api.edge.volume_inventories import HeldData
 from edgekube.api.edge.volume_settings import PARAMETERS, PATH_PARAMETERS, PROVISIONERS, invalid_parameters
 from edgekube.api.helpers import persistent_volumes as rules
@@ -36,6 +36,8 @@ CREATE_ON_NODE = "edgekube.io/create-on-node"
 
 Only such a volume starts with an empty directory. Any other volume must already have data.
 """
+RESTORE_FROM = "edgekube.io/restore-from"
+"""With this annotation, a new PersistentVolume starts with a backup instead. Its value is VOLUME/ID."""
 DEFAULT_PATH = "/var/lib/edgekube/storage"
 RECHECK_SECONDS = 2.0
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
@@ -104,7 +106,8 @@ def earlier_data_refusal(disks: DiskReports, node: str) -> str:
         claim = f"{data.claim.name} -n {data.claim.namespace}"
         return (
             f"node {holder} reports data of an earlier claim with this name. Use it with `edgekube volume "
-            f"use-data {claim} --node {holder}`, or start empty with `edgekube volume delete-data {claim}`"
+            f"use-data {claim} --node {holder}`, or start empty with "
+            f"`edgekube backup remove --prune {data.volume}`"
         )
     return (
         f"node {node} has not reported its data since the server was restored"
@@ -256,10 +259,15 @@ class LocalPathProvisioner:
             return
         finalizers = volume.metadata.finalizers
         is_needed = self._is_enabled and needs_finalizer(volume, self.nodes)
+        self.local_volumes.require_readable(key)
+        local_volume = self.local_volumes.get(key)
+        is_deleted = rules.is_deleted_and_unbound(volume)
+        if local_volume and outlives_claim(local_volume.spec) and not is_deleted:
+            # Without the finalizer, no deletion makes the node delete the data.
+            is_needed = False
         if is_needed == (FINALIZER in finalizers):
             return
-        local_volume = self.local_volumes.get(key)
-        if self._is_enabled and not is_needed and local_volume and primary_of(local_volume):
+        if self._is_enabled and is_deleted and local_volume and primary_of(local_volume):
             # The LocalVolume must first record which nodes have to delete their data.
             return
         others = tuple(name for name in finalizers if name != FINALIZER)

@@ -64,8 +64,11 @@ def plan_status(
     entry = replace(decode_json(report.status, VolumeNodeStatus), node=node)
     if not (
         volume.spec.epoch <= entry.epoch <= max(MAX_EPOCH, volume.spec.epoch)
-        and 0 <= (entry.used_bytes or 0) <= MAX_USED_BYTES
         and len(entry.promise) <= MAX_PROMISE_LENGTH
+        and all(
+            0 <= size <= MAX_USED_BYTES
+            for size in (entry.used_bytes or 0, entry.set_aside_bytes, entry.disk_bytes)
+        )
         and math.isfinite(report.sent_at)
     ):
         return volume

@@ -95,7 +95,13 @@ async def test_no_layer_is_deleted_while_the_list_of_pushed_images_is_incomplete
         images.quarantined = frozenset({Key("default", "app")})
         images.synced.set()
     registry = ImageRegistry(
-        tmp_path, api_client, informers=informers, server="a", others=None, problems=Problems()
+        tmp_path,
+        api_client,
+        informers=informers,
+        server="a",
+        others=None,
+        read_backup=None,
+        problems=Problems(),
     )
     async with running(registry.run()):
         for _ in range(10):

@@ -37,7 +37,16 @@ async def _run(world, command):
     match command.split():
         case ["kubectl", "taint", "node", name, taint] if taint.endswith("nodeshutdown:NoExecute"):
             await _take_out_of_service(world, world.nodes[name])
-        case ["edgekube", "volume", "use-data" | "delete-data" as name, claim, "-n", _, "--node", node]:
+        case ["edgekube", "volume", "use-data" as name, claim, "-n", _, "--node", node] | [
+            "edgekube",
+            "backup",
+            "remove" as name,
+            "--prune",
+            claim,
+            "--node",
+            node,
+        ]:
+            claim = claim.rpartition("/")[2]
             world.counts["command", name] += 1
             decide = _use_data if name == "use-data" else _delete_data
             held = holdings(world.server.informers.of(VOLUME_INVENTORIES))

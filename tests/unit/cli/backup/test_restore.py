@@ -7,7 +7,7 @@ import pytest
 from edgekube.api.edge.backups import Backup, BackupList
 from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
 from edgekube.api.types import meta_v1
-from edgekube.cli.backup.restore import add, select_backup, select_source
+from edgekube.cli.backup.restore import add, align, select_backup, select_source
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.clock import parse_time
 
@@ -65,3 +65,26 @@ def test_id_must_identify_one_backup_of_a_volume(name, problem):
     assert select_source("a2ff", listed, volume=volume()) == other
     with pytest.raises(UsageError, match=problem):
         select_source(name, listed, volume=volume())
+
+
+@pytest.mark.parametrize(
+    ("selected", "expected", "warning"),
+    [
+        ("a2 b2", "a2 b2", ""),
+        ("a3 b4", "a2 b2", "has a newer backup"),
+        ("a2", "a2", "shares a pod with b"),
+        ("a2 b0", "a2 b0", "shares a pod with b"),
+    ],
+)
+def test_volumes_of_a_pod_return_to_one_moment_or_the_user_is_warned(capsys, selected, expected, warning):
+    backups = {
+        name + moment: Backup(
+            id=name + moment, time="", volume=name, claim_name=name, moment=moment, siblings=(other,)
+        )
+        for name, other, moments in (("a", "b", "123"), ("b", "a", "0124"))
+        for moment in moments
+    }
+    aligned = align([(volume(), backups[each]) for each in selected.split()], list(backups.values()))
+    assert [each.id for _, each in aligned] == expected.split()
+    printed = capsys.readouterr().err
+    assert warning in printed if warning else not printed

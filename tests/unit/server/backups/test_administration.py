@@ -12,7 +12,7 @@ from edgekube.apiserver.base.routes import Audience
 from edgekube.server.backups import administration
 from edgekube.server.backups.service import BackupService
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import KEY, MemoryDestination, volume
+from tests.support.memory_backups import KEY, NO_IMAGES, MemoryDestination, volume
 from tests.support.tables import cases
 
 DESTINATION = {"url": "/backups"}
@@ -35,6 +35,7 @@ def admin(disk, volumes, monkeypatch):
         disk.settings,
         disk.connection,
         volumes=volumes,
+        images=NO_IMAGES,
         snapshots=Mock(key=lambda: "rotated"),
         schedule=Mock(),
     )
@@ -45,7 +46,9 @@ def request(**body):
 
 
 def test_only_administrators_can_use_the_routes():
-    service = BackupService(Mock(), Mock(), snapshots=None, paths=None, problems=None)
+    service = BackupService(
+        Mock(), Mock(), scheme=None, images=NO_IMAGES, snapshots=None, paths=None, problems=None
+    )
     assert {route.allow for route in service.routes()} == {Audience.ADMINISTRATORS}
 
 
@@ -109,3 +112,29 @@ async def test_damage_is_recorded_unless_a_running_prune_may_explain_it(admin, d
     volumes.get_live.return_value = volume()
     assert "bad pack" in (await admin.verify(request(volume="pv"))).error
     assert "bad pack" in volumes.patch.call_args.args[1]["status"]["backup"]["error"]
+
+
+@pytest.mark.parametrize("name", ["", "pv"])
+async def test_pruning_requires_intact_backups_and_keeps_the_newest(admin, disk, name):
+    backups = [await disk.add_backup(each, name) for each in (b"old", b"kept", b"newest")]
+    selection = request(volume=name, backups=backups[::2])
+    disk.errors["check"] = "bad pack"
+    with pytest.raises(BackupError, match="bad pack"):
+        await admin.delete(selection)
+    assert len(await disk.repositories.records()) == 3
+    disk.errors.clear()
+    await admin.delete(selection)
+    assert [each.snapshot for each in await disk.repositories.records()] == backups[1:]
+
+
+async def test_backups_of_an_existing_volume_are_pruned_only_behind_closed_gateways(admin, disk, volumes):
+    volumes.get_live.return_value = volume()
+    with pytest.raises(Conflict, match="in progress"):
+        await admin.delete(request(volume="pv", backups=["old"]))
+    volumes.get_live.return_value = volume(backupRequest="")
+    await admin.delete(request(volume="pv", backups=["old"]))
+    assert volumes.patch.call_args.args[1]["status"]["backup"] == {
+        "isInMaintenance": True,
+        "discard": ("old",),
+    }
+    assert not disk.log

@@ -13,7 +13,7 @@ from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import CONFIGURATION, KEY, MemoryDestination
+from tests.support.memory_backups import CONFIGURATION, KEY, NO_IMAGES, MemoryDestination
 from tests.support.tasks import running
 
 
@@ -24,7 +24,9 @@ def disk(monkeypatch):
 
 def schedule_for(disk, problems, key=KEY):
     snapshots = Mock(take=AsyncMock(return_value=b"snapshot"), key=lambda: key)
-    return ServerSchedule(disk.settings, disk.connection, snapshots=snapshots, problems=problems)
+    return ServerSchedule(
+        disk.settings, disk.connection, images=NO_IMAGES, snapshots=snapshots, problems=problems
+    )
 
 
 @pytest.mark.parametrize(("number", "time", "expected"), [(1, 19, 20), (1, 21, None), (2, 21, 20)])
@@ -124,7 +126,12 @@ async def test_failure_of_a_manual_request_is_reported_until_it_succeeds(disk, c
     problems = Problems()
     schedule = schedule_for(disk, problems)
     admin = Administration(
-        disk.settings, disk.connection, volumes=None, snapshots=schedule._snapshots, schedule=schedule
+        disk.settings,
+        disk.connection,
+        volumes=None,
+        images=NO_IMAGES,
+        snapshots=schedule._snapshots,
+        schedule=schedule,
     )
     async with running(schedule.run()):
         await asyncio.sleep(1)
@@ -159,3 +166,15 @@ async def test_remote_destination_is_reported_when_a_connection_or_a_use_fails(
             await asyncio.sleep(1 if is_used else 60)
             assert [each.reason for each in problems.current] == expected
     connect.assert_called_with("nas", port)
+
+
+@pytest.mark.looptime
+async def test_backups_over_their_size_limit_are_reported_and_kept(disk):
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1000)
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        for size, reasons in ((1, []), (1000, ["BackupsOverLimit"]), (1, [])):
+            disk.files["volumes/pv/data/pack"] = bytes(size)
+            await asyncio.sleep(3700)
+            assert [each.reason for each in problems.current] == reasons
+            assert "volumes/pv/data/pack" in disk.files

@@ -29,6 +29,7 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         ({}, {}, {"time": LAST_MONTH}, Step.MARK_DUE),
         ({}, {}, {"time": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
         ({}, {}, DUE, Step.REQUEST),
+        ({"retention": {"since": YESTERDAY}}, {}, {"time": ""}, 600),
         (EPHEMERAL, {}, {"time": ""}, 600),
         (EPHEMERAL | REQUESTED, SUCCEEDED, {}, Step.CONCLUDE),
         ({}, {"state": "Missing"}, DUE, 60),
@@ -67,11 +68,11 @@ def disk(monkeypatch):
     return MemoryDestination(monkeypatch)
 
 
-async def reconcile(disk, current, *, error=None, on_first_backup=lambda: None):
+async def reconcile(disk, current, *, sibling=None, error=None, on_first_backup=lambda: None):
     """Take one step, and return its patches. Each patch fails with `error`."""
     writer = Mock(patch=AsyncMock(side_effect=error))
     schedule = VolumeSchedule(
-        {Key("", "pv"): current},
+        {Key("", "pv"): current, Key("", "log"): sibling},
         writer,
         settings=disk.settings,
         destination=disk.connection,
@@ -164,3 +165,21 @@ async def test_failed_backup_is_repeated_after_a_delay(disk, monkeypatch):
     clock.monotonic = lambda: 1120
     await schedule.reconcile(key)
     assert writer.patch.call_args.args[1]["spec"]["backupRequest"] != "now"
+
+
+@pytest.mark.parametrize(
+    ("sibling", "count"),
+    [
+        ({}, 2),
+        ({"backupRequest": "running"}, 0),
+        ({"backup": {"isInMaintenance": True}}, 0),
+        ({"report": {"state": "Missing"}}, 1),
+        ({"primary": "c"}, 1),
+    ],
+)
+async def test_available_volumes_of_a_pod_get_the_same_request(disk, sibling, count):
+    due = volume(backupRequest="", backup=DUE)
+    due = msgspec.structs.replace(due, status=msgspec.structs.replace(due.status, siblings=("log",)))
+    patches = await reconcile(disk, due, sibling=volume("log", **{"backupRequest": ""} | sibling))
+    assert len(patches) == count
+    assert all(each["spec"] == patches[0]["spec"] for each in patches)

@@ -16,10 +16,10 @@ from tests.support.controllers.local_volumes import persistent_volume, volume
 @pytest.mark.parametrize(
     ("epoch", "volumes", "persistent", "commands"),
     [
-        (1, [], [], ["use-data"]),
+        (1, [], [], ["volume use-data db -n shop"]),
         (1, [], [persistent_volume()], []),
-        (9, [volume()], [persistent_volume()], ["use-data"]),
-        (1, [volume()], [persistent_volume()], ["delete-data"]),
+        (9, [volume()], [persistent_volume()], ["volume use-data db -n shop"]),
+        (1, [volume()], [persistent_volume()], ["backup remove --prune shop/db"]),
         (1, [volume(roles={"c": "Retired"})], [], []),
     ],
 )
@@ -27,6 +27,4 @@ def test_data_is_listed_unless_a_volume_accounts_for_it(epoch, volumes, persiste
     status = VolumeInventoryStatus(data=(HeldData(path="/ssd/pvc-1_shop_db", epoch=epoch, is_live=True),))
     inventory = VolumeInventory(metadata=meta_v1.ObjectMeta(name="c"), status=status)
     problems = plan_problems(unclaimed_data([inventory], volumes, persistent=persistent), volumes)
-    assert [each.command for each in problems] == [
-        f"edgekube volume {each} db -n shop --node c" for each in commands
-    ]
+    assert [each.command for each in problems] == [f"edgekube {each} --node c" for each in commands]

@@ -49,7 +49,7 @@ async def test_missing_image_is_reported_and_fetched_until_the_copy_is_complete(
     copies = tuple(ImageCopy(server=name, digest=digest) for name in "ab")
     images = {key: replace(image.pushed(), status=PushedImageStatus(copies=copies))}
     writer = Mock(update=AsyncMock(side_effect=lambda pushed, **_: images.update({key: pushed})))
-    copier = Mock(copy=AsyncMock(side_effect=error), others=Mock(names=lambda: ["b"]))
+    copier = Mock(copy=AsyncMock(side_effect=error), servers=lambda: ["b"])
     problems = Problems()
     reconciler = replication.CopyReconciler(
         images, writer, server="a", storage=storage, copier=copier, problems=problems
@@ -71,7 +71,10 @@ async def test_copy_from_another_server_needs_space_and_is_protected_and_synced(
         ok=False, headers={"Location": "/upload"}, content=Mock(read=AsyncMock(return_value=b"refused"))
     )
     copier = replication.ImageCopier(
-        Mock(request=lambda *_, **_options: contextlib.nullcontext(reply)), storage, others=others
+        Mock(request=lambda *_, **_options: contextlib.nullcontext(reply)),
+        storage,
+        others=others,
+        read_backup=None,
     )
     operations = record_disk_operations(monkeypatch)
     for free, error in ((0, InsufficientStorage), (1000, ServiceUnavailable)):
@@ -84,3 +87,16 @@ async def test_copy_from_another_server_needs_space_and_is_protected_and_synced(
     StoredImage(tmp_path)  # The real registry would have written these files.
     storage.collect_garbage({})
     assert storage.is_complete("shop", image.digests["index"])
+
+
+async def test_image_that_stays_missing_is_fetched_from_the_backups(storage, tmp_path, monkeypatch):
+    monkeypatch.setattr(replication, "BACKUP_AFTER_SECONDS", 0)
+    pushed = StoredImage(tmp_path / "lost").pushed()
+    key = Key("shop", pushed.metadata.name)
+    copier = Mock(copy=AsyncMock(side_effect=lambda *_, **_options: StoredImage(tmp_path)), servers=tuple)
+    reconciler = replication.CopyReconciler(
+        {key: pushed}, AsyncMock(), server="a", storage=storage, copier=copier, problems=Problems()
+    )
+    assert await reconciler.reconcile(key) > 0
+    assert await reconciler.reconcile(key) is None
+    copier.copy.assert_called_once_with(replication.BACKUPS, "shop", digest=pushed.spec.digest)

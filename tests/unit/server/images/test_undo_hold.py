@@ -20,7 +20,13 @@ async def test_image_that_the_restored_store_lacks_is_kept_for_a_week(tmp_path, 
     with empty_snapshot(paths) as snapshot:
         restore_snapshot(paths, snapshot, revoked=Admitted())
     registry = ImageRegistry(
-        paths.images, Mock(), informers=Informers(Mock()), server="a", others=None, problems=Mock()
+        paths.images,
+        Mock(),
+        informers=Informers(Mock()),
+        server="a",
+        others=None,
+        read_backup=None,
+        problems=Mock(),
     )
     with closing(registry):
         for hours, is_kept in ((0, True), (167, True), (1, False)):

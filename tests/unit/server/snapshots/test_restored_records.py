@@ -93,3 +93,9 @@ def test_old_taint_is_no_proof_that_a_node_is_off():
 
 def test_data_on_a_node_that_joined_later_stays_listed():
     assert restored(previous=[INVENTORY])["volumeinventories"]["status"]["data"][0]["isForgotten"]
+
+
+def test_retained_volume_stays_listed_and_nothing_of_it_is_pruned():
+    saved = volume(retention={"since": TIME, "hours": 0}, discard={"epoch": 5, "locations": ["a:/1"]})
+    spec = restored(saved)["localvolumes"]["spec"]
+    assert (spec["retention"], "discard" in spec, "review" in spec) == ({"since": TIME}, False, True)

@@ -203,7 +203,13 @@ async def test_snapshot_holds_the_key_of_its_secrets_if_the_key_is_rotated_meanw
 @pytest.mark.looptime
 async def test_local_snapshots_follow_the_schedule_and_the_retention_of_the_backups(server):
     service = BackupService(
-        Mock(), Mock(), snapshots=server.snapshots, paths=server.paths, problems=server.problems
+        Mock(),
+        Mock(),
+        images=None,
+        scheme=None,
+        snapshots=server.snapshots,
+        paths=server.paths,
+        problems=server.problems,
     )
     settings = service._settings = Mock(synced=AsyncMock(), changed=Signal(), stored=BackupConfiguration)
     async with running(service.take_snapshots(lambda: True)):

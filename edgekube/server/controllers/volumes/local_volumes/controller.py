@@ -41,6 +41,7 @@ from edgekube.server.controllers.volumes.local_volumes.transitions import step_e
 from edgekube.server.scheduler.placement import Placement
 
 RECHECK_SECONDS = 5.0
+RETENTION_CHECK_SECONDS = 60.0
 STANDBY_RECHECK_SECONDS = 60.0
 """The controller does not watch the other pods, the devices and the free space of standby nodes."""
 
@@ -94,6 +95,7 @@ class LocalVolumeReconciler:
         self._pod_timer = _ChangeTimer(context.tick)
         self._primary_timer = _ChangeTimer(context.tick)
         self._offline_timer = _ChangeTimer(context.tick)
+        self._retention_timer = _ChangeTimer(context.tick)
         self._error_timer = _ChangeTimer(context.tick)
         # With one worker, each volume of a pod sees the decisions that were made for the others.
         self.controller: Controller[Key] = Controller("local-volumes", self, workers=1)
@@ -176,6 +178,7 @@ class LocalVolumeReconciler:
         if (volume := self._volumes.get(key)) is None:
             self._pod_timer.forget(key)
             self._primary_timer.forget(key)
+            self._retention_timer.forget(key)
             self._error_timer.forget(key)
             self._offline_timer.forget(key)
             self._next_pods.forget(key)
@@ -198,6 +201,8 @@ class LocalVolumeReconciler:
             self._events.record(claim, planned.event)
         if claim and planned.message not in {"", volume.status.message}:
             self._events.warning(claim, "VolumeDegraded", planned.message)
+        if volume.spec.retention:
+            return RETENTION_CHECK_SECONDS
         return RECHECK_SECONDS if depends_on_time(state) else recheck
 
     def _read_state(
@@ -219,6 +224,7 @@ class LocalVolumeReconciler:
         )
         group = self._group_of(key_of(claim)) if claim else set()
         primary = nodes.get(primary_name(volume))
+        count = (volume.spec.retention, volume.status.retained_hours)
         return VolumeState(
             volume=volume,
             persistent=persistent,
@@ -247,6 +253,10 @@ class LocalVolumeReconciler:
             same_primary_seconds=self._primary_timer.seconds(
                 key, (volume.spec.epoch, volume.spec.transition)
             ),
+            # No data expires while the owner has disabled local storage.
+            uncounted_seconds=self._retention_timer.seconds(key, count)
+            if self._options.local_storage
+            else 0.0,
             error_seconds=self._error_timer.seconds(key, step),
         )
 

@@ -21,7 +21,11 @@ from edgekube.api.helpers.persistent_volumes import (
     is_deleted_and_unbound,
 )
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.server.controllers.volumes.local_path_provisioner import CREATE_ON_NODE, host_affinity
+from edgekube.server.controllers.volumes.local_path_provisioner import (
+    CREATE_ON_NODE,
+    RESTORE_FROM,
+    host_affinity,
+)
 from edgekube.server.controllers.volumes.local_volumes.state import VolumeState
 
 
@@ -52,9 +56,17 @@ def new_local_volume(
             claim_name=reference.name,
             is_ephemeral=claim is not None and is_ephemeral(claim),
             placements=(VolumePlacement(node=node, path=directory.path, role="Primary"),),
-            source=VolumeSource(type="Empty" if CREATE_ON_NODE in meta.annotations else "Existing"),
+            source=_first_source(meta.annotations),
+            restored_at=meta.creation_timestamp if RESTORE_FROM in meta.annotations else "",
         ),
     )
+
+
+def _first_source(annotations: Mapping[str, str]) -> VolumeSource:
+    if CREATE_ON_NODE not in annotations:
+        return VolumeSource(type="Existing")
+    volume, _, backup = annotations.get(RESTORE_FROM, "").partition("/")
+    return VolumeSource(type="Backup" if volume else "Empty", volume=volume, backup=backup)
 
 
 def on_primary(state: VolumeState) -> Volume | None:

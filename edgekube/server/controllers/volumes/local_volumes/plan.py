@@ -17,6 +17,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
     on_primary,
 )
 from edgekube.server.controllers.volumes.local_volumes.promises import promises_to_release
+from edgekube.server.controllers.volumes.local_volumes.retention import plan_retention, recovery_status
 from edgekube.server.controllers.volumes.local_volumes.review import plan_review
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
@@ -48,6 +49,10 @@ LATE_POD_SECONDS = 10.0
 
 def plan(state: VolumeState) -> Plan:
     """Return the next step for a volume. Each write causes another call, until nothing changes."""
+    return plan_retention(state) or _plan_placement(state)
+
+
+def _plan_placement(state: VolumeState) -> Plan:
     persistent = state.persistent
     if persistent is None or is_deleted_and_unbound(persistent):
         return Plan(spec=replace(_deleted_spec(state), review=None))
@@ -81,7 +86,7 @@ def _late_pods(state: VolumeState) -> list[core_v1.Pod]:
 
 def planned_status(state: VolumeState, planned: Plan) -> LocalVolumeStatus:
     """Return the new status. It omits the reports of former nodes, which would mislead if a node returned."""
-    status = state.volume.status
+    status = recovery_status(state)
     nodes = {each.node for each in state.spec.placements}
     reports = tuple(each for each in status.nodes if each.node in nodes)
     return replace(

@@ -61,6 +61,8 @@ class VolumeState:
     """The time since the last transition ended, or since the controller started."""
     offline_seconds: float = 0.0
     """The time since the primary went offline, or since the controller started."""
+    uncounted_seconds: float = 0.0
+    """The time since the last hour of a retention was counted, or since the controller started."""
     error_seconds: float = 0.0
     """The time for which the current step of a transition has been failing."""
 

@@ -17,6 +17,7 @@ from edgekube.api.edge.local_volumes import (
     LocalVolume,
     LocalVolumeSpec,
     StandbyCopy,
+    VolumeDiscard,
     VolumePlacement,
     VolumeSource,
     VolumeTransition,
@@ -81,6 +82,26 @@ def inline_disk(monkeypatch):
     # Virtual time does not wait for threads.
     monkeypatch.setattr("edgekube.lib.aio.DaemonThreads.run", run_inline)
     record_disk_operations(monkeypatch)
+
+
+@pytest.mark.parametrize("obstacle", ["", "other epoch", "other node", "lost data", "restored server"])
+async def test_only_the_selected_set_aside_data_is_deleted(tmp_path, obstacle):
+    selected, other = (tmp_path / "ssd/pv.edgekube/set-aside" / number for number in "12")
+    location = f"{'b' if obstacle == 'other node' else 'a'}:{selected}"
+    node = Node(
+        tmp_path, discard=VolumeDiscard(epoch=1 if obstacle == "other epoch" else 2, locations=(location,))
+    )
+    for folder in (selected, other):
+        folder.mkdir(parents=True)
+        (folder / "rows").write_bytes(b"x" * 5000)
+    if obstacle == "lost data":
+        shutil.rmtree(node.handle.directory)
+    elif obstacle == "restored server":
+        node.handle.disk.adopt(3)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert (selected.exists(), other.exists()) == (bool(obstacle), True)
+    assert 5000 <= node.handle.status.set_aside_bytes < node.handle.status.disk_bytes
 
 
 @pytest.mark.parametrize("change", ["epoch", "role", "uid", "removal", "handover"])

@@ -124,7 +124,8 @@ async def test_failover_reports_its_loss_on_the_claim(writer):
     persistent.set(replace(created, metadata=replace(created.metadata, annotations={})))
     await controller.LocalVolumeReconciler(context).reconcile(KEY)
     claim, event = context.events.recorder().record.call_args.args
-    assert (claim, event.reason, writer.update.call_count) == (CLAIM, "VolumeFailover", 1)
+    spec_writes = [each for each in writer.update.mock_calls if not each.kwargs]
+    assert (claim, event.reason, len(spec_writes)) == (CLAIM, "VolumeFailover", 1)
 
 
 async def test_volume_gets_the_copies_of_its_storage_class(writer):

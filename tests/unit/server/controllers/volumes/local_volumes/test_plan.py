@@ -745,7 +745,7 @@ def test_lost_local_volume_catches_up_with_the_epoch_on_disk(make):
 
 
 def test_deletion_keeps_the_data_after_a_disabled_provisioner_has_removed_its_finalizer(make):
-    cluster = make()
+    cluster = make(copies=(1,))
     old = cluster.persistent[0]
     cluster.persistent[0] = replace(old, metadata=replace(old.metadata, finalizers=()))
     cluster.delete()
@@ -775,7 +775,7 @@ def test_deletion_waits_for_the_claim_and_reaches_a_node_that_joins_again(make):
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
-@pytest.mark.parametrize(("is_online", "copy"), [(True, None), (False, "copied")])
+@pytest.mark.parametrize(("is_online", "copy"), [(True, "latest"), (False, "copied")])
 def test_retained_or_missing_persistent_volume_keeps_the_last_good_data(make, is_missing, is_online, copy):
     cluster = make()
     cluster.set_node("a", ready=is_online)
@@ -784,7 +784,8 @@ def test_retained_or_missing_persistent_volume_keeps_the_last_good_data(make, is
         cluster.settle()
     else:
         cluster.delete("Retain")
-    assert (cluster.roles(), cluster.disk("a").data, cluster.disk("b").copy) == ({}, "latest", copy)
+    assert cluster.roles() == {"a": "Primary", "b": "Standby"}
+    assert (cluster.disk("a").data, cluster.disk("b").copy) == ("latest", copy)
 
 
 def test_persistent_volume_that_is_created_again_withdraws_the_deletion(make):

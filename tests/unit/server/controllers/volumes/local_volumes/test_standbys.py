@@ -90,7 +90,10 @@ def test_old_standby_is_released_only_after_all_others_are_complete(report, role
     },
 )
 def test_retained_volume_loses_only_redundant_copies(reports, roles):
-    assert roles_in(plan(state(volume(roles={"c": "Retired"}, reports=reports))).spec) == roles
+    assert (
+        roles_in(plan(state(volume(roles={"c": "Retired"}, reports=reports, isProtected=False))).spec)
+        == roles
+    )
 
 
 def test_report_of_a_former_standby_is_not_kept_for_its_return():

@@ -1,0 +1,189 @@
+"""Implement `edgekube backup remove --prune`, which frees the space of data that no app uses."""
+
+import argparse
+import sys
+from collections import defaultdict
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from edgekube.api.edge.backups import DELETE_PATH, Backup
+from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of, used_bytes_of
+from edgekube.api.edge.volume_inventories import Holding, describe_data
+from edgekube.api.errors import StatusError
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.cli.backup import catalog
+from edgekube.cli.backup.configure import read_configuration
+from edgekube.cli.confirmation import confirm
+from edgekube.cli.names import select
+from edgekube.cli.output import print_table
+from edgekube.cli.progress import Progress
+from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
+from edgekube.cli.volume.held_data import deletion_order, list_unclaimed
+from edgekube.cli.volume.requests import VolumeError, claim_of, full_name, list_volumes
+from edgekube.lib.json_types import JsonObject
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leftover:
+    """Data that can be pruned, and the request that deletes it."""
+
+    source: str
+    volume: str
+    description: str
+    size_bytes: int | None = None
+    path: str
+    body: JsonObject
+    is_patch: bool = True
+    """Whether `body` is a merge patch, and not the body of a POST request."""
+
+
+def data_on_nodes(volume: LocalVolume, online: Container[str]) -> Iterator[Leftover]:
+    """Yield a volume's retained or set-aside data. The latter stays while the volume lacks its own data."""
+    spec = volume.spec
+    name = volume.metadata.name
+    reports = list(filter(None, (report_of(volume, each.node) for each in spec.placements)))
+    locations = [f"{each.node}:{path}" for each in reports for path in each.set_aside_paths]
+    primary = primary_of(volume)
+    ready = {each.node for each in reports if each.state == "Ready" and each.node in online}
+    has_data = primary is not None and primary.node in ready
+    if spec.retention:
+        yield Leftover(
+            source=claim_of(volume),
+            volume=name,
+            description=f"retained since {spec.retention.since}",
+            size_bytes=used_bytes_of(volume),
+            path=LOCAL_VOLUMES.path("", name),
+            # If the volume was restored meanwhile, the API server refuses a retention without `since`.
+            body={"spec": {"retention": {"hours": 0}}},
+        )
+    elif locations and has_data and not (spec.source or spec.transition or spec.request or spec.review):
+        yield Leftover(
+            source=claim_of(volume),
+            volume=name,
+            description=f"set aside on {', '.join(each.node for each in reports if each.set_aside_paths)}",
+            size_bytes=sum(each.set_aside_bytes for each in reports),
+            path=LOCAL_VOLUMES.path("", name),
+            body={"spec": {"discard": {"epoch": spec.epoch, "locations": locations}}},
+        )
+
+
+def unclaimed(held: Sequence[Holding], volume: LocalVolume | None) -> Leftover:
+    """Describe the unclaimed data of one volume. Raise VolumeError if the volume may still need it."""
+    for node, data in held:
+        if volume and (volume.spec.review or data.newest_epoch > volume.spec.epoch):
+            raise VolumeError(
+                f"{node} may have the newest data of {data.claim}. First select the data to keep with "
+                "`edgekube volume use-data`"
+            )
+    order = deletion_order(held)
+    body = msgspec.to_builtins(order)
+    if volume:
+        body = {
+            "metadata": {"resourceVersion": volume.metadata.resource_version},
+            "spec": {"placements": msgspec.to_builtins(volume.spec.placements + order.spec.placements)},
+        }
+    return Leftover(
+        source=claim_of(volume or order),
+        volume=order.metadata.name,
+        description="unclaimed: " + ", ".join(f"{describe_data(data)} on {node}" for node, data in held),
+        is_patch=volume is not None,
+        path=LOCAL_VOLUMES.path("", volume.metadata.name if volume else ""),
+        body=body,
+    )
+
+
+def old_backups(backups: Sequence[Backup]) -> Iterator[Leftover]:
+    """Yield the older half of the backups of each volume and of the server.
+
+    Backups share their data, so the space that a deletion frees is not known in advance.
+    """
+    by_volume = defaultdict[str, list[Backup]](list)
+    for each in backups:
+        if not each.path:
+            by_volume[each.volume].append(each)
+    for volume, own in by_volume.items():
+        if older := own[: len(own) // 2]:
+            yield Leftover(
+                source=catalog.source_of(own[-1]),
+                volume=volume,
+                description=f"{len(older)} of {len(own)} backups, up to {older[-1].time}",
+                is_patch=False,
+                path=DELETE_PATH,
+                body={"volume": volume, "backups": [each.id for each in older]},
+            )
+
+
+def prune(session: Session, names: Sequence[str], *, options: argparse.Namespace) -> None:
+    """List the unused data of the named claims and volumes, or of all, and delete it after a confirmation."""
+    found = _find_unclaimed(session, names, node=options.node)
+    if not options.node:
+        found += _find(session)
+    if names:
+        known = {name for each in found for name in (each.source, each.volume)}
+        selected = {
+            select("data to prune", each if each in known else full_name(each, session.namespace), known)
+            for each in names
+        }
+        found = [each for each in found if selected & {each.source, each.volume}]
+    if not found:
+        print("There is nothing to prune.")
+        return
+    print_table(["SOURCE", "DATA", "SIZE", "VOLUME"], list(map(_cells, found)))
+    sys.stdout.flush()
+    confirm(options, "This data will be deleted permanently.")
+    failures = []
+    for each in found:
+        try:
+            with Progress(f"Pruning {each.source}"):
+                if each.is_patch:
+                    session.patch(each.path, each.body)
+                else:
+                    session.client.send("POST", each.path, each.body)
+        except StatusError as error:
+            failures.append(f"{each.source}: {error}")
+    if failures:
+        raise VolumeError("\n".join(("not everything was pruned", *failures)))
+    print("The data is being deleted. An offline node deletes its part when it returns.")
+
+
+def _find_unclaimed(session: Session, names: Sequence[str], *, node: str | None) -> list[Leftover]:
+    """Return the named unclaimed data. It needs a name, because it can be the only data of a waiting app."""
+    volumes = {each.metadata.name: each for each in list_volumes(session)}
+    selected = {*names, *(full_name(each, session.namespace) for each in names)}
+    by_volume = defaultdict[str, list[Holding]](list)
+    for each in list_unclaimed(session):
+        name = each.data.volume
+        claim = claim_of(volumes[name]) if name in volumes else str(each.data.claim)
+        if not names:
+            warn(f"{each.node} has unclaimed data. To prune it, add its name: {claim}")
+        elif node in {None, each.node} and selected & {name, claim}:
+            by_volume[name].append(each)
+    return [unclaimed(held, volumes.get(name)) for name, held in by_volume.items()]
+
+
+def _find(session: Session) -> list[Leftover]:
+    online = {
+        each["metadata"]["name"]
+        for each in session.get("/api/v1/nodes")["items"]
+        if any(
+            (condition["type"], condition["status"]) == ("Ready", "True")
+            for condition in each.get("status", {}).get("conditions", ())
+        )
+    }
+    found = [each for volume in list_volumes(session) for each in data_on_nodes(volume, online)]
+    listed = catalog.list_backups(session)
+    limit = read_configuration(session).max_size_bytes
+    if listed.error:
+        warn(f"the backups at the destination cannot be listed: {listed.error}")
+    elif listed.size_bytes > limit:
+        print(f"The backups use {listed.size_bytes / 1e6:.1f}MB, and their limit is {limit / 1e6:.1f}MB.")
+        found += old_backups(listed.items)
+    return found
+
+
+def _cells(leftover: Leftover) -> list[str]:
+    size = "-" if leftover.size_bytes is None else f"{leftover.size_bytes / 1e6:.1f}MB"
+    return [leftover.source, leftover.description, size, leftover.volume]

@@ -1,0 +1,211 @@
+"""Creates the objects of a deleted claim or namespace again. An interrupted recovery can be repeated."""
+
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api import names
+from edgekube.api.edge.backups import (
+    UNFINISHED_RESTORE,
+    BackupList,
+    RecoveredClaim,
+    Recovery,
+    RecoveryRequest,
+)
+from edgekube.api.errors import AlreadyExists, BadRequest, Conflict, Invalid, NotFound, StatusError
+from edgekube.api.helpers.persistent_volumes import Claim, claim_reference
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
+from edgekube.api.resource import AnyResource, Key, Resource, key_of
+from edgekube.api.scheme import Scheme
+from edgekube.client.typed import Client
+from edgekube.lib.clock import parse_time
+from edgekube.lib.json_types import JsonObject
+from edgekube.server.backups.recovery import objects
+from edgekube.server.backups.recovery.claims import ClaimData, Storage, claim_of, plan_data, surviving_data
+from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.backups.settings import BackupError
+from edgekube.server.controllers.saved_namespaces import delete_saved, untyped
+
+
+class Recoverer:
+    """Serves a RecoveryRequest. Its methods raise StatusError."""
+
+    def __init__(self, client: Client, sources: Sources, *, scheme: Scheme) -> None:
+        self._client = client
+        self._sources = sources
+        self._scheme = scheme
+
+    async def recover_claim(self, request: RecoveryRequest) -> Recovery:
+        """Bind a retained volume to a new claim with its earlier name."""
+        storage = await self._read_storage()
+        volume = storage.local.get(request.volume)
+        if volume is None or (data := surviving_data(claim := claim_of(volume), storage)) is None:
+            raise NotFound(f"the data of the volume {request.volume} is no longer retained")
+        if not request.is_dry_run:
+            await self._create_claim(msgspec.to_builtins(claim), data)
+        return Recovery(source="its retained data", claims=(_describe(claim, data),))
+
+    async def recover_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
+        """Create a deleted namespace with its objects. The nodes download backups after this has returned."""
+        await self._require_deleted(request.namespace)
+        before = math.inf if request.before is None else request.before
+        source = await self._sources.find(request.namespace, listed.items, before=before)
+        planned = objects.plan_objects(source.objects)
+        claims = [msgspec.convert(each, Claim) for each in planned if objects.kind_of(each) == objects.CLAIM]
+        claims = [each for each in claims if each.spec.volume_name]
+        prefers_backups = request.before is not None and not source.is_final
+        storage = await self._read_storage()
+        select_data = partial(
+            plan_data,
+            claims,
+            storage,
+            backups=[each for each in listed.items if parse_time(each.time) <= before],
+            prefers_backups=prefers_backups,
+            node=request.node,
+        )
+        data, warnings = select_data(namespace_uid="")
+        if listed.error and (prefers_backups or len(data) < len(claims)):
+            raise BackupError(f"the backups at the destination cannot be listed: {listed.error}")
+        failures: list[str] = []
+        if not request.is_dry_run:
+            old_uid = source.objects[0]["metadata"]["uid"]
+            data, _ = select_data(namespace_uid=await self._create_namespace(source.objects[0]))
+            failures = await self._create_objects(planned, data, warnings=warnings)
+            if not failures:
+                patch = {"metadata": {"annotations": {UNFINISHED_RESTORE: None}}}
+                await self._client.patch(NAMESPACES, Key("", request.namespace), patch)
+                if source.is_final:
+                    await delete_saved(self._client, old_uid)
+        return Recovery(
+            source=source.description,
+            object_count=len(planned),
+            claims=tuple(_describe(each, data.get(each.metadata.name)) for each in claims),
+            warnings=(*source.warnings, *warnings),
+            failures=tuple(failures),
+        )
+
+    async def _require_deleted(self, name: str) -> None:
+        if names.label(name):
+            raise BadRequest("namespace must be the name of a namespace")
+        with suppress(NotFound):
+            meta = (await self._client.get(NAMESPACES, Key("", name))).metadata
+            if meta.deletion_timestamp:
+                raise Conflict(f"the namespace {name} is still being deleted. Try again when it is gone")
+            if UNFINISHED_RESTORE not in meta.annotations:
+                raise Conflict(f"the namespace {name} exists")
+
+    async def _create_namespace(self, saved: JsonObject) -> str:
+        """Create the namespace, or continue with that of an unfinished restore. Return its UID."""
+        tree = objects.as_new(saved)
+        uid = saved["metadata"]["uid"]
+        tree["metadata"].setdefault("annotations", {})[UNFINISHED_RESTORE] = uid
+        meta = (await self._create(tree))["metadata"]
+        if meta.get("annotations", {}).get(UNFINISHED_RESTORE) != uid:
+            raise Conflict(f"another namespace with the name {meta['name']} exists. Delete it first")
+        return str(meta["uid"])
+
+    async def _create_objects(
+        self, planned: Sequence[JsonObject], data: Mapping[str, ClaimData], *, warnings: list[str]
+    ) -> list[str]:
+        """Create objects, add to `warnings`, and return a message for each failure."""
+        failures = []
+        new_uids = {}
+        for saved in planned:
+            kind = objects.kind_of(saved)
+            tree = objects.as_new(saved)
+            try:
+                if kind == objects.CLAIM:
+                    created = await self._create_claim(tree, data.get(_key(tree).name))
+                elif kind == "Service":
+                    created = await self._create_service(tree, warnings)
+                else:
+                    created = await self._create(tree)
+                new_uids[saved["metadata"]["uid"]] = created["metadata"]["uid"]
+            except StatusError as error:
+                failures.append(f"{kind} {_key(saved).name}: {error}")
+                if kind in objects.PREREQUISITES:
+                    return [*failures, "The workloads were not restored, because they depend on that object."]
+        for saved in planned:
+            if saved["metadata"]["uid"] in new_uids and (fields := objects.ownership_of(saved, new_uids)):
+                try:
+                    await self._client.patch(self._resource(saved), _key(saved), {"metadata": fields})
+                except StatusError as error:
+                    warnings.append(f"cannot set the owners of {saved['kind']} {_key(saved).name}: {error}")
+        return failures
+
+    async def _create_service(self, tree: JsonObject, warnings: list[str]) -> JsonObject:
+        try:
+            return await self._create(tree)
+        except Invalid as error:
+            warnings.append(f"the Service {_key(tree).name} gets a new address and new node ports: {error}")
+            return await self._create(objects.with_new_addresses(tree))
+
+    async def _create_claim(self, tree: JsonObject, data: ClaimData | None) -> JsonObject:
+        """Create a claim, and then its volume. Without data, it names a missing volume and stays Pending."""
+        if data is None:
+            return await self._create(tree)
+        name = data.persistent.metadata.name
+        created = await self._create(tree | {"spec": tree["spec"] | {"volumeName": name}})
+        claim = msgspec.convert(created, Claim)
+        if claim.spec.volume_name not in {"", name} or claim.metadata.deletion_timestamp:
+            raise Conflict(f"another claim with the name {key_of(claim)} exists. Delete it first")
+        await self._client.patch(PERSISTENT_VOLUME_CLAIMS, key_of(claim), {"spec": {"volumeName": name}})
+        volume = replace(
+            data.persistent, spec=replace(data.persistent.spec, claim_ref=claim_reference(claim))
+        )
+        try:
+            await self._client.get(PERSISTENT_VOLUMES, key_of(volume))
+        except NotFound:
+            await self._client.create(PERSISTENT_VOLUMES, volume)
+        else:
+            patch = {"spec": {"claimRef": volume.spec.claim_ref}}
+            await self._client.patch(PERSISTENT_VOLUMES, key_of(volume), patch)
+        return created
+
+    async def _create(self, tree: JsonObject) -> JsonObject:
+        """Return the object with this name, after creating it if it is missing."""
+        resource = self._resource(tree)
+        try:
+            await self._client.get(resource, _key(tree))
+        except NotFound:
+            with suppress(AlreadyExists):
+                return await self._client.create(resource, tree)
+        if objects.kind_of(tree) == "ServiceAccount":
+            # A controller creates the account `default` at once, but without its pull secrets.
+            return await self._client.patch(resource, _key(tree), tree)
+        return await self._client.get(resource, _key(tree))
+
+    def _resource(self, tree: JsonObject) -> Resource[JsonObject]:
+        if (resource := self._scheme.by_kind(tree["apiVersion"], tree["kind"])) is None:
+            raise NotFound("the cluster does not serve this kind. Install its CustomResourceDefinition")
+        return untyped(resource)
+
+    async def _read_storage(self) -> Storage:
+        async def by_name(resource: AnyResource) -> dict[str, Any]:
+            return {each.metadata.name: each for each in (await self._client.list(resource)).items}
+
+        return Storage(
+            local=await by_name(LOCAL_VOLUMES),
+            persistent=await by_name(PERSISTENT_VOLUMES),
+            classes=await by_name(STORAGE_CLASSES),
+            nodes=await by_name(NODES),
+        )
+
+
+def _key(tree: JsonObject) -> Key:
+    return Key(tree["metadata"].get("namespace", ""), tree["metadata"]["name"])
+
+
+def _describe(claim: Claim, data: ClaimData | None) -> RecoveredClaim:
+    if data is None:
+        return RecoveredClaim(name=claim.metadata.name)
+    return RecoveredClaim(
+        name=claim.metadata.name, volume=data.persistent.metadata.name, data=data.description
+    )

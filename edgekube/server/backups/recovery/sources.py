@@ -1,0 +1,97 @@
+"""Finds the objects of a deleted namespace."""
+
+import asyncio
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from edgekube.api.edge.backups import UNFINISHED_RESTORE, Backup
+from edgekube.api.errors import NotFound
+from edgekube.api.kinds.core_v1 import NAMESPACES
+from edgekube.api.resource import Key
+from edgekube.apiserver.cache.store_keys import ROOT, path_of
+from edgekube.apiserver.store.base import StoreError
+from edgekube.apiserver.store.encryption import ValueCipher
+from edgekube.apiserver.store.sqlite.backup import read_all
+from edgekube.client.typed import Client
+from edgekube.lib.clock import parse_time
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.json_types import JsonObject
+from edgekube.server.backups.destination import DestinationConnection
+from edgekube.server.backups.settings import BackupError
+from edgekube.server.controllers.saved_namespaces import UID_LABEL, list_saved, load_saved
+from edgekube.server.snapshots.archive import Snapshots, open_snapshot
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Source:
+    """The saved state of a namespace."""
+
+    description: str
+    objects: Sequence[JsonObject]
+    """The Namespace, followed by its objects."""
+    is_final: bool = False
+    """Whether this is the state at the deletion, to which the retained data belongs."""
+    warnings: Sequence[str] = ()
+
+
+def objects_in(snapshot: bytes, key: str, *, namespace: str) -> list[JsonObject]:
+    """Return a namespace and its objects, or nothing if a snapshot does not have all of them.
+
+    Raises:
+        StoreError, MalformedData: The snapshot is damaged, or has another key.
+    """
+    content = open_snapshot(snapshot, bytes.fromhex(key))
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "state")
+        path.write_bytes(content.state)
+        records = read_all(path).records
+    selected = [each for each in records if each.key == path_of(NAMESPACES, Key("", namespace))]
+    if not selected:
+        return []
+    selected += (each for each in records if each.key.removeprefix(ROOT).split("/")[2:-1] == [namespace])
+    cipher = ValueCipher(content.keys)
+    objects = [decode_json(cipher.decrypt(each.key, each.value) or b"") for each in selected]
+    meta = objects[0]["metadata"]
+    return [] if "deletionTimestamp" in meta or UNFINISHED_RESTORE in meta.get("annotations", {}) else objects
+
+
+class Sources:
+    """Reads saved namespaces, local snapshots and the server's backups."""
+
+    def __init__(self, client: Client, destination: DestinationConnection, *, snapshots: Snapshots) -> None:
+        self._client = client
+        self._destination = destination
+        self._snapshots = snapshots
+
+    async def find(self, namespace: str, backups: Sequence[Backup], *, before: float) -> Source:
+        """Return the newest state of a namespace up to a Unix time. Raise NotFound if there is none."""
+        warnings: list[str] = []
+        for saved in await list_saved(self._client, namespace):
+            description = f"its state at the deletion at {saved.creation_timestamp}"
+            try:
+                if parse_time(saved.creation_timestamp) <= before:
+                    objects = await load_saved(self._client, saved.labels[UID_LABEL])
+                    return Source(description=description, objects=objects, is_final=True, warnings=warnings)
+            except MalformedData as error:
+                warnings.append(f"cannot read {description}: {error}")
+        candidates = (each for each in backups if not each.volume and parse_time(each.time) <= before)
+        for backup in sorted(candidates, key=lambda each: each.time)[::-1]:
+            description = f"the server's backup from {backup.time}"
+            try:
+                if objects := await self._read(backup, namespace):
+                    return Source(description=description, objects=objects, warnings=warnings)
+            except (BackupError, StoreError, MalformedData, OSError) as error:
+                warnings.append(f"cannot read {description}: {error}")
+        raise NotFound(
+            "\n".join((f'namespace "{namespace}" not found in the cluster or a backup', *warnings))
+        )
+
+    async def _read(self, backup: Backup, namespace: str) -> list[JsonObject]:
+        if backup.path:
+            snapshot = await asyncio.to_thread(Path(backup.path).read_bytes)
+        else:
+            async with self._destination.open() as repositories:
+                snapshot = await repositories.download_snapshot(backup.id)
+        return await asyncio.to_thread(objects_in, snapshot, self._snapshots.key(), namespace=namespace)

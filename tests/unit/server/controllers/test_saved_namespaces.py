@@ -1,0 +1,155 @@
+"""Deletes protected claims and their namespace under all controllers, and restores them."""
+
+import base64
+import random
+
+import pytest
+
+from edgekube.api.edge.backups import BackupList, RecoveryRequest
+from edgekube.api.errors import Conflict, Forbidden
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.apps_v1 import STATEFUL_SETS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
+from edgekube.api.resource import Key
+from edgekube.server.backups.recovery.service import Recoverer
+from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.controllers import saved_namespaces
+
+CLAIMS = core.PERSISTENT_VOLUME_CLAIMS
+PASSWORD = base64.b64encode(random.Random(0).randbytes(3000)).decode()
+REQUEST = RecoveryRequest(namespace="shop")
+
+
+class Shop:
+    """A namespace with a StatefulSet, whose claim has two copies and is deleted with it."""
+
+    def __init__(self, plane):
+        self.plane = plane
+        self.client = plane.client
+        sources = Sources(plane.client, None, snapshots=None)
+        self.recoverer = Recoverer(plane.client, sources, scheme=plane.options.scheme)
+
+    async def create(self, resource, name, **fields):
+        key = Key("shop" if resource.namespaced else "", "")
+        await self.client.post(resource, key, "", {"metadata": {"name": name}, **fields})
+
+    async def install(self):
+        await self.create(core.NAMESPACES, "shop")
+        await self.create(core.SECRETS, "login", data={"password": PASSWORD})
+        claim = {
+            "accessModes": ["ReadWriteOnce"],
+            "storageClassName": "copied",
+            "resources": {"requests": {"storage": "2Gi"}},
+        }
+        spec = {
+            "selector": {"matchLabels": {"app": "db"}},
+            "template": {
+                "metadata": {"labels": {"app": "db"}},
+                "spec": {"containers": [{"name": "db", "image": "db:1"}]},
+            },
+            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+            "persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"},
+        }
+        await self.create(STATEFUL_SETS, "db", spec=spec)
+        return await self.bound_claim()
+
+    async def until(self, resource, check):
+        async def find():
+            return next(filter(check, await self.plane.list(resource)), None)
+
+        return await self.plane.eventually(find)
+
+    async def bound_claim(self):
+        claim = await self.until(CLAIMS, lambda each: each.status.phase == "Bound")
+        name = claim.spec.volume_name
+        await self.until(
+            LOCAL_VOLUMES,
+            lambda each: each.metadata.name == name and each.status.claim and not each.spec.retention,
+        )
+        await self.until(core.PERSISTENT_VOLUMES, lambda each: len(each.metadata.finalizers) == 1)
+        return claim
+
+    async def until_gone(self, resource, name):
+        async def is_gone():
+            return not await self.plane.list(resource, fields=f"metadata.name={name}")
+
+        await self.plane.eventually(is_gone)
+
+    async def delete(self):
+        await self.client.delete(core.NAMESPACES, Key("", "shop"))
+        await self.until_gone(core.NAMESPACES, "shop")
+        await self.until(LOCAL_VOLUMES, lambda each: each.spec.retention)
+
+
+@pytest.fixture
+async def shop(control_plane, monkeypatch):
+    monkeypatch.setattr("edgekube.server.controllers.namespace_deletion.RETRY_SECONDS", 0.02)
+    monkeypatch.setattr(saved_namespaces, "PART_BYTES", 2000)
+    await control_plane.node("a", labels={"kubernetes.io/hostname": "a"})
+    shop = Shop(control_plane)
+    await shop.create(
+        STORAGE_CLASSES,
+        "copied",
+        provisioner="edgekube.io/local-path",
+        volumeBindingMode="WaitForFirstConsumer",
+        parameters={"copies": "2"},
+    )
+    return shop
+
+
+@pytest.mark.parametrize("first", ["workload", "volume", "class"])
+async def test_deleted_claim_returns_with_its_volume_and_labels(shop, first):
+    name = (await shop.install()).spec.volume_name
+    if first == "volume":
+        await shop.client.delete(core.PERSISTENT_VOLUMES, Key("", name))
+    elif first == "class":
+        await shop.client.delete(STORAGE_CLASSES, Key("", "copied"))
+    await shop.client.delete(STATEFUL_SETS, Key("shop", "db"))
+    await shop.until_gone(core.PERSISTENT_VOLUMES, name)
+    retained = await shop.until(LOCAL_VOLUMES, lambda each: each.spec.retention)
+    assert (retained.spec.retention.hours, retained.spec.placements[0].role) == (168, "Primary")
+
+    await shop.recoverer.recover_claim(RecoveryRequest(namespace="shop", volume=name))
+    claim = await shop.bound_claim()
+    assert (claim.spec.volume_name, claim.metadata.labels) == (name, {"app": "db"})
+
+
+async def test_new_namespace_with_the_same_name_gets_nothing_of_the_deleted_one(shop):
+    name = (await shop.install()).spec.volume_name
+    await shop.delete()
+    assert (await shop.install()).spec.volume_name != name
+    with pytest.raises(Conflict, match="the namespace shop exists"):
+        await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    with pytest.raises(Conflict, match="another claim"):
+        await shop.recoverer.recover_claim(RecoveryRequest(namespace="shop", volume=name))
+
+    (saved,) = await saved_namespaces.list_saved(shop.client, "shop")
+    await shop.client.delete(LOCAL_VOLUMES, Key("", name))
+    await shop.until_gone(core.SECRETS, saved.name)
+
+
+async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can_be_repeated(
+    shop, monkeypatch
+):
+    name = (await shop.install()).spec.volume_name
+    await shop.delete()
+    create = shop.client.create
+
+    async def refuse_claims(resource, obj, **options):
+        if resource.kind == CLAIMS.kind:
+            raise Forbidden("refused by a webhook")
+        return await create(resource, obj, **options)
+
+    monkeypatch.setattr(shop.client, "create", refuse_claims)
+    assert "webhook" in (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures[0]
+    assert not await shop.plane.list(STATEFUL_SETS)
+
+    monkeypatch.setattr(shop.client, "create", create)
+    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    assert (result.failures, result.warnings) == ((), ())
+    claim = await shop.bound_claim()
+    (workload,) = await shop.plane.list(STATEFUL_SETS)
+    assert (claim.spec.volume_name, claim.metadata.owner_references[0].uid) == (name, workload.metadata.uid)
+    assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
+    assert not await saved_namespaces.list_saved(shop.client, "shop")
