@@ -18,9 +18,12 @@ from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.http1 import ClientConnection, HttpError, Response
+from edgekube.lib.net.tcp_keepalive import socket_options
 from edgekube.lib.tasks import time_limit
 
 CONNECT_SECONDS = 20.0
+SILENCE_SECONDS = 120
+"""A server that loses power closes no connection, and the request would delay all backups of this node."""
 REQUEST_SECONDS = 900.0
 """The time limit for one request. It is enough for a pack file at 100 kbit/s."""
 MAX_MESSAGE_BYTES = 1 << 16
@@ -72,6 +75,8 @@ class Gateway:
                 streams = await asyncio.open_connection(url.hostname, url.port, ssl=self.tls)
             client = ClientConnection(*streams)
             try:
+                for option in socket_options(SILENCE_SECONDS):
+                    client.writer.get_extra_info("socket").setsockopt(*option)
                 async with time_limit(REQUEST_SECONDS):
                     response = await client.request(
                         method, gateway_path(self.volume) + path, fields, body=body

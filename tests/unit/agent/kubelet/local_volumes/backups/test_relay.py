@@ -72,3 +72,10 @@ async def test_repeated_errors_end_the_backup(server, status, has_failed):
         assert not server.relay.has_failed.is_set()
         assert await server.send("GET", "config") == status
     assert server.relay.has_failed.is_set() is has_failed
+
+
+async def test_request_notices_a_server_that_has_lost_power():
+    async with RawTestServer(Server().handle) as server:
+        gateway = Gateway(server=f"http://127.0.0.1:{server.port}", volume="pv", tls=None)
+        async with gateway.request("GET", "config") as (_, client):
+            assert client.writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
