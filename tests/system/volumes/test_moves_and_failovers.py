@@ -306,7 +306,7 @@ def test_restored_server_starts_no_pod_on_outdated_or_empty_data(cluster, tmp_pa
     later = Writer(cluster, tmp_path_factory.mktemp("later"), name="later", copies=1)
     before = {each: each.read_volume("first") for each in (writer, later)}
     stale_lines = writer.old_lines(writer.written())
-    assert list(lab.server_paths.snapshots.glob("*-placement"))
+    writer.wait(lambda: list(lab.server_paths.snapshots.glob("*-placement")), "a snapshot is taken")
 
     # The store is lost, and the new primary keeps writing behind a partition.
     lab.power("server1", "off")
