@@ -128,7 +128,16 @@ def has_surplus_pod(world, app, node):
 def soaked_nodes(app, part):
     """Return the nodes on which a part has worked for a whole soak, as far as a probe can show."""
     seconds = app.policy.soak - (REACTION_SECONDS if app.has("probe") else 2)
-    return {run.node for run in app.runs if part in run.version and run.seconds_worked(now()) >= seconds}
+    return {run.node for run in app.runs if part in run.version and _seconds_soaked(app, run) >= seconds}
+
+
+def _seconds_soaked(app, run):
+    """A soak continues when the node has only suspended the pod, as it does for a restore or for fencing."""
+    old = run.previous
+    is_resumed = (
+        app.storage and old and old.was_stopped and (old.pod_uid, old.version) == (run.pod_uid, run.version)
+    )
+    return run.seconds_worked(now()) + (_seconds_soaked(app, old) if is_resumed else 0)
 
 
 def harmed_nodes(app, part):
@@ -180,7 +189,8 @@ def has_failed_since(world, app, since):
         is_evicted = (
             app.has("volume")
             and run.was_stopped
-            and since < run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
+            and since < max(run.ended_at, node.last_fault(*OUTAGES))
+            and run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
         )
         # A crashed container remains a failure until the next one starts, and an outage delays its report.
         replaced_at = next((each.started_at for each in app.runs if each.previous is run), now())
