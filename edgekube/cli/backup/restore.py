@@ -4,6 +4,7 @@ import argparse
 import re
 import sys
 import time
+import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,6 +33,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The volume's pods stop while the node downloads the backup. The node then sets the present data aside,
         so it needs space for both. If the restore fails, the pods continue with the present data.
+        If it fails for only one of the restored volumes of a pod, the pod waits while the node retries.
 
         If the data is lost but a standby node has a copy of it, the restore requires `--discard-standby`.
         That copy is usually newer than the backup, so consider `edgekube volume use-standby` first.
@@ -260,10 +262,11 @@ def _restore(
     deadline = deadline_after(options.timeout)
     failures = []
     sent = []
+    shared_id = str(uuid.uuid4())
     for volume, backup in selected:
         try:
             request_id = requests.send_request(
-                session, volume, action="Restore", options=options, backup=backup
+                session, volume, action="Restore", options=options, backup=backup, shared_id=shared_id
             )
             sent.append((volume, request_id))
         except VolumeError as error:

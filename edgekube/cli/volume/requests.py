@@ -173,16 +173,18 @@ def send_request(
     action: Action,
     options: argparse.Namespace,
     backup: Backup | None = None,
+    shared_id: str = "",
 ) -> str:
     """Request an action with the values of `--to` and `--discard-standby`, and return the request's ID.
 
     If the same action is already in progress, return its ID, so that an interrupted command can be repeated.
+    The server restores the volumes of a pod together if their requests have the same `shared_id`.
 
     Raises:
         VolumeError: Another action is in progress, or the data was replaced since `volume` was read.
     """
     request = VolumeRequest(
-        id=str(uuid.uuid4()),
+        id=shared_id or str(uuid.uuid4()),
         action=action,
         node=options.to or "",
         backup=backup.id if backup else "",

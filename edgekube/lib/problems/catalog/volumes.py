@@ -41,7 +41,9 @@ ENTRIES = {
         remedy="Bring that node or its disk back. Otherwise, turn it off, and continue without its data:",
         command=_USE_DATA,
         docs="volumes.md#a-volume-waits-after-a-restore-of-the-server",
-        variants={"NoData": Fix("Bring that node or its disk back. If it is lost, restore a backup.")},
+        variants={
+            "NoData": Fix("Bring that node or its disk back. If it is lost, restore a backup or start empty.")
+        },
     ),
     "DataUnclaimed": Entry(
         severity="Warning",

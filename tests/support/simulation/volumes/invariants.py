@@ -35,6 +35,21 @@ def loss_needs_a_decision(_world, app, run):
             yield f"{run.node} has started with {data} data of {claim.name}, which lacks {len(lost)} rows."
 
 
+@invariant(When.CONTAINER_STARTED)
+def suggested_data_is_the_newest(world, app, run):
+    """The owner selects the data that the status suggests, which is right if the last writer can report."""
+    for claim, _, lost, decisions in app.ledger.openings[run]:
+        if lost and {each.action for each in decisions} == {"UseData"}:
+            last = app.runs[app.runs.index(run) - 1]
+            node = world.nodes[last.node]
+            is_known = (
+                node.last_fault("power", "link", "server-link", "flap", "app", "app-until-reboot")
+                < last.started_at
+            )
+            if is_known:
+                yield f"The suggested data of {claim.name} lacks {len(lost)} rows that {node.name} has."
+
+
 def _failovers(app, run):
     """Yield the lost rows and the announcements of each volume that only failovers have changed."""
     for _, _, lost, decisions in app.ledger.openings[run]:

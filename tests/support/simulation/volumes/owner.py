@@ -26,11 +26,22 @@ async def follow_remedies(world):
         while True:
             await asyncio.sleep(READ_SECONDS)
             problems = world.server.monitor.current.shown if world.server.is_up else ()
-            shown_since = {each.command: shown_since.get(each.command, now()) for each in problems}
+            commands = (each.command or _command_for_advice(world, each) for each in problems)
+            shown_since = {each: shown_since.get(each, now()) for each in commands}
             for command, since in shown_since.items():
                 if now() - since >= world.scenario.patience_seconds:
                     shown_since[command] = now()
                     group.create_task(_run(world, command))
+
+
+def _command_for_advice(world, problem):
+    """Return the command for a remedy that leaves the choice to the owner, or "" if the owner waits."""
+    is_lost = all(node.is_reachable or node.is_removed for node in world.nodes.values())
+    if not (is_lost and problem.remedy.endswith("restore a backup or start empty.")):
+        return ""
+    claim = world.claims[problem.subject.name]
+    has_backup = claim.volume and world.server.backups.newest(claim.volume)
+    return f"edgekube {'backup restore' if has_backup else 'volume start-empty'} {claim.name}"
 
 
 async def _run(world, command):
@@ -133,7 +144,7 @@ async def request(world, claim, *, action, **fields):
             if not (newest := world.server.backups.newest(volume)):
                 return
             fields["backup"], decision.rows = newest
-        sent = VolumeRequest(id=str(uuid.uuid4()), action=action, **fields)
+        sent = VolumeRequest(action=action, **{"id": str(uuid.uuid4()), **fields})
         world.record(f"OWNER requests {action} for {claim.name} {sent.node}")
         if action != "Move":
             claim.decisions.append(decision)

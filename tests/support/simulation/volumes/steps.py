@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import uuid
 from dataclasses import replace
 
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
@@ -37,6 +38,7 @@ def _other(world, step):
 
 async def _request(world, claims, **fields):
     """Request an action. The step ends even if the action must wait for a node that stays offline."""
+    fields["id"] = str(uuid.uuid4())
     requests = [world.start_task(owner.request(world, each, **fields)) for each in claims]
     await asyncio.wait(requests, timeout=REQUEST_SECONDS)
 
