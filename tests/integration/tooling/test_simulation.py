@@ -12,7 +12,6 @@ from tests.support.simulation.volumes.examples import EXAMPLES
 pytestmark = pytest.mark.timeout(600)
 
 SEEDS_PER_TEST = 12
-EXPECTED_FAILURES = set()
 WITHOUT_WAVES = """
 import runpy
 from tests.support.simulation import determinism
@@ -54,8 +53,7 @@ def test_seed_in_which_a_version_disconnects_its_canary_keeps_the_promises():
 
 def test_examples_with_volumes_keep_the_promises():
     result = simulate("replay", *EXAMPLES)
-    histories = dict(zip(EXAMPLES, result.stdout.split("Replay: ")[1:], strict=True))
-    assert {name for name, text in histories.items() if "VIOLATION" in text} == EXPECTED_FAILURES
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.extended

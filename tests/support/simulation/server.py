@@ -18,6 +18,7 @@ from edgekube.client.typed import Client
 from edgekube.server.checks.all_checks import ObjectChecks
 from edgekube.server.health.monitor import ProblemMonitor
 from edgekube.server.health.unclaimed_data import unclaimed_data_check
+from edgekube.server.health.unused_data import unused_data_check
 from edgekube.server.health.volumes import VolumeSummaryController
 from edgekube.server.health.workloads import WorkloadController
 from edgekube.testing.transport import MemoryBroker
@@ -89,6 +90,7 @@ class Server(Cluster):
                 self.volumes.check(),
                 unclaimed_data_check(self.informers),
                 workloads.check(),
+                unused_data_check(self.informers),
                 *objects.checks(),
             ],
             self.informers.of(core.CONFIG_MAPS, fields=f"metadata.name={SILENCES}"),

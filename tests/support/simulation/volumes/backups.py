@@ -2,13 +2,14 @@
 
 import os
 from contextlib import contextmanager, nullcontext
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import msgspec
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.backups import gateway, transfer
-from edgekube.api.edge.backups import OPEN_FOR_BACKUP, RepositoryAccess
+from edgekube.api.edge.backups import OPEN_FOR_BACKUP, RepositoryAccess, at_one_moment, moment_warnings
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import key_of
@@ -32,6 +33,13 @@ class Backups:
 
     def __init__(self):
         self.destination = MemoryDestination(pytest.MonkeyPatch())
+        self.destination.restic.side_effect = self._run_restic
+        self._times = {}
+
+    async def _run_restic(self, *arguments, **_options):
+        """Succeed, and print the time of any snapshot that the arguments name."""
+        time = "".join(self._times.get(each, "") for each in arguments)
+        return SimpleNamespace(exit_code=0, stdout=msgspec.json.encode({"time": time}))
 
     def new_controller(self, client, informers):
         volumes = informers.of(LOCAL_VOLUMES)
@@ -52,8 +60,10 @@ class Backups:
             msgspec.structs.replace(CONFIGURATION, schedule=f"@every {BACKUP_SECONDS}s")
         )
 
-    def add(self, volume, data):
-        return self.destination.add(f"volumes/{volume}/snapshots", os.urandom(SALT_BYTES) + data)
+    def add(self, volume, data, *, time):
+        backup = self.destination.add(f"volumes/{volume}/snapshots", os.urandom(SALT_BYTES) + data)
+        self._times[backup] = time
+        return backup
 
     def read(self, volume, backup):
         return self.destination.files[f"volumes/{volume}/snapshots/{backup}"][SALT_BYTES:]
@@ -65,7 +75,18 @@ class Backups:
         if not (records := parse_records(each.rpartition("/")[2] for each in paths)):
             return None
         backup = records[-1].snapshot
-        return backup, parse_rows(msgspec.msgpack.decode(self.read(name, backup)).get(ROWS, b""))
+        return backup, self.rows(name, backup)
+
+    def rows(self, volume, backup):
+        return parse_rows(msgspec.msgpack.decode(self.read(volume, backup)).get(ROWS, b""))
+
+    async def select(self, volumes):
+        """Return the backup that the CLI restores for each volume's name, and whether it prints a warning."""
+        listed = await self.destination.repositories.backups()
+        names = {each.metadata.name for each in volumes}
+        newest = {each.volume: each for each in listed if each.volume in names}
+        selected = at_one_moment(list(newest.values()), listed)
+        return {each.volume: each.id for each in selected}, bool(moment_warnings(selected, listed))
 
 
 class Repository(NamedTuple):
@@ -110,12 +131,14 @@ class _Restic:
         self._volume = repository.gateway.volume
         self._directory = directory
         self._data = b""
+        self._time = ""
 
-    async def run(self, command, backup, *_options):
+    async def run(self, command, backup, *options):
         await host.transfer_delay()
         with _request(self._node) as backups:
             if command == "backup":
                 self._data = host.pack(self._directory)
+                self._time = next(each for each in options if each.startswith("--time="))
             else:
                 (self._directory / "data").mkdir()
                 host.unpack(backups.read(self._volume, backup), self._directory / "data")
@@ -124,4 +147,4 @@ class _Restic:
     async def commit(self):
         with _request(self._node) as backups:
             await backups.gateway._require_backup(self._volume, self._node.name)
-            return backups.add(self._volume, self._data)
+            return backups.add(self._volume, self._data, time=self._time)

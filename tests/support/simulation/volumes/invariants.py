@@ -88,9 +88,18 @@ def volumes_return_to_one_moment(_world, app, run):
     # Only the owner can separate the volumes, by treating them differently.
     choices = {frozenset(d.action for d in each.decisions if d.rows is not None) for each in openings}
     were_equal = len({each.found | each.lost for each in openings}) == 1
-    if were_equal and len(choices) == 1 and len({each.found for each in openings}) > 1:
+    was_warned = any(decision.was_warned for each in openings for decision in each.decisions)
+    if were_equal and not was_warned and len(choices) == 1 and len({each.found for each in openings}) > 1:
         ends = {each.claim.name: max(each.found, default=None) for each in openings}
         yield f"{run.node} has started with volumes whose last rows are {ends}."
+
+
+@invariant(When.CONTAINER_STARTED)
+def undisturbed_backups_share_a_moment(world, app, run):
+    is_disturbed = any(node.has_had_fault for node in world.nodes.values())
+    decisions = (decision for each in app.ledger.openings[run] for decision in each.decisions)
+    if not is_disturbed and any(each.was_warned and each.at > BACKUP_SECONDS for each in decisions):
+        yield "No backups of the pod's volumes are from the same moment."
 
 
 @invariant(When.DISKS_READ)

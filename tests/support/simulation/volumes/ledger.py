@@ -29,6 +29,8 @@ class Decision:
     ended_at: float = math.inf
     message: str = ""
     is_automatic: bool = False
+    was_warned: bool = False
+    """Whether the command has warned that the volumes of the pod return to different moments."""
     rows: frozenset[int] | None = None
     """The rows that the owner expects afterward, if the action determines them."""
 

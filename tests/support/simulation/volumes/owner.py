@@ -26,7 +26,7 @@ async def follow_remedies(world):
         while True:
             await asyncio.sleep(READ_SECONDS)
             problems = world.server.monitor.current.shown if world.server.is_up else ()
-            commands = (each.command or _command_for_advice(world, each) for each in problems)
+            commands = (_command_for(world, each) for each in problems)
             shown_since = {each: shown_since.get(each, now()) for each in commands}
             for command, since in shown_since.items():
                 if now() - since >= world.scenario.patience_seconds:
@@ -34,11 +34,15 @@ async def follow_remedies(world):
                     group.create_task(_run(world, command))
 
 
-def _command_for_advice(world, problem):
-    """Return the command for a remedy that leaves the choice to the owner, or "" if the owner waits."""
-    is_lost = all(node.is_reachable or node.is_removed for node in world.nodes.values())
-    if not (is_lost and problem.remedy.endswith("restore a backup or start empty.")):
+def _command_for(world, problem):
+    """Return the command with which the owner follows a remedy, or "" if the owner waits."""
+    if problem.reason != "DataUnconfirmed":
+        return problem.command
+    # This remedy requires that the unreachable node is turned off.
+    if not all(node.is_reachable or node.faults["power"] for node in world.nodes.values()):
         return ""
+    if problem.command:
+        return problem.command
     claim = world.claims[problem.subject.name]
     has_backup = claim.volume and world.server.backups.newest(claim.volume)
     return f"edgekube {'backup restore' if has_backup else 'volume start-empty'} {claim.name}"
@@ -48,22 +52,10 @@ async def _run(world, command):
     match command.split():
         case ["kubectl", "taint", "node", name, taint] if taint.endswith("nodeshutdown:NoExecute"):
             await _take_out_of_service(world, world.nodes[name])
-        case ["edgekube", "volume", "use-data" as name, claim, "-n", _, "--node", node] | [
-            "edgekube",
-            "backup",
-            "remove" as name,
-            "--prune",
-            claim,
-            "--node",
-            node,
-        ]:
-            claim = claim.rpartition("/")[2]
-            world.counts["command", name] += 1
-            decide = _use_data if name == "use-data" else _delete_data
-            held = holdings(world.server.informers.of(VOLUME_INVENTORIES))
-            found = [each for each in held if (each.node, each.data.claim.name) == (node, claim)]
-            if found:
-                await decide(world, world.claims[claim], max(found, key=lambda each: each.data.is_forgotten))
+        case ["edgekube", "volume", "use-data", claim, "-n", _, "--node", node]:
+            await _decide(world, _use_data, claim=claim, node=node)
+        case ["edgekube", "backup", "remove", "--prune", claim, "--node", node]:
+            await _decide(world, _delete_data, claim=claim.rpartition("/")[2], node=node)
         case ["edgekube", "volume" | "backup", name, *arguments] if name in ACTIONS:
             options = _parse(arguments)
             world.counts["command", name] += 1
@@ -74,6 +66,12 @@ async def _run(world, command):
                 node=options.to,
                 discard_standby=options.discard_standby,
             )
+
+
+async def _decide(world, decide, *, claim, node):
+    held = holdings(world.server.informers.of(VOLUME_INVENTORIES))
+    if found := [each for each in held if (each.node, each.data.claim.name) == (node, claim)]:
+        await decide(world, world.claims[claim], max(found, key=lambda each: each.data.is_forgotten))
 
 
 async def _use_data(world, claim, holding):
@@ -133,17 +131,21 @@ async def _take_out_of_service(world, node):
     node.is_unplugged = False
 
 
-async def request(world, claim, *, action, **fields):
-    """Request an action as the CLI does, and wait for its end."""
+async def request(world, claim, *, action, together=(), **fields):
+    """Request an action as the CLI does, and wait for its end. `together` has all claims of the command."""
     decision = Decision(action=action, at=now(), rows=frozenset() if action == "StartEmpty" else None)
     async with world.server.lock:
         volume = claim.volume
         if volume is None or volume.spec.request:
             return
         if action == "Restore":
-            if not (newest := world.server.backups.newest(volume)):
+            backups = world.server.backups
+            volumes = [each.volume for each in together or [claim] if each.volume]
+            selected, decision.was_warned = await backups.select(volumes)
+            if not (backup := selected.get(volume.metadata.name)):
                 return
-            fields["backup"], decision.rows = newest
+            fields["backup"] = backup
+            decision.rows = backups.rows(volume.metadata.name, backup)
         sent = VolumeRequest(action=action, **{"id": str(uuid.uuid4()), **fields})
         world.record(f"OWNER requests {action} for {claim.name} {sent.node}")
         if action != "Move":

@@ -39,7 +39,7 @@ def _other(world, step):
 async def _request(world, claims, **fields):
     """Request an action. The step ends even if the action must wait for a node that stays offline."""
     fields["id"] = str(uuid.uuid4())
-    requests = [world.start_task(owner.request(world, each, **fields)) for each in claims]
+    requests = [world.start_task(owner.request(world, each, together=claims, **fields)) for each in claims]
     await asyncio.wait(requests, timeout=REQUEST_SECONDS)
 
 
