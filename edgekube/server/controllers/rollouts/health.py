@@ -51,6 +51,9 @@ class PodHealth(NamedTuple):
     """The time for which the pod had been ready before the last outage of its node."""
     early_boots: int = 0
     """The number of boots that have made the soak begin again."""
+    is_suspended: bool = False
+    suspensions: int = 0
+    """How often the node has stopped the pod in this boot, for example because its lease had expired."""
     boot_id: str = ""
     excused_until: float = 0.0
     trial: str = ""
@@ -111,6 +114,7 @@ def observe_health(
             is_ready=ready_since(pod) is not None,
             since=now,
             restarts=sum(status.restart_count for status in statuses),
+            is_suspended=is_suspended(pod),
             boot_id=boot_id,
             excused_until=excused_until,
             trial=trials.get(uid, ""),
@@ -142,6 +146,10 @@ def _continued(before: PodHealth, current: PodHealth, *, soak_seconds: int) -> P
     """Add what an earlier observation of a pod shows to the current one."""
     now = current.since
     current = _with_canceled_trial(before, current)
+    is_same_run = (before.revision, before.boot_id) == (current.revision, current.boot_id)
+    if is_same_run and not (before.trial or current.trial):
+        was_stopped = current.is_suspended and not before.is_suspended
+        current = current._replace(suspensions=before.suspensions + was_stopped)
     if (before.is_online, before.boot_id) != (current.is_online, current.boot_id):
         return _after_outage(before, current)
     if not current.is_online:

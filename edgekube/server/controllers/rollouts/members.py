@@ -352,6 +352,12 @@ def _doubt(
             return Obstacle(
                 "Rebooting", f"The node has rebooted {health.early_boots} times since its update."
             )
+        is_soaking = not before.soaked and observed.soaked_seconds(pod) < observed.soak_seconds
+        if health.suspensions >= MAX_INTERRUPTIONS and is_soaking:
+            # A fenced pod that disconnects its node is stopped before the server notices the outage.
+            return Obstacle(
+                "Suspended", f"The node keeps stopping pod {pod.metadata.name}. Check the pod's events."
+            )
         was_running = before.soaked or health.restarts or health.interruptions
         if not health.is_ready and (was_running or observed.is_start_overdue(pod)):
             return Obstacle(UNHEALTHY, f"Pod {pod.metadata.name} is not ready.")

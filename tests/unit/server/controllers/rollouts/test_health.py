@@ -4,6 +4,7 @@ import math
 from dataclasses import replace
 
 from edgekube.server.controllers.rollouts.health import observe_health
+from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.workload import preferring_node
 from tests.support.rollout_states import in_place, node, observe, pod, workload
 from tests.support.tables import cases
@@ -126,3 +127,21 @@ def test_pod_is_failing_until_it_has_left_its_crash_loop_for_a_while(seconds, is
     observed = replace(crashing, health=health, now=300 + seconds)
     assert observed.is_failing(running) is is_failing
     assert 330 in observed.deadlines(running)
+
+
+@cases(
+    "stops, boot_at, phase",
+    {
+        "twice": (2, math.inf, "Progressing"),
+        "three times": (3, math.inf, "Blocked"),
+        "shutdown": (3, 6, "Progressing"),
+    },
+)
+def test_pod_that_its_node_keeps_stopping_blocks_the_rollout(stops, boot_at, phase):
+    running = pod("a", "new")
+    stopped = pod(
+        "a", "new", status={"conditions": [{"type": "Ready", "status": "False", "reason": "PodSuspended"}]}
+    )
+    health = measure(dict(enumerate([running, *[stopped, running] * stops])), boot_at=boot_at)
+    observed = observe([running], policy={"soak_seconds": 60})
+    assert plan(replace(observed, health={"a": health}, now=7)).status.phase == phase
