@@ -23,11 +23,14 @@ def confirm_conversion(
         str(key_of(pod))
         for namespace in sorted({each.namespace for each in claims})
         for pod in msgspec.convert(session.get(PODS.path(namespace))["items"], list[core_v1.Pod])
-        if pod.status.phase == "Running" and any(key in claims for key, _ in pod_claims(pod))
+        if pod.status.phase == "Running"
+        and pod.spec.restart_policy not in {"Never", "OnFailure"}
+        and any(key in claims for key, _ in pod_claims(pod))
     ]
     if names:
         warning = (
-            f"These pods restart once, when their volumes are converted for snapshots: {', '.join(names)}."
+            f"These pods restart once, when their volumes are converted for snapshots: {', '.join(names)}. "
+            "A large database on an SD card is then down for minutes."
         )
         confirm(options, warning)
         if options.yes:

@@ -42,9 +42,12 @@ class VolumeNode:
         }
         self.harness.cache.claims.set(msgspec.convert(claim, core_v1.PersistentVolumeClaim))
         self.harness.cache.volumes.set(msgspec.convert(volume, core_v1.PersistentVolume))
+        self.put_pod()
+
+    def put_pod(self, **spec):
         container = {"name": "app", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
         claimed = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
-        self.harness.put(make_pod({"containers": [container], "volumes": [claimed]}))
+        self.harness.put(make_pod({"containers": [container], "volumes": [claimed], **spec}))
 
     async def _task(self, handle):
         self.handles[handle.placement.role] = handle

@@ -116,6 +116,10 @@ class NodeVolume:
         """Wake the worker."""
         self.needs_check.set()
 
+    def uninterruptible_pods(self) -> list[str]:
+        """Return the names of the running pods that might not start again if they were stopped."""
+        return self._users.uninterruptible(self.volume)
+
     def fs_groups(self) -> set[int]:
         """Return the fsGroup of each pod that uses the volume and has one."""
         return self._users.fs_groups(self.volume)

@@ -43,6 +43,18 @@ class VolumeUsers:
         """Return the UIDs of all pods that use a volume."""
         return frozenset(worker.pod.metadata.uid for worker in self._of(volume))
 
+    def uninterruptible(self, volume: LocalVolume) -> list[str]:
+        """Return the names of the running pods that might not start again after `stop`."""
+        running = self.running(volume)
+        pods = (worker.pod for worker in self._of(volume) if worker.pod.metadata.uid in running)
+        return sorted(
+            pod.metadata.name
+            for pod in pods
+            if any(
+                (each.restart_policy or pod.spec.restart_policy) != "Always" for each in pod.spec.containers
+            )
+        )
+
     def fs_groups(self, volume: LocalVolume) -> set[int]:
         """Return the fsGroup of each pod that uses a volume and has one."""
         contexts = (worker.pod.spec.security_context for worker in self._of(volume))

@@ -24,6 +24,7 @@ from edgekube.agent.kubelet.local_volumes.set_aside import SetAsideData
 from edgekube.agent.kubelet.local_volumes.standby.promises import binding_promise
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError
+from edgekube.agent.kubelet.volumes.ownership import apply_fs_group
 from edgekube.api.edge.local_volumes import LocalVolume, placement_of
 from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
@@ -269,6 +270,8 @@ class VolumeWorker:
         scratch = await handle.on_disk(partial(handle.disk.new_scratch, is_protected=needs_image))
         try:
             data, _ = await run_until_event(self._interrupted, self._prepare(scratch))
+            if data is not None:
+                await self._apply_fs_groups(data)
         except (EdgekubeError, OSError):
             await handle.on_disk(handle.disk.remove_scratch)
             raise
@@ -276,6 +279,13 @@ class VolumeWorker:
             await handle.on_disk(handle.disk.remove_scratch)
         else:
             await handle.on_disk(partial(handle.disk.begin_install, data, handle.volume.spec.epoch))
+
+    async def _apply_fs_groups(self, data: Path) -> None:
+        """Apply the fsGroup of the stopped pods, which do that themselves only before their first start."""
+        source = self.handle.volume.spec.source
+        if source is not None and source.type != "Standby":
+            for group in self.handle.fs_groups():
+                await self.handle.on_disk(partial(apply_fs_group, data, group, policy="OnRootMismatch"))
 
     async def _prepare(self, scratch: Path) -> Path:
         source = self.handle.volume.spec.source

@@ -4,7 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-from edgekube.agent.kubelet.common.container_labels import IMAGE_ID, container_labels, runtime_name
+from edgekube.agent.kubelet.common.container_labels import (
+    IMAGE_ID,
+    VOLUME_EPOCHS,
+    container_labels,
+    runtime_name,
+)
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.common.pod_spec import qos_class
 from edgekube.agent.kubelet.env.downward import UnknownField
@@ -20,6 +25,7 @@ from edgekube.agent.kubelet.pod.state import WorkerState
 from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.agent.kubelet.volumes.base import VolumeError
+from edgekube.agent.kubelet.volumes.claim import volume_epochs
 from edgekube.agent.kubelet.volumes.etc import HOST_NAME_MAX, kernel_hostname
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.pod_namespaces import pod_namespace
@@ -122,7 +128,8 @@ class ContainerSpecBuilder:
                 pod, container, attempt=attempt, boot_id=self.facts.boot_id, log_path=str(log_path)
             )
             | resources_label(effective_resources(container.resources, spec.resources))
-            | {IMAGE_ID: image_identity(container.image, image)},
+            | {IMAGE_ID: image_identity(container.image, image)}
+            | ({VOLUME_EPOCHS: epochs} if (epochs := volume_epochs(self.cache, pod)) else {}),
             mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
             devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
             limits=limits_of(pod, container, node_memory=self.facts.memory),

@@ -148,15 +148,18 @@ def container_views(
         )
         for container, role in containers_with_roles
     )
-    if not (restarts_all_containers(pod.spec) or CONFIG_ANNOTATION in pod.metadata.annotations):
+    has_versions = CONFIG_ANNOTATION in pod.metadata.annotations or observed.volume_epochs
+    if not (restarts_all_containers(pod.spec) or has_versions):
         return views
-    count = _pod_restarts(pod, views, worker_state=worker_state)
+    count = _pod_restarts(pod, views, worker_state=worker_state, volume_epochs=observed.volume_epochs)
     return tuple(
         view if view.role is ContainerRole.EPHEMERAL else replace(view, pod_restarts=count) for view in views
     )
 
 
-def _pod_restarts(pod: core_v1.Pod, views: Sequence[ContainerView], *, worker_state: WorkerState) -> int:
+def _pod_restarts(
+    pod: core_v1.Pod, views: Sequence[ContainerView], *, worker_state: WorkerState, volume_epochs: str
+) -> int:
     """Return how many times the whole pod has restarted, based on its container labels.
 
     The labels let the agent finish a pod restart that was interrupted by the agent's own restart.
@@ -165,11 +168,13 @@ def _pod_restarts(pod: core_v1.Pod, views: Sequence[ContainerView], *, worker_st
         view.name: container_labels.pod_restarts_of(view.current.labels) for view in views if view.current
     }
     count = max(counts.values(), default=0)
-    if any(
-        container_labels.has_other_config(view.current.labels, pod)
-        for view in views
-        if view.current and view.role is not ContainerRole.EPHEMERAL and counts[view.name] == count
-    ):
+    regular = [view for view in views if view.role is not ContainerRole.EPHEMERAL]
+    newest = [view.current.labels for view in regular if view.current and counts[view.name] == count]
+    # The pod was stopped for a replacement of its data, which the init containers must prepare again.
+    has_new_data = not any(view.running for view in regular) and any(
+        labels.get(container_labels.VOLUME_EPOCHS, "") != volume_epochs for labels in newest
+    )
+    if has_new_data or any(container_labels.has_other_config(labels, pod) for labels in newest):
         return count + 1
     sources = {
         view.role

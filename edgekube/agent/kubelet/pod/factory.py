@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.containers.cache import ContainerCache
@@ -35,6 +36,7 @@ from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.probes.prober import Prober
 from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.network_state import NetworkState
+from edgekube.agent.kubelet.volumes.claim import volume_epochs
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.agent.state.reporter import PodReporter, Reporter
@@ -87,6 +89,7 @@ class WorkerFactory:
                 uid, self.cache.pods, self.resources.allocatable()
             ),
             has_conflict=self.has_conflict,
+            volume_epochs=partial(volume_epochs, self.cache),
             pods_dir=self.config.pods_dir,
             boot_id=self.facts.boot_id,
         )

@@ -30,7 +30,7 @@ class PodObserver:
     `has_conflict` returns whether another pod must stop before a pod may start.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - each argument is a separate dependency
         self,
         worker_state: WorkerState,
         *,
@@ -40,6 +40,7 @@ class PodObserver:
         devices: PodDevices,
         free_resources: Callable[[str], FreeResources],
         has_conflict: Callable[[core_v1.Pod], bool],
+        volume_epochs: Callable[[core_v1.Pod], str],
         pods_dir: Path,
         boot_id: str,
     ) -> None:
@@ -50,6 +51,7 @@ class PodObserver:
         self._devices = devices
         self._free_resources = free_resources
         self._has_conflict = has_conflict
+        self._volume_epochs = volume_epochs
         self._pods_dir = pods_dir
         self._boot_id = boot_id
         self._clock_offset = times.offset()
@@ -84,6 +86,7 @@ class PodObserver:
             boot_id=self._boot_id,
             network_ready=self._network.pod_network is not None,
             has_conflict=self._has_conflict(pod),
+            volume_epochs=self._volume_epochs(pod),
             start_time=self._times.place(parse_time(start_time)) if start_time else None,
             free_resources=self._resources_for_resize(pod),
             device_health=self._devices.health(pod),

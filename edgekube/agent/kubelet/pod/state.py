@@ -67,6 +67,8 @@ class ObservedPod:
     network_ready: bool = True
     has_conflict: bool = False
     """Whether another pod still uses a volume or a host port that this pod needs."""
+    volume_epochs: str = ""
+    """The current value of the container label VOLUME_EPOCHS."""
     start_time: float | None = None
     """The pod's status.startTime, adjusted for wall clock changes. None if the pod has not started."""
     free_resources: FreeResources | None = None

@@ -243,6 +243,14 @@ def local_paths(cache: ClusterCache, pod: core_v1.Pod) -> Iterator[tuple[str, Ke
                     yield volume.name, key, path_of(cache, pod, volume)
 
 
+def volume_epochs(cache: ClusterCache, pod: core_v1.Pod) -> str:
+    """Return a text that changes when a pod's data is replaced, or "" if no init container can repeat."""
+    if not pod.spec.init_containers or pod.spec.restart_policy != "Always":
+        return ""
+    volumes = (cache.local_volumes.get(key) for _, key, _ in local_paths(cache, pod))
+    return ",".join(str(each.spec.epoch) for each in volumes if each)
+
+
 def path_problem(path: Path, *, is_block: bool) -> str:
     """Return why a volume that has no LocalVolume cannot be used, or "" if it can. This call blocks.
 

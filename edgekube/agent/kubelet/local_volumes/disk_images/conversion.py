@@ -6,6 +6,7 @@ that have changed meanwhile. Until the image is complete, the directory remains 
 
 import asyncio
 import contextlib
+import itertools
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +21,8 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.filesystem.mounts import is_mounted
 
+POLL_SECONDS = 2.0
+UNREPORTED_WAIT_SECONDS = 60.0
 RETRY_AFTER_STOP_SECONDS = 6 * 3600.0
 """The delay after an attempt for which the pods were stopped in vain."""
 
@@ -33,8 +36,12 @@ class Conversion:
         self._backoff = Backoff[None](first=15.0, limit=1800.0)
         self._retry_at = 0.0
         self._contents: Scan | None = None
-        self.is_prepared = False
+        self._has_copied = False
+
+    @property
+    def is_prepared(self) -> bool:
         """Whether the worker must stop the pods and call `finish`."""
+        return self._has_copied and not self._handle.uninterruptible_pods()
 
     async def run(self) -> None:
         """Copy the files while the pods run, and then wake the worker. Run until canceled."""
@@ -50,11 +57,10 @@ class Conversion:
                 except (EdgekubeError, OSError) as error:
                     await self._fail(error, self._backoff.next(None))
                 else:
-                    self.is_prepared = True
-                    self._handle.needs_check.set()
-                    await asyncio.Event().wait()
+                    self._has_copied = True
+                    await self._wake_worker()
         finally:
-            self.is_prepared = False
+            self._has_copied = False
 
     async def finish(self) -> None:
         """Copy the last changes, and replace the directory. No pod may run. A failure is only reported."""
@@ -70,6 +76,16 @@ class Conversion:
         except (EdgekubeError, OSError) as error:
             await self._fail(error, RETRY_AFTER_STOP_SECONDS)
         self._contents = None
+
+    async def _wake_worker(self) -> None:
+        """Keep waking the worker until it cancels this task, and report pods that delay it for long."""
+        for polls in itertools.count():
+            if not (pods := self._handle.uninterruptible_pods()):
+                self._handle.needs_check.set()
+            elif polls * POLL_SECONDS >= UNREPORTED_WAIT_SECONDS:
+                message = f"the conversion waits until the pod {pods[0]} has ended, because it cannot restart"
+                self._handle.report(disk_image_error=message)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _new_image(self) -> Path:
         disk = self._handle.disk

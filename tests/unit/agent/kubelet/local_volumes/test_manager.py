@@ -2,7 +2,9 @@
 
 import asyncio
 import errno
+import os
 import shutil
+import stat
 from dataclasses import replace
 
 import msgspec
@@ -377,3 +379,17 @@ async def test_standby_downloads_the_images_of_the_pod(node):
     assert "postgres" not in str(await FakeRuntime(node.harness.machine).images.list())
     await node.assign("Standby", other="Primary", standbyImages={"id": "standby", "images": ["postgres:17"]})
     assert await FakeRuntime(node.harness.machine).images.inspect("postgres:17")
+
+
+@pytest.mark.parametrize(("source", "runs"), [("Empty", 2), ("Backup", 2), ("Existing", 1)])
+async def test_pod_is_initialized_again_for_new_data(node, source, runs):
+    def init_containers():
+        return [each for each in node.harness.containers() if "setup" in each.name]
+
+    setup = {"name": "setup", "image": "app", "command": ["true"]}
+    node.put_pod(initContainers=[setup], securityContext={"fsGroup": os.getgid()})
+    await start_with_data(node)
+    await node.assign(epoch=2, source=source)
+    await asyncio.sleep(20)
+    assert (len(node.running()), len(init_containers())) == (1, runs)
+    assert node.directory.stat().st_mode & stat.S_ISGID

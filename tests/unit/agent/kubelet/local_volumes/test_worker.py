@@ -44,7 +44,7 @@ class Node:
         self.may_stop = asyncio.Event()
         self.may_stop.set()
         self.is_copying = False
-        self.users = Mock(stop=lambda _volume: self.may_stop.wait())
+        self.users = Mock(stop=lambda _volume: self.may_stop.wait(), fs_groups=lambda _volume: ())
         self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock(), confirm_copy=Mock())
         self.file = self.handle.directory / "rows"
         self.file.parent.mkdir(parents=True)

@@ -76,3 +76,14 @@ async def test_files_that_the_image_would_hide_are_set_aside(node):
     node.images.create(node.private / "image")
     await node.assign()
     assert (node.private / "set-aside/1/rows").read_text() == "original"
+
+
+@pytest.mark.parametrize("policy", ["Never", "OnFailure"])
+async def test_conversion_waits_for_a_pod_that_might_not_start_again(node, policy):
+    node.put_pod(restartPolicy=policy)
+    await protect(node, 100)
+    assert (bool(node.running()), node.passes) == (True, [(False, True)])
+    assert "until the pod web has ended" in node.report["diskImageError"]
+    node.harness.delete(*node.harness.cache.pods)
+    await asyncio.sleep(90)
+    assert node.report["hasSnapshots"]
