@@ -45,7 +45,7 @@ class DiskImages(Protocol):
         """Delete a snapshot, the remains of one, or `data`. Do nothing if it does not exist."""
 
     def has_changed(self, data: Path, snapshot: Path) -> bool:
-        """Return whether `data` may differ from one of its snapshots. This reads no file."""
+        """Return whether the attached `data` may differ from one of its snapshots. This reads no file."""
 
     async def send(
         self, snapshot: Path, parent: Path | None, *, write: Callable[[bytes], Awaitable[None]]

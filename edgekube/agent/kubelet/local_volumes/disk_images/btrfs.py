@@ -104,6 +104,10 @@ class BtrfsImages:
         """Bind-mount the subvolume `data`."""
         data = self.mount(image) / DATA
         _subvolume(data)
+        # After a crash, the mount has replayed the writes in the fsync log. That does not advance the number
+        # that `has_changed` compares, so each attachment counts as a change.
+        info = data.stat()
+        os.utime(data, ns=(info.st_atime_ns, info.st_mtime_ns))
         directory.mkdir(exist_ok=True)
         _run("mount", "--no-mtab", "--bind", data, directory)
 

@@ -133,7 +133,9 @@ class Sender:
         return next((each for each in own if each.name == name), None)
 
     def _is_current(self, transfer: _Transfer) -> bool:
-        if transfer.parent is None or transfer.sender.is_copy_missing:
+        # After the final copy of a move, this node gives up its data, so that copy is never skipped.
+        sender = transfer.sender
+        if transfer.parent is None or sender.is_copy_missing or sender.handle.volume.spec.handover:
             return False
         return not self._images.has_changed(transfer.root / DATA, transfer.parent)
 

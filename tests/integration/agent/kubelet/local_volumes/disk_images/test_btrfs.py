@@ -129,3 +129,17 @@ def test_missing_program_is_reported_with_the_install_command(images, tmp_path, 
     monkeypatch.setattr(btrfs, "SEARCH_PATH", "/nonexistent")
     with pytest.raises(DiskImageError, match="apt-get install -y btrfs-progs"):
         images.create(tmp_path / "image")
+
+
+def test_write_that_was_synced_just_before_a_power_cut_counts_as_a_change(images, tmp_path):
+    root = images.create(tmp_path / "image")
+    (root / "data/file").write_text("old")
+    images.snapshot(root / "data", root / "snapshots/1")
+    with (root / "data/file").open("ab", buffering=0) as file:
+        file.write(b" new")
+        os.fsync(file)
+    subprocess.run(["cp", "--sparse=always", tmp_path / "image", tmp_path / "after-power-cut"], check=True)
+    images.attach(tmp_path / "after-power-cut", tmp_path / "volume")
+    root = images.mount(tmp_path / "after-power-cut")
+    assert (root / "data/file").read_text() == "old new"
+    assert images.has_changed(root / "data", root / "snapshots/1")

@@ -171,3 +171,12 @@ async def test_volume_that_has_lost_its_data_is_not_copied(pair, checks):
     with contextlib.suppress(VolumeError):
         await pair.sender.copy()
     assert pair.store.newest() is None
+
+
+async def test_final_copy_of_a_move_does_not_depend_on_the_detection_of_changes(pair):
+    await pair.sender.copy()
+    write(pair.primary, "two")
+    pair.images.has_changed = Mock(return_value=False)
+    pair.primary.update(handover="move")
+    await pair.sender.copy()
+    assert promoted(pair) == "two"
