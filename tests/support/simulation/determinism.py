@@ -30,6 +30,7 @@ class VirtualTime(selectors.SelectSelector):
 
 
 _TIME = VirtualTime()
+_EVENT_NUMBERS = itertools.count()
 
 
 def now():
@@ -67,6 +68,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.create_task(call())
 
 
+def _event_number(event):
+    """Give an event a place in a set that does not depend on its address."""
+    return vars(event).setdefault("number", next(_EVENT_NUMBERS))
+
+
 def take_over_process():
     """Install the replacements. This executes the program again if its hash seed is not fixed yet."""
     if not ENVIRONMENT.items() <= os.environ.items():
@@ -78,6 +84,7 @@ def take_over_process():
     time.perf_counter_ns = lambda: int(now() * 1e9)
     os.urandom = random.randbytes
     random._urandom = random.randbytes
+    asyncio.Event.__hash__ = _event_number
     threading.Thread.start = lambda thread: thread.run()
 
     from edgekube.lib import clock  # noqa: PLC0415 - must follow the replacements
