@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import itertools
+import time
 from dataclasses import dataclass, field
 from unittest.mock import AsyncMock, Mock
 
@@ -13,6 +14,7 @@ from edgekube.api.edge.backups import Backup, BackupConfiguration, Destination, 
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
 from edgekube.lib.aio import Signal
+from edgekube.lib.clock import format_time
 from edgekube.server.backups import repository
 from edgekube.server.backups.destination import DestinationConnection, Repositories
 from edgekube.server.backups.rclone import Rclone
@@ -95,7 +97,7 @@ class MemoryDestination(Rclone):
         """Store and record a snapshot, clear the log, and return the snapshot's ID."""
         target = self.repositories.of(name)
         snapshot = self.add(f"{target.path}/snapshots", content)
-        await target.add_record(Backup(id=snapshot, time=""), request=snapshot)
+        await target.add_record(Backup(id=snapshot, time=format_time(time.time())), request=snapshot)
         self.log.clear()
         return snapshot
 

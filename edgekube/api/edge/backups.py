@@ -6,7 +6,8 @@ paths follow restic's REST protocol. A restore must use `--no-lock`, because it 
 
 A node can add data only while `is_backup_requested` is true. A restic snapshot becomes a backup when the node
 reports its full ID in a successful `BackupAttempt`. The server then records it with the server's time, and
-later deletes all other snapshots. It ignores their tags and times, which a stolen node could forge.
+later deletes all other snapshots. A stolen node could forge the time of the data, so that time affects
+neither the schedule nor the retention.
 """
 
 import base64
@@ -18,6 +19,7 @@ import msgspec
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
 from edgekube.api.helpers.pod_references import BACKUP_SECRET
 from edgekube.api.types import core_v1
+from edgekube.lib.clock import parse_time
 from edgekube.lib.formats.decoding import decode_json
 
 BACKUPS_SUBRESOURCE = "backups"
@@ -112,7 +114,7 @@ class BackupConfiguration(_Value, frozen=True, kw_only=True):
     """The cron schedule, in UTC, on which the server reads all data and then applies the retention."""
     retention: Retention = Retention()
     max_size_bytes: Annotated[int, msgspec.Meta(ge=1)] = 50 * 10**9
-    """The size of all backups above which the server reports a problem."""
+    """The size limit of all backups. The server refuses the uploads of a volume that would exceed it."""
 
 
 class Backup(_Value, frozen=True, kw_only=True):
@@ -121,7 +123,9 @@ class Backup(_Value, frozen=True, kw_only=True):
     id: str
     """The full ID of the restic snapshot, or the file name of a local snapshot."""
     time: str
-    """The time at which the server recorded the backup, in RFC 3339 format."""
+    """The time of the data, in RFC 3339 format."""
+    recorded_at: str = ""
+    """The time at which the server recorded a volume's backup. Unlike `time`, no node can forge it."""
     volume: str = ""
     """The name of the volume, which may have been deleted since. It is empty for the server."""
     claim_namespace: str = ""
@@ -218,6 +222,11 @@ def is_backup_requested(volume: LocalVolume) -> bool:
     """Return whether the server has yet to record the outcome of `spec.backupRequest`."""
     status = volume.status.backup
     return volume.spec.backup_request not in {"", status.request if status else ""}
+
+
+def existed_at(backup: Backup, moment: float) -> bool:
+    """Return whether a backup certainly contains nothing from after a Unix time."""
+    return parse_time(backup.recorded_at or backup.time) <= moment
 
 
 def backup_group(volume: LocalVolume, find: Callable[[str], LocalVolume | None]) -> list[LocalVolume]:

@@ -21,6 +21,8 @@ MAX_EPOCH = 1 << 61
 MAX_SET_ASIDE_PATHS = 20
 """A node that has more such directories reports their parent, because the size of a report is limited."""
 RETENTION_HOURS = 7 * 24
+UNUSED_DATA_PERCENT = 20
+"""The share of a disk that set-aside data and the data of deleted volumes may use."""
 ARCHIVE_SUBRESOURCE = "archive"
 """A WebSocket with the protocol of `kubectl exec`, whose standard output is a tar archive of the volume.
 
@@ -71,6 +73,8 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
 
     If it is not 0, the source Standby prefers a directory of this epoch or a later one to the copy.
     """
+    promoted_on: str = ""
+    """The target of the promotion that the source Existing reverts. It may have set its copy aside."""
 
 
 class VolumeRequest(_Value, frozen=True, kw_only=True):
@@ -94,7 +98,7 @@ class VolumeTransition(_Value, frozen=True, kw_only=True):
     """A change of a volume's primary node or data that is in progress."""
 
     id: str = ""
-    """The ID under which `status.result` shows the progress. A failover has none."""
+    """The ID under which `status.result` shows the progress. An automatic failover has none."""
     action: Literal["Move", "Failover", "UseStandby", "UseData", "Restore", "Import", "StartEmpty"]
     """The kind of change."""
     from_node: str
@@ -132,7 +136,7 @@ class VolumeRetention(_Value, frozen=True, kw_only=True):
 
 
 class VolumeDiscard(_Value, frozen=True, kw_only=True):
-    """Data that was set aside, and that an administrator has selected for deletion."""
+    """Data that was set aside, and that an administrator or the size limit has selected for deletion."""
 
     epoch: int
     """The epoch in which the data was selected. The selection applies to no other one."""
@@ -226,6 +230,8 @@ class BackupAttempt(_Value, frozen=True, kw_only=True):
     """A backup is Waiting while the node's data budget does not allow it."""
     id: str = ""
     """The ID of the backup, if it has succeeded."""
+    time: str = ""
+    """The time just before the node captured the data of a successful backup."""
     message: str = ""
     """The reason why the backup waits or has failed."""
 
@@ -249,6 +255,8 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The size of the volume's disk. A node reports it if it has set data aside or retains it."""
     set_aside_paths: tuple[str, ...] = ()
     """The directories with data that the node has set aside, oldest first."""
+    expendable_path: str = ""
+    """The entry that the size limit deletes next. It is neither the newest one nor one that has diverged."""
     has_snapshots: bool = False
     """Whether the data is in an image that supports snapshots, and not in a plain directory."""
     disk_image_error: str = ""
@@ -278,7 +286,11 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     id: str = ""
     """The ID of the newest backup."""
     time: str = ""
-    """The time of the newest backup."""
+    """The time of the data in the newest backup, as the node has reported it."""
+    recorded_at: str = ""
+    """The time at which the server recorded that backup. The schedule counts from it."""
+    size_limit: Literal["", "Reached", "Exhausted"] = ""
+    """Reached means that the limit has stopped an upload, and Exhausted that no backup may be deleted."""
     due_since: str = ""
     """The time since which a backup has been due. It is empty if none is due."""
     error: str = ""
@@ -414,3 +426,12 @@ def report_of(volume: LocalVolume, node: str) -> VolumeNodeStatus | None:
     """Return a node's report, or None if it has sent none for the current epoch."""
     reports = (each for each in volume.status.nodes if each.epoch >= volume.spec.epoch)
     return next((each for each in reports if each.node == node), None)
+
+
+def has_promoted_copy(volume: LocalVolume, node: str) -> bool:
+    """Return whether a node has set its copy aside, because the promotion of that copy was reverted."""
+    source = volume.spec.source
+    report = report_of(volume, node)
+    return bool(
+        source and source.promoted_on == node and report and report.set_aside_paths and not report.has_copy
+    )

@@ -120,13 +120,8 @@ class Interruption(_Value, frozen=True, kw_only=True):
     end: str = ""
 
 
-VolumeStatus = Literal[
-    "Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded", "Retained"
-]
-"""Offline and Stranded mean that the volume's node is offline or was removed.
-
-Retained means that the claim was deleted. Only `edgekube volume list` builds such summaries.
-"""
+VolumeStatus = Literal["Ready", "Pending", "Moving", "Restoring", "Offline", "Missing", "Stranded"]
+"""Offline and Stranded mean that the volume's node is offline or was removed."""
 
 
 class VolumeCopy(_Value, frozen=True, kw_only=True):
@@ -147,7 +142,8 @@ class VolumeSummary(_Value, frozen=True, kw_only=True):
     """The name of the PersistentVolume and of the LocalVolume."""
     node: str
     """The node on which pods use the volume."""
-    status: VolumeStatus
+    status: Literal[VolumeStatus, "Retained"]
+    """Retained means that the claim was deleted. Only `edgekube volume list` builds such summaries."""
     progress: str = ""
     """The current step of a move or a recovery."""
     used_bytes: int | None = None

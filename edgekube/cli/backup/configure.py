@@ -65,7 +65,7 @@ def add_configure(parser: argparse.ArgumentParser) -> None:
         "--max-size",
         type=_size,
         metavar="SIZE",
-        help="the size of all backups above which `edgekube status` warns "
+        help="the size of all backups at which old ones are deleted or new ones are refused "
         f"(default: {defaults.max_size_bytes / 1e9:g}G)",
     )
     for name, count in asdict(Retention()).items():

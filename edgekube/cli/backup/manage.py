@@ -25,7 +25,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, SHORT_ID_LENGTH, short_id, source_of
 from edgekube.cli.backup.configure import read_configuration
-from edgekube.cli.backup.prune import prune
+from edgekube.cli.backup.prune import KINDS, prune
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import node_name, select
 from edgekube.cli.output import add_output, print_listing
@@ -109,6 +109,7 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         deleted claims. If the backups exceed their size limit, it also deletes the older half of them. It
         verifies them first, and keeps the newest one of each volume. With a NAME, it also deletes the data
         that `edgekube volume list` shows as unclaimed. A claim that was waiting for it then starts empty.
+        To prune one version of set-aside data, pass its path as the NAME, and add `--node`.
         """,
         examples="""
         # Delete the backups of a deleted claim
@@ -125,7 +126,13 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         "--prune", action="store_true", help="delete the unused data of NAME, or all unused data"
     )
     parser.add_argument(
-        "--node", type=node_name, help="prune only the unclaimed data on this node (default: all data)"
+        "--only",
+        action="append",
+        choices=KINDS,
+        help="prune only this kind of data, and repeat the option for several (default: all kinds)",
+    )
+    parser.add_argument(
+        "--node", type=node_name, help="prune only data that is on this node (default: all nodes)"
     )
     add_yes(parser)
 
@@ -279,8 +286,8 @@ def run_remove(options: argparse.Namespace) -> None:
     names = list(filter(None, ",".join(options.names).split(",")))
     if not (names or options.prune):
         raise UsageError("specify a NAME or --prune")
-    if options.node and not options.prune:
-        raise UsageError("--node requires --prune")
+    if (options.node or options.only) and not options.prune:
+        raise UsageError("--node and --only require --prune")
     with catalog.open_backup_session(options) as session:
         if options.prune:
             prune(session, names, options=options)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.edge.backups import DELETE_PATH, Backup
-from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of, used_bytes_of
+from edgekube.api.edge.local_volumes import LocalVolume, placement_of, primary_of, report_of, used_bytes_of
 from edgekube.api.edge.volume_inventories import Holding, describe_data
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
@@ -18,6 +18,7 @@ from edgekube.cli.backup.configure import read_configuration
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.names import select
 from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
@@ -25,11 +26,15 @@ from edgekube.cli.volume.held_data import deletion_order, list_unclaimed
 from edgekube.cli.volume.requests import VolumeError, claim_of, full_name, list_volumes
 from edgekube.lib.json_types import JsonObject
 
+KINDS = ("backups", "retained", "set-aside", "unclaimed")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leftover:
     """Data that can be pruned, and the request that deletes it."""
 
+    kind: str
+    """One of `KINDS`."""
     source: str
     volume: str
     description: str
@@ -40,17 +45,33 @@ class Leftover:
     """Whether `body` is a merge patch, and not the body of a POST request."""
 
 
-def data_on_nodes(volume: LocalVolume, online: Container[str]) -> Iterator[Leftover]:
-    """Yield a volume's retained or set-aside data. The latter stays while the volume lacks its own data."""
+def data_on_nodes(
+    volume: LocalVolume, online: Container[str], *, node: str | None = None, paths: Sequence[str] = ()
+) -> Iterator[Leftover]:
+    """Yield a volume's retained or set-aside data. The latter stays while the volume lacks its own data.
+
+    Args:
+        node: The node that must hold the data. A retained volume is always deleted with all its copies.
+        paths: The set-aside data to select. If it is empty, all data is selected.
+    """
     spec = volume.spec
     name = volume.metadata.name
     reports = list(filter(None, (report_of(volume, each.node) for each in spec.placements)))
-    locations = [f"{each.node}:{path}" for each in reports for path in each.set_aside_paths]
+    if node and not placement_of(volume, node):
+        return
+    holders = [each for each in reports if node in {None, each.node} and each.set_aside_paths]
+    locations = [
+        f"{each.node}:{path}"
+        for each in holders
+        for path in each.set_aside_paths
+        if not paths or path in paths
+    ]
     primary = primary_of(volume)
     ready = {each.node for each in reports if each.state == "Ready" and each.node in online}
     has_data = primary is not None and primary.node in ready
-    if spec.retention:
+    if spec.retention and not paths:
         yield Leftover(
+            kind="retained",
             source=claim_of(volume),
             volume=name,
             description=f"retained since {spec.retention.since}",
@@ -61,10 +82,11 @@ def data_on_nodes(volume: LocalVolume, online: Container[str]) -> Iterator[Lefto
         )
     elif locations and has_data and not (spec.source or spec.transition or spec.request or spec.review):
         yield Leftover(
+            kind="set-aside",
             source=claim_of(volume),
             volume=name,
-            description=f"set aside on {', '.join(each.node for each in reports if each.set_aside_paths)}",
-            size_bytes=sum(each.set_aside_bytes for each in reports),
+            description=f"set aside on {', '.join(locations if paths else (each.node for each in holders))}",
+            size_bytes=None if paths else sum(each.set_aside_bytes for each in holders),
             path=LOCAL_VOLUMES.path("", name),
             body={"spec": {"discard": {"epoch": spec.epoch, "locations": locations}}},
         )
@@ -86,6 +108,7 @@ def unclaimed(held: Sequence[Holding], volume: LocalVolume | None) -> Leftover:
             "spec": {"placements": msgspec.to_builtins(volume.spec.placements + order.spec.placements)},
         }
     return Leftover(
+        kind="unclaimed",
         source=claim_of(volume or order),
         volume=order.metadata.name,
         description="unclaimed: " + ", ".join(f"{describe_data(data)} on {node}" for node, data in held),
@@ -107,6 +130,7 @@ def old_backups(backups: Sequence[Backup]) -> Iterator[Leftover]:
     for volume, own in by_volume.items():
         if older := own[: len(own) // 2]:
             yield Leftover(
+                kind="backups",
                 source=catalog.source_of(own[-1]),
                 volume=volume,
                 description=f"{len(older)} of {len(own)} backups, up to {older[-1].time}",
@@ -118,10 +142,11 @@ def old_backups(backups: Sequence[Backup]) -> Iterator[Leftover]:
 
 def prune(session: Session, names: Sequence[str], *, options: argparse.Namespace) -> None:
     """List the unused data of the named claims and volumes, or of all, and delete it after a confirmation."""
-    found = _find_unclaimed(session, names, node=options.node)
-    if not options.node:
-        found += _find(session)
-    if names:
+    paths = [each for each in names if each.startswith("/")]
+    if paths and (len(paths) < len(names) or not options.node):
+        raise UsageError("a path requires --node, and cannot be combined with other names")
+    found = _find(session, names, paths=paths, options=options)
+    if names and not paths:
         known = {name for each in found for name in (each.source, each.volume)}
         selected = {
             select("data to prune", each if each in known else full_name(each, session.namespace), known)
@@ -164,7 +189,19 @@ def _find_unclaimed(session: Session, names: Sequence[str], *, node: str | None)
     return [unclaimed(held, volumes.get(name)) for name, held in by_volume.items()]
 
 
-def _find(session: Session) -> list[Leftover]:
+def _find(
+    session: Session, names: Sequence[str], *, paths: Sequence[str], options: argparse.Namespace
+) -> list[Leftover]:
+    kinds = options.only or KINDS
+    found = _find_on_nodes(session, node=options.node, paths=paths)
+    if "unclaimed" in kinds and not paths:
+        found += _find_unclaimed(session, names, node=options.node)
+    if "backups" in kinds and not options.node:
+        found += _find_backups(session)
+    return [each for each in found if each.kind in kinds]
+
+
+def _find_on_nodes(session: Session, *, node: str | None, paths: Sequence[str]) -> list[Leftover]:
     online = {
         each["metadata"]["name"]
         for each in session.get("/api/v1/nodes")["items"]
@@ -173,15 +210,28 @@ def _find(session: Session) -> list[Leftover]:
             for condition in each.get("status", {}).get("conditions", ())
         )
     }
-    found = [each for volume in list_volumes(session) for each in data_on_nodes(volume, online)]
+    return [
+        each
+        for volume in list_volumes(session)
+        for each in data_on_nodes(volume, online, node=node, paths=paths)
+    ]
+
+
+def _find_backups(session: Session) -> list[Leftover]:
     listed = catalog.list_backups(session)
     limit = read_configuration(session).max_size_bytes
     if listed.error:
         warn(f"the backups at the destination cannot be listed: {listed.error}")
-    elif listed.size_bytes > limit:
+        return []
+    if listed.size_bytes > limit:
         print(f"The backups use {listed.size_bytes / 1e6:.1f}MB, and their limit is {limit / 1e6:.1f}MB.")
-        found += old_backups(listed.items)
-    return found
+        return list(old_backups(listed.items))
+    refused = {
+        each.metadata.name
+        for each in list_volumes(session)
+        if each.status.backup and each.status.backup.size_limit
+    }
+    return [each for each in old_backups(listed.items) if each.volume in refused]
 
 
 def _cells(leftover: Leftover) -> list[str]:

@@ -9,7 +9,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, BackupList, at_one_moment, moment_warnings
+from edgekube.api.edge.backups import (
+    SNAPSHOT_MAGIC,
+    Backup,
+    BackupList,
+    at_one_moment,
+    existed_at,
+    moment_warnings,
+)
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, short_id, source_of
@@ -85,7 +92,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--before",
         type=_moment,
         metavar="TIME",
-        help="ignore the backups after this time, such as 2026-05-04T12:00:00Z (default: none)",
+        help="ignore backups that ended after this time, such as 2026-05-04T12:00:00Z (default: none)",
     )
     requests.add_replacement_options(parser)
     server.add_restore_options(parser)
@@ -115,7 +122,7 @@ def select_backup(
         each.volume: each
         for each in backups
         if (each.volume == volume.metadata.name or source_of(each) == claim)
-        and (before is None or parse_time(each.time) <= before)
+        and (before is None or existed_at(each, before))
     }
     own = newest.pop(volume.metadata.name, None)
     earlier = max(newest.values(), key=lambda each: each.time, default=None)

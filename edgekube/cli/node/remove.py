@@ -25,7 +25,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         The board does not have to be reachable. A board that is still running does not stop its pods, so
         move them first with `edgekube drain NAME --ignore-daemonsets`.
 
-        If the board holds the data of local volumes, the command lists them and prompts for confirmation.
+        If the board holds the data of local volumes, the command lists the possible loss of each one and
+        prompts for confirmation.
         """,
         examples="""
         # Move the pods of a board, and remove it
@@ -67,7 +68,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
             options,
             "The cluster loses access to the data of these volumes on the removed boards.\n"
             "If a board still works, first run `edgekube volume move CLAIM -n NAMESPACE` for each volume.\n"
-            "Otherwise, disconnect its power, because a volume with a copy starts on its standby node.",
+            "Otherwise, disconnect its power, because a volume with a copy starts on its standby node.\n"
+            "That happens at any age of the copy, even if a backup is newer.",
         )
     for name in options.names:
         try:

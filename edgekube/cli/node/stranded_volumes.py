@@ -23,6 +23,7 @@ class StrandedVolume(NamedTuple):
     node: str
     protection: str
     """The copies and backups that remain."""
+    loss: str
 
 
 def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolume]:
@@ -68,10 +69,18 @@ def plan_stranded(
         is_bound = volume.status.phase != "Released"
         name = f"{claim.namespace}/{claim.name}" if claim and is_bound else volume.metadata.name
         protection = describe_protection(summary, without=leaving) if summary else "no known copy or backup"
-        found += [StrandedVolume(name, node, protection) for node in nodes]
+        loss = _describe_loss(summary, leaving) if summary else "all data"
+        found += [StrandedVolume(name, node, protection, loss) for node in nodes]
     return sorted(found)
+
+
+def _describe_loss(summary: VolumeSummary, leaving: Collection[str]) -> str:
+    """Count from the oldest remaining copy, because a failover can use it even if a backup is newer."""
+    if times := [each.time for each in summary.copies if each.node not in leaving]:
+        return f"all changes since {min(times) or 'an unknown time'}"
+    return f"all changes since {summary.backup_time}" if summary.backup_time else "all data"
 
 
 def stranded_table(volumes: Sequence[StrandedVolume]) -> str:
     """Format volumes as a table that ends with a line break."""
-    return format_table(("VOLUME", "NODE", "WHAT REMAINS"), volumes)
+    return format_table(("VOLUME", "NODE", "WHAT REMAINS", "POSSIBLE LOSS"), volumes)

@@ -82,7 +82,7 @@ def print_unclaimed(session: Session, namespace: str) -> None:
         ]:
             print(f"\nUnclaimed data:\n{_table(found)}")
             print("To use it, run: edgekube volume use-data CLAIM --node NODE")
-            print("To delete it, run: edgekube backup remove --prune CLAIM")
+            print("To delete it, run: edgekube backup remove --prune CLAIM --only unclaimed")
 
 
 def _select(session: Session, options: argparse.Namespace, *, found: Iterable[Holding]) -> list[Holding]:

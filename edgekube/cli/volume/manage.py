@@ -69,7 +69,7 @@ def add_use_standby(parser: argparse.ArgumentParser) -> None:
     describe(
         parser,
         """
-        If the volume's node is offline, the other volumes of its pods use their copies too.
+        The other volumes of its pods use their copies too, so that all return to the same moment.
 
         The changes since the last copy are lost. If the volume's node still has the data, use
         `edgekube volume move` instead, which loses nothing.
@@ -161,7 +161,12 @@ def run_move(session: Session, options: argparse.Namespace) -> None:
 
 def run_use_standby(session: Session, options: argparse.Namespace) -> None:
     """Continue with the standby copy of a volume."""
-    _perform(session, options, action="UseStandby", warning="The changes since the last copy will be lost.")
+    _perform(
+        session,
+        options,
+        action="UseStandby",
+        warning="The changes since the last copy will be lost in each volume.",
+    )
 
 
 def run_start_empty(session: Session, options: argparse.Namespace) -> None:

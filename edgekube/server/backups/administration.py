@@ -26,6 +26,7 @@ from edgekube.server.backups.images import LocalImages
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import RECORDS
+from edgekube.server.backups.retention import save_retention
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.volume_schedule import damage_fields, if_unchanged, patch_status
@@ -94,6 +95,7 @@ class Administration:
             key = configuration.key or (stored.key if is_in_use else self._snapshots.key())
             key = await master_key(files, key)
             await Repositories(files, key).prepare()
+            await save_retention(files, configuration)
         return key
 
     async def back_up_server(self) -> Backup:

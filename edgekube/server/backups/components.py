@@ -1,11 +1,14 @@
 """Assembles the parts that a server needs only if backups are configured."""
 
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.scheme import Scheme
+from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informer
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
@@ -23,6 +26,7 @@ from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import VolumeSchedule
 from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.placements import PlacementSnapshots
 
 
 class Components:
@@ -41,6 +45,7 @@ class Components:
     ) -> None:
         self._client = client
         self._settings = settings
+        self._events = EventBroadcaster(client, time.time)
         writer = ObjectWriter(client, volumes)
         self.destination = DestinationConnection(settings)
         self.server = ServerSchedule(
@@ -59,23 +64,35 @@ class Components:
             schedule=self.server,
         )
 
-    def schedules(self, volumes: Informer[LocalVolume]) -> Callable[[], Awaitable[None]]:
-        """Subscribe to the leader's informer, and return the loop that runs the schedules."""
+    def schedules(
+        self, volumes: Informer[LocalVolume], images: Informer[PushedImage]
+    ) -> Callable[[], Awaitable[None]]:
+        """Subscribe to the leader's informers, and return the loop that runs the schedules."""
         schedule = VolumeSchedule(
             volumes,
             ObjectWriter(self._client, volumes),
             settings=self._settings,
             destination=self.destination,
+            events=self._events.recorder("volume-backups"),
             on_first_backup=self.server.request_backup,
         )
         controller = Controller[Key]("volume-backups", schedule, workers=3)
         controller.watch(volumes, lambda volume: [key_of(volume)])
-        return partial(self._lead, controller, volumes)
+        changes = PlacementSnapshots(volumes, self._back_up_server)
+        changes.watch_images(images)
+        return partial(self._lead, controller, volumes, changes=changes)
 
-    async def _lead(self, controller: Controller[Key], volumes: Informer[LocalVolume]) -> None:
+    async def _back_up_server(self) -> None:
+        self.server.request_backup()
+
+    async def _lead(
+        self, controller: Controller[Key], volumes: Informer[LocalVolume], *, changes: PlacementSnapshots
+    ) -> None:
         settings = self._settings
         async with LoopGroup() as group:
             group.start(controller)
+            group.start(self._events)
+            group.start(Component("placement-snapshots", changes.run))
             while True:
                 for volume in volumes:
                     controller.queue.add(key_of(volume))

@@ -8,6 +8,7 @@ Each snapshot is also encrypted with the backup key of its time, so an earlier k
 import asyncio
 import hmac
 import json
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
@@ -17,12 +18,14 @@ from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
+from edgekube.lib.clock import format_time
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
-from edgekube.server.backups.images import CHUNKS, ImageArchive, LocalImages
+from edgekube.server.backups.images import ImageArchive, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
+from edgekube.server.backups.space import Space
 from edgekube.server.snapshots.archive import Snapshots
 
 T = TypeVar("T")
@@ -44,6 +47,7 @@ class Repositories:
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
         self.server = self.of("")
         self.images = ImageArchive(files, key)
+        self.space = Space(files)
 
     def of(self, volume: str) -> Repository:
         """Return the repository of a volume, or that of the server if `volume` is empty."""
@@ -79,10 +83,6 @@ class Repositories:
         if not any(each.claim_name or each.size_bytes for each in found):
             await self.server.check_key()
         return found
-
-    async def size_bytes(self) -> int:
-        """Return the space that the backups use."""
-        return sum([sum((await self.files.sizes(each)).values()) for each in ("server", "volumes", CHUNKS)])
 
     async def maintain_server(
         self, retention: Retention, images: LocalImages, *, discard: Collection[str] = ()
@@ -125,6 +125,7 @@ class Repositories:
         server = self.server
         await server.unlock()
         await server.repair_index()
+        taken_at = format_time(time.time())
         try:
             key = snapshots.key()
             archive = await snapshots.take()
@@ -137,7 +138,7 @@ class Repositories:
         prefix = json.loads(output.splitlines()[-1])["snapshot_id"]
         snapshot = next((name for name in await server.names("snapshots") if name.startswith(prefix)), prefix)
         record = await server.add_record(
-            Backup(id=snapshot, time="", size_bytes=len(archive)), request=snapshot
+            Backup(id=snapshot, time=taken_at, size_bytes=len(archive)), request=snapshot
         )
         if not await self.accepts(key):
             name, secret = _wrapping(key)
@@ -194,6 +195,11 @@ class DestinationConnection:
         self.is_available = True
         """Whether the last attempt to open the destination has succeeded, whatever its purpose was."""
         self.changed = Signal()
+
+    @property
+    def max_size_bytes(self) -> int:
+        """The configured size limit of all backups."""
+        return self._settings.current().max_size_bytes
 
     async def run(self) -> None:
         """Start and stop rclone until canceled."""

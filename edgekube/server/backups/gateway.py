@@ -34,11 +34,12 @@ from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import FILE_NAME, FOLDERS
 from edgekube.server.backups.settings import BackupError
+from edgekube.server.backups.space import MAX_FILE_BYTES
+from edgekube.server.backups.volume_schedule import patch_status
 
 READABLE = re.compile(rf"config|(?:{'|'.join(FOLDERS)})(?:/{FILE_NAME.pattern})?")
 WRITABLE = re.compile(rf"(data|index|snapshots|locks)/{FILE_NAME.pattern}")
 RESPONSE_HEADERS = ("Content-Type", "Content-Length", "Content-Range")
-MAX_FILE_BYTES = 128 << 20
 MAX_REQUESTS_PER_NODE = 8
 BUSY_REQUESTS = 12
 """No further backup starts while more requests than this are open."""
@@ -182,13 +183,19 @@ class BackupGateway:
             await send_stream(raw, response, body=reply.content)
             return response
 
+    async def _refuse_for_size(self, volume: LocalVolume) -> NoReturn:
+        if volume.status.backup and not volume.status.backup.size_limit:
+            await patch_status(self._reader, volume, sizeLimit="Reached")
+        limit = self._destination.max_size_bytes
+        raise Forbidden(f"the volume has used its share of the size limit of {limit / 1e6:.0f} MB")
+
     async def _upload(
         self, raw: web.BaseRequest, request: Request, *, volume: LocalVolume, path: str
     ) -> None:
         name = volume.metadata.name
         node = node_of(request.user)
         status = volume.status.backup or VolumeBackupStatus()
-        attempt = f"{status.time} {status.request} {volume.spec.backup_request}"
+        attempt = f"{status.recorded_at} {status.request} {volume.spec.backup_request}"
         size = raw.content_length or 0
         if not 0 < size <= MAX_FILE_BYTES:
             raise BadRequest(f"the Content-Length of an upload must be between 1 and {MAX_FILE_BYTES}")
@@ -215,6 +222,9 @@ class BackupGateway:
         async with self._destination.open() as repositories:
             if file in await repositories.earlier_files(name, folder, attempt=attempt):
                 raise Forbidden(f"backups are append-only, and {path} already exists")
+            limit = self._destination.max_size_bytes
+            if not await repositories.space.reserve(name, size, attempt=attempt, limit=limit):
+                await self._refuse_for_size(volume)
             target = f"{repositories.of(name).path}/{path}"
             try:
                 async with repositories.files.request(

@@ -16,7 +16,7 @@ from edgekube.api import cron
 from edgekube.api.edge.backups import Retention
 from edgekube.api.errors import BadRequest, NotFound
 
-NAME = re.compile(r"(\d{6,12})_(\d{1,11})_([0-9a-f]{12})_([0-9a-f]{64})_([a-z0-9.-]*)\.record")
+NAME = re.compile(r"(\d{6,12})_(\d{1,11})_(\d{1,11})_([0-9a-f]{12})_([0-9a-f]{64})_([a-z0-9.-]*)\.record")
 CLOCK_CHECK_SECONDS = 600.0
 """The longest wait for a scheduled time, because the clock can be changed."""
 
@@ -29,7 +29,9 @@ class Record:
     """The name of the volume, or "" for the server."""
     number: int
     time: int
-    """The server's Unix time."""
+    """The Unix time at which the server wrote the record."""
+    data_time: int
+    """The Unix time of the data, which is never later. For a volume, the node reports it."""
     request: str
     """A digest of the request that caused the backup."""
     snapshot: str
@@ -37,13 +39,21 @@ class Record:
     @property
     def name(self) -> str:
         """The name of the record's file."""
-        return f"{self.number:06}_{self.time}_{self.request}_{self.snapshot}_{self.volume}.record"
+        times = f"{self.time}_{self.data_time}"
+        return f"{self.number:06}_{times}_{self.request}_{self.snapshot}_{self.volume}.record"
 
 
 def parse_records(names: Iterable[str]) -> list[Record]:
     """Return the records with these file names, oldest first for each volume. Other names are ignored."""
     return sorted(
-        Record(number=int(found[1]), time=int(found[2]), request=found[3], snapshot=found[4], volume=found[5])
+        Record(
+            number=int(found[1]),
+            time=int(found[2]),
+            data_time=int(found[3]),
+            request=found[4],
+            snapshot=found[5],
+            volume=found[6],
+        )
         for name in names
         if (found := NAME.fullmatch(name))
     )
@@ -74,6 +84,14 @@ def plan_retention(records: Sequence[Record], retention: Retention) -> set[Recor
         newest = {datetime.fromtimestamp(record.time, UTC).strftime(period): record for record in records}
         kept.update(sorted({*records[:1], *newest.values()}, reverse=True)[:count])
     return kept
+
+
+def plan_size_pruning(records: Sequence[Record], retention: Retention) -> Sequence[Record]:
+    """Return the records to delete at the size limit, which are at most the older half.
+
+    A stolen node can reach the limit at any time, so the last backups of the retention always stay.
+    """
+    return records[: -retention.last][: len(records) // 2]
 
 
 def seconds_until_due(schedule: str, *, last: float | None, now: float) -> float:

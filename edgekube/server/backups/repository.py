@@ -16,13 +16,13 @@ from edgekube.api.edge.backups import PACK_SIZE_MIB, Backup, Retention
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
-from edgekube.lib.clock import format_time
-from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.backups.rclone import MAX_MESSAGE_LENGTH, Rclone
 from edgekube.server.backups.records import Record, parse_records, plan_retention
+from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import BackupError
 
 RECORDS = "records"
@@ -35,10 +35,6 @@ RESTIC_OPTIONS = ("--no-cache", "--quiet", f"--pack-size={PACK_SIZE_MIB}", "--op
 
 class ResticFailed(BackupError):
     """restic has reported an error."""
-
-
-class _Snapshot(msgspec.Struct, frozen=True):
-    time: str
 
 
 class Repository:
@@ -188,27 +184,20 @@ class Repository:
         if backup.id not in await self.names("snapshots"):
             raise BackupError(f"the reported backup of {self.owner} does not exist at {self.files.url}")
         number = records[-1].number + 1 if records else 1
+        now = int(time.time())
         record = Record(
-            volume=self._volume, number=number, time=int(time.time()), request=digest, snapshot=backup.id
+            volume=self._volume,
+            number=number,
+            time=now,
+            data_time=max(1, min(int(parse_time(backup.time)), now)),
+            request=digest,
+            snapshot=backup.id,
         )
         content = seal_file(self._derive_key("record"), msgspec.json.encode(backup), record.name)
         await self.files.sync()
         await self.files.write(self._record_path(record), content)
         await self.files.sync()
         return record
-
-    async def moment_of(self, snapshot: str, *, request: str) -> str:
-        """Return the value for `Backup.moment`, or "" if the snapshot cannot be read.
-
-        The request alone is no proof, because an agent that restarts captures the remaining volumes again.
-        """
-        if not FILE_NAME.fullmatch(snapshot):
-            return ""
-        try:
-            captured = decode_json(await self.restic("cat", "snapshot", snapshot, "--no-lock"), _Snapshot)
-        except (ResticFailed, MalformedData):
-            return ""
-        return hashlib.sha256(f"{request} {captured.time}".encode()).hexdigest()[:16]
 
     async def describe(self, record: Record) -> Backup:
         """Return the details of a backup. If its record is damaged, the claim, node and size are missing."""
@@ -217,7 +206,12 @@ class Repository:
         with suppress(StoreError):
             content = open_file(self._derive_key("record"), sealed, record.name)
             backup = msgspec.json.decode(content, type=Backup)
-        return replace(backup, time=format_time(record.time), volume=record.volume)
+        return replace(
+            backup,
+            time=format_time(record.data_time),
+            recorded_at=format_time(record.time) if record.volume else "",
+            volume=record.volume,
+        )
 
     async def verify(self) -> str:
         """Read all data, and return a description of the damage, or "" if there is none.
@@ -258,7 +252,7 @@ class Repository:
         if damage := await self.verify():
             return damage
         records = await self.records()
-        kept = plan_retention(records, retention)
+        kept = plan_retention(records, await longest_retention(self.files, retention))
         if discard:
             kept = {*records[-1:], *(each for each in records if each.snapshot not in discard)}
         # A snapshot of the server that has no record may be one that another server is about to record.
@@ -269,11 +263,15 @@ class Repository:
         if kept and surplus:
             for name in surplus:
                 await self.files.delete(f"{self.path}/snapshots/{name}")
-            await self.unlock()
-            # Repacking would delete needed data before the destination has flushed the new copy to its disk.
-            await self.restic("prune", "--max-repack-size=0")
-            await self.files.sync()
+            await self.delete_unused_data()
         return ""
+
+    async def delete_unused_data(self) -> None:
+        """Delete the files that no snapshot needs, which include the uploads of failed backups."""
+        await self.unlock()
+        # Repacking would delete needed data before the destination has flushed the new copy to its disk.
+        await self.restic("prune", "--max-repack-size=0")
+        await self.files.sync()
 
     async def delete(self) -> None:
         """Delete all backups. The records go last, so that an interrupted deletion remains visible."""

@@ -33,7 +33,7 @@ CONNECTION_CHECK_SECONDS = 3600.0
 
 def last_complete_backup(records: Sequence[Record]) -> int | None:
     """Return the time of the server's newest backup, or None if it may lack a volume that has a backup."""
-    last = next((record.time for record in reversed(records) if not record.volume), None)
+    last = next((record.data_time for record in reversed(records) if not record.volume), None)
     first_backups = (record.time for record in records if record.volume and record.number == 1)
     return None if last is None or any(first > last for first in first_backups) else last
 
@@ -112,7 +112,7 @@ class ServerSchedule:
 
     async def _check_size(self, repositories: Repositories) -> None:
         limit = self._settings.current().max_size_bytes
-        if (size := await repositories.size_bytes()) > limit:
+        if (size := await repositories.space.total_bytes()) > limit:
             message = f"the backups use {size / 1e6:.0f} MB, and their limit is {limit / 1e6:.0f} MB"
             self._problems.report(Problem(reason=OVER_LIMIT, message=message))
         else:
@@ -164,7 +164,7 @@ class ServerSchedule:
             return last
         self._is_outdated = False
         try:
-            return (await repositories.back_up_server(self._snapshots)).time
+            return (await repositories.back_up_server(self._snapshots)).data_time
         except StatusError:
             self._is_outdated = True
             raise

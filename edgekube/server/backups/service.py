@@ -11,7 +11,7 @@ from aiohttp import web
 from edgekube.api.edge import backups
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.request import Request, Response
 from edgekube.apiserver.base.routes import Audience, Route, json_body, json_response
@@ -113,11 +113,13 @@ class BackupService:
     def leader_part(self, informers: Informers) -> Component:
         """Return the work of the leader, which uses the leader's informers."""
         volumes = informers.of(LOCAL_VOLUMES)
+        images = informers.of(PUSHED_IMAGES)
         schedules: Callable[[], Awaitable[None]] | None = None
 
         async def run() -> None:
             nonlocal schedules
-            schedules = schedules or self._load().schedules(volumes)  # A restart must not subscribe again.
+            # A restart must not subscribe again.
+            schedules = schedules or self._load().schedules(volumes, images)
             await schedules()
 
         return Component("backup-schedules", run, after=partial(self._wait_until_needed, volumes))
@@ -200,7 +202,9 @@ class BackupService:
             if self._settings.encoded():
                 async with self._load().destination.open() as repositories:
                     items += await repositories.backups()
-                    return backups.BackupList(items=tuple(items), size_bytes=await repositories.size_bytes())
+                    return backups.BackupList(
+                        items=tuple(items), size_bytes=await repositories.space.total_bytes()
+                    )
         except BackupError as error:
             return backups.BackupList(items=tuple(items), error=str(error))
         return backups.BackupList(items=tuple(items))

@@ -1,23 +1,31 @@
 """Requests, records and verifies the backups of each volume. Only the leader runs this controller."""
 
 import asyncio
+import hashlib
 import secrets
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from msgspec.structs import replace
-
 from edgekube.api.edge.backups import Backup, BackupConfiguration, backup_group, is_backup_requested
-from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, primary_of, report_of
+from edgekube.api.edge.local_volumes import (
+    LocalVolume,
+    VolumeNodeStatus,
+    primary_of,
+    report_of,
+    used_bytes_of,
+)
 from edgekube.api.resource import Key, key_of
+from edgekube.client.control.events import EventRecorder
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.server.backups.destination import DestinationConnection
-from edgekube.server.backups.records import CLOCK_CHECK_SECONDS, Record, seconds_until_due
+from edgekube.server.backups.destination import DestinationConnection, Repositories
+from edgekube.server.backups.records import CLOCK_CHECK_SECONDS, Record, plan_size_pruning, seconds_until_due
+from edgekube.server.backups.retention import longest_retention, was_limit_raised
 from edgekube.server.backups.settings import BackupError, Settings
+from edgekube.server.backups.space import MAX_FILE_BYTES
 
 FIRST_RETRY_SECONDS = 60.0
 MAX_RETRY_SECONDS = 3600.0
@@ -66,7 +74,7 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
         return Step.RESET
     if status.is_in_maintenance or _has_outcome(volume):
         return Step.MAINTAIN if status.is_in_maintenance else Step.CONCLUDE
-    last = parse_time(status.time) if status.time else None
+    last = parse_time(status.recorded_at) if status.recorded_at else None
     until_backup = seconds_until_due(configuration.schedule, last=last, now=now)
     if volume.spec.is_ephemeral or volume.spec.retention:
         until_backup = CLOCK_CHECK_SECONDS
@@ -77,7 +85,7 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
     verified = parse_time(status.verified_at) if status.verified_at else now
     until_maintenance = seconds_until_due(configuration.verify_schedule, last=verified, now=now)
     # Maintenance comes first, because backups may be failing for lack of space.
-    if not until_maintenance:
+    if not until_maintenance or status.size_limit == "Reached":
         return Step.MAINTAIN
     return Step.REQUEST if status.due_since else min(until_backup, until_maintenance)
 
@@ -115,12 +123,14 @@ class VolumeSchedule:
         *,
         settings: Settings,
         destination: DestinationConnection,
+        events: EventRecorder,
         on_first_backup: Callable[[], None],
     ) -> None:
         self._volumes = volumes
         self._writer = writer
         self._settings = settings
         self._destination = destination
+        self._events = events
         self._on_first_backup = on_first_backup
         self._backoff = Backoff[Key](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         self._retry_times: dict[Key, float] = {}
@@ -145,7 +155,18 @@ class VolumeSchedule:
         match step:
             case Step.RESET:
                 self._forget_failures(key)
-                empty = dict.fromkeys(("id", "time", "error", "verifiedAt", "damage", "isInMaintenance"))
+                empty = dict.fromkeys(
+                    (
+                        "id",
+                        "time",
+                        "recordedAt",
+                        "sizeLimit",
+                        "error",
+                        "verifiedAt",
+                        "damage",
+                        "isInMaintenance",
+                    )
+                )
                 await patch_status(self._writer, volume, destination=configuration.destination.url, **empty)
             case Step.MARK_DUE:
                 await patch_status(self._writer, volume, dueSince=format_time(time.time()))
@@ -199,7 +220,9 @@ class VolumeSchedule:
             volume,
             request=request,
             id=record.snapshot,
-            time=format_time(record.time),
+            time=format_time(record.data_time),
+            recordedAt=format_time(record.time),
+            sizeLimit="",
             verifiedAt=status.verified_at or format_time(record.time),
             dueSince="",
             error=status.damage,
@@ -213,9 +236,13 @@ class VolumeSchedule:
         assert report.backup is not None
         if report.backup.state == "Failed":
             raise BackupError(report.backup.message or f"{report.node} could not take the backup")
+        request = report.backup.request
+        # The request alone is no proof, because an agent that restarts can capture a volume again.
+        moment = hashlib.sha256(f"{request} {report.backup.time}".encode()).hexdigest()[:16]
         backup = Backup(
             id=report.backup.id,
-            time="",
+            time=format_time(max(1.0, min(parse_time(report.backup.time), time.time()))),
+            moment=moment if volume.status.siblings else "",
             claim_namespace=volume.spec.claim_namespace,
             claim_name=volume.spec.claim_name,
             node=report.node,
@@ -223,20 +250,28 @@ class VolumeSchedule:
             siblings=volume.status.siblings,
         )
         async with self._destination.open() as repositories:
-            repository = repositories.of(volume.metadata.name)
-            request = report.backup.request
-            moment = await repository.moment_of(backup.id, request=request) if backup.siblings else ""
-            return await repository.add_record(replace(backup, moment=moment), request=request)
+            return await repositories.of(volume.metadata.name).add_record(backup, request=request)
 
     async def _maintain(self, volume: LocalVolume, configuration: BackupConfiguration) -> None:
         # The flag closes the gateways of all servers. If this server fails, the next leader starts again.
         start = if_unchanged(volume, status={"backup": {"isInMaintenance": True}})
         await self._writer.patch(key_of(volume), start, subresource="status")
+        status = volume.status.backup
+        assert status is not None
+        size_limit = "Exhausted" if status.size_limit else ""
         try:
             async with self._destination.open() as repositories:
                 repository = repositories.of(volume.metadata.name)
-                discard = volume.status.backup.discard if volume.status.backup else ()
+                excess = await _backups_over_limit(volume, repositories, configuration=configuration)
+                discard = status.discard or [each.snapshot for each in excess]
                 damage = await repository.maintain(configuration.retention, discard=discard)
+                if excess and not damage:
+                    self._report_pruning(volume, excess)
+                # After a scheduled maintenance, the next refusal checks again whether backups may be deleted.
+                if not damage and (discard or status.size_limit == "Exhausted"):
+                    size_limit = ""
+                if status.size_limit and not (damage or discard):
+                    await repository.delete_unused_data()
         except BackupError as error:
             damage = f"the server could not verify and prune the backups: {error}"
         await patch_status(
@@ -244,9 +279,36 @@ class VolumeSchedule:
             volume,
             isInMaintenance=False,
             discard=(),
+            sizeLimit=size_limit,
             verifiedAt=format_time(time.time()),
             **damage_fields(volume, damage),
         )
+
+    def _report_pruning(self, volume: LocalVolume, deleted: Sequence[Record]) -> None:
+        claim = f"{volume.spec.claim_namespace}/{volume.spec.claim_name}"
+        message = (
+            f"The backups of {claim} have reached their size limit. "
+            f"Those up to {format_time(deleted[-1].time)} were deleted."
+        )
+        self._events.normal(volume, "BackupsPruned", message)
+
+
+async def _backups_over_limit(
+    volume: LocalVolume, repositories: Repositories, *, configuration: BackupConfiguration
+) -> Sequence[Record]:
+    """Return the backups to delete for the size limit. None is deleted if the volume alone is too large."""
+    status = volume.status.backup
+    if status is None or status.size_limit != "Reached" or status.discard:
+        return ()
+    name = volume.metadata.name
+    limit = configuration.max_size_bytes
+    usage = await repositories.space.measure(name)
+    if used_bytes_of(volume) > usage.allowance(limit) or await was_limit_raised(repositories.files, limit):
+        return ()
+    if usage.own_bytes + MAX_FILE_BYTES <= usage.allowance(limit):
+        return ()  # The limit was raised or other backups were deleted since the refusal.
+    retention = await longest_retention(repositories.files, configuration.retention)
+    return plan_size_pruning(await repositories.of(name).records(), retention)
 
 
 def damage_fields(volume: LocalVolume, damage: str) -> dict[str, str]:

@@ -37,7 +37,7 @@ def plan_problems(unclaimed: Iterable[Holding], volumes: Iterable[LocalVolume]) 
             reason="DataUnclaimed",
             message=message,
             subject=Subject(kind="Volume", namespace=data.claim.namespace, name=data.claim.name),
-            values={"node": node},
+            values={"node": node, "volume": data.volume},
             variant="Surplus" if is_surplus else "",
         )
 

@@ -3,15 +3,12 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from edgekube.api.edge.local_volumes import LocalVolume, placement_of, used_bytes_of
+from edgekube.api.edge.local_volumes import UNUSED_DATA_PERCENT, LocalVolume, placement_of, used_bytes_of
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.client.control.informer import Informers
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.health.check import Check
-
-LIMIT_PERCENT = 20
-"""The share of a disk that such data may use without a warning."""
 
 
 def find_excess(volumes: Iterable[LocalVolume], nodes: Iterable[str]) -> Iterator[Problem]:
@@ -24,13 +21,15 @@ def find_excess(volumes: Iterable[LocalVolume], nodes: Iterable[str]) -> Iterato
             placement = placement_of(volume, report.node)
             if volume.spec.retention and placement and placement.role in {"Primary", "Standby"}:
                 used[disk] += used_bytes_of(volume)
-    excess = {node: size for (node, total), size in used.items() if 100 * size > LIMIT_PERCENT * total > 0}
+    excess = {
+        node: size for (node, total), size in used.items() if 100 * size > UNUSED_DATA_PERCENT * total > 0
+    }
     for node in sorted(excess.keys() & nodes):
         yield Problem(
             reason="UnusedDataOverLimit",
             subject=Subject.node(node),
             message=f"Set-aside data and deleted volumes use {excess[node] / 1e6:.0f} MB, which is more than "
-            f"{LIMIT_PERCENT}% of their disk.",
+            f"{UNUSED_DATA_PERCENT}% of their disk.",
         )
 
 

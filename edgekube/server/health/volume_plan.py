@@ -22,6 +22,7 @@ from edgekube.api.edge.local_volumes import (
     StandbyCopy,
     VolumeBackupStatus,
     VolumeNodeStatus,
+    has_promoted_copy,
     primary_of,
     report_of,
 )
@@ -101,7 +102,9 @@ def plan_summary(
     if volume.status.backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
         messages.update(_backup_problems(volume.status.backup, report, schedule=schedule, now=now))
-    recovery = _recovery(summary, [each for each in volume.status.nodes if each.node in online])
+    recovery = _recovery(
+        volume, summary, reports=[each for each in volume.status.nodes if each.node in online]
+    )
     problems = (
         _describe(kind, summary, recovery=recovery, message=messages[kind])
         for kind in ENTRIES
@@ -247,7 +250,8 @@ def _due_since(backup: VolumeBackupStatus, schedule: str) -> float | None:
     """Return when the next backup is due. The stored time is not set while a verification hangs."""
     if backup.due_since:
         return parse_time(backup.due_since)
-    return cron.parse(schedule).next(parse_time(backup.time)) if schedule and backup.time else None
+    last = parse_time(backup.recorded_at)
+    return cron.parse(schedule).next(last) if schedule and last else None
 
 
 def _disk_image_problems(volume: LocalVolume, online: Mapping[str, bool]) -> Iterator[tuple[str, str]]:
@@ -269,7 +273,7 @@ def _backup_problems(
     if backup.damage:
         yield "BackupDamaged", backup.damage
     if backup.error and backup.error != backup.damage:
-        yield "BackupFailed", backup.error
+        yield "BackupTooLarge" if backup.size_limit else "BackupFailed", backup.error
     elif (due := _due_since(backup, schedule)) and due < now - BACKUP_GRACE_SECONDS:
         reason = report.backup.message if report.backup else ""
         yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {reason}"
@@ -278,6 +282,8 @@ def _backup_problems(
 def _describe(reason: str, summary: VolumeSummary, *, recovery: tuple[str, str], message: str) -> Problem:
     meta = summary.metadata
     values = {"node": summary.node}
+    if reason == "BackupTooLarge":
+        values["volume"] = summary.volume
     if reason in {"DataMissing", "DataStranded"}:
         advice, command = recovery
         values |= {
@@ -294,11 +300,13 @@ def _describe(reason: str, summary: VolumeSummary, *, recovery: tuple[str, str],
     )
 
 
-def _recovery(summary: VolumeSummary, reports: Sequence[VolumeNodeStatus]) -> tuple[str, str]:
+def _recovery(
+    volume: LocalVolume, summary: VolumeSummary, *, reports: Sequence[VolumeNodeStatus]
+) -> tuple[str, str]:
     """Return the advice and the command that recover the newest data of a lost volume."""
     if any(not each.time or each.time >= summary.backup_time for each in summary.copies):
         return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
-    has_copy = any(each.has_copy for each in reports)
+    has_copy = any(each.has_copy or has_promoted_copy(volume, each.node) for each in reports)
     if summary.backup_time and (summary.copies or not has_copy):
         flag = " --discard-standby" if summary.copies else ""
         return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of
+from edgekube.api.edge.pushed_images import PushedImage
 from edgekube.client.control.object_cache import Lister
 
 SETTLE_SECONDS = 10.0
@@ -29,6 +30,18 @@ class PlacementSnapshots:
         self._save = save
         self._changed = asyncio.Event()
         volumes.subscribe(self._volume_changed)
+
+    def watch_images(self, images: Lister[PushedImage]) -> None:
+        """Also call `save` after a push. The volumes and images that exist now do not count as changes."""
+
+        def image_changed(old: PushedImage | None, new: PushedImage | None) -> None:
+            # With several servers, the leader can upload an image only after it has received its copy.
+            is_same = old and new and (old.spec, old.status.copies) == (new.spec, new.status.copies)
+            if new and not is_same and images.synced.is_set():
+                self._changed.set()
+
+        images.subscribe(image_changed)
+        self._changed.clear()
 
     async def run(self) -> None:
         """Save snapshots until canceled."""

@@ -171,7 +171,10 @@ class ScheduledSnapshots:
                 or digests[newest] != await self._snapshots.digest()
             ):
                 suffix = PLACEMENT_SUFFIX if is_placement else ""
-                newest, digest = await asyncio.to_thread(self._write, await self._snapshots.take(), suffix)
+                taken_at = datetime.fromtimestamp(self._clock(), UTC)
+                newest, digest = await asyncio.to_thread(
+                    self._write, await self._snapshots.take(), suffix, taken_at=taken_at
+                )
                 log.info("saved %s", newest)
                 digests[newest] = digest
                 similar = {
@@ -183,14 +186,13 @@ class ScheduledSnapshots:
             self._retry_now.set()
             return newest
 
-    def _write(self, data: bytes, suffix: str) -> tuple[Path, bytes]:
+    def _write(self, data: bytes, suffix: str, *, taken_at: datetime) -> tuple[Path, bytes]:
         """Write a new snapshot file and read it back. Return its path and the digest of its data."""
         folder = self._paths.snapshots
         for unfinished in folder.glob(".snapshot-*"):
             unfinished.unlink()
         number = max((each.number for each in saved_snapshots(folder)), default=0) + 1
-        now = datetime.fromtimestamp(self._clock(), UTC)
-        path = folder / f"snapshot-{number}-{now:%Y%m%dT%H%M%SZ}{suffix}"
+        path = folder / f"snapshot-{number}-{taken_at:%Y%m%dT%H%M%SZ}{suffix}"
         write_atomic(path, data)
         sync_folder(self._paths.root)
         content = read_verified(path, read_key(self._paths.backup_key))

@@ -61,6 +61,9 @@ class Handle:
         images.attach(self.image, self.directory)
         self.has_snapshots = True
 
+    def is_neighbor_promoted_on(self, _node):
+        return False
+
     def siblings(self):
         return []
 

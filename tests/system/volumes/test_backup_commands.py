@@ -174,7 +174,10 @@ def test_namespace_is_restored_including_a_claim_that_was_created_again(cluster)
     for app in (kept, deleted, outside):
         app.write(f"old {app.name}")
     assert "server: backed up" in backup(cluster, "add")
-    moment = max(each["time"] for each in json.loads(backup(cluster, "list", "-o", "json"))["items"])
+    moment = max(
+        each.get("recordedAt", each["time"])
+        for each in json.loads(backup(cluster, "list", "-o", "json"))["items"]
+    )
     deleted.kubectl("delete", "pod/pictures", "pvc/pictures")
     created = App(cluster, "pictures", namespace="shop", node="node2")
     for app in (kept, created, outside):

@@ -365,7 +365,7 @@ def test_restored_claim_takes_the_data_of_its_successor_or_deletes_it(cluster, t
         result = cluster.edgekube(group, *command, "--yes")
         assert result.returncode == 0, result.stderr
 
-    run_when_listed("DataConflict", "remove", "second-again-0", "--prune", group="backup")
+    run_when_listed("DataConflict", "remove", "second-again-0", "--prune", "--only=unclaimed", group="backup")
     writer.wait(lambda: not remains_of([unwanted]), "the unclaimed data is deleted")
     run_when_listed("DataMissing", "start-empty", "second-again-0", "--to", writer.old)
     run_when_listed("DataConflict", "use-data", "first-again-0", "--node", writer.old)

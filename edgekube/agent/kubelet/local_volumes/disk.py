@@ -6,7 +6,7 @@ their disk. Nothing is stored inside `DIR`, because pods can change it and Postg
 - `identity/volume` records the volume and the epoch that `DIR` belongs to.
 - `image` holds the data of a protected volume. `DIR` is then only its mount point.
 - `incoming` and `new-image` are scratch space for new data.
-- `set-aside/NUMBER` is a replaced directory or image. It stays until the owner or a deletion removes it.
+- `set-aside/NUMBER` is a replaced directory or image. It stays until it is pruned or the volume is deleted.
 - `copies` holds the standby copies, which `CopyStore` manages.
 """
 

@@ -92,6 +92,14 @@ class NodeVolume:
             group.extend([each for each in pods if each not in group and shared & pods[each]])
         return group[1:]
 
+    def is_neighbor_promoted_on(self, node: str) -> bool:
+        """Compare namespaces, because a volume that has left this node may no longer have pods."""
+        return any(
+            spec.transition and (spec.transition.action, spec.transition.to_node) == ("UseStandby", node)
+            for spec in (each.volume.spec for each in self._neighbors())
+            if spec.claim_namespace == self.volume.spec.claim_namespace
+        )
+
     def last_pods(self) -> frozenset[str]:
         """Return the UIDs of the volume's pods, or those of its previous pods while it has none."""
         self._last_pods = self._users.pod_uids(self.volume) or self._last_pods

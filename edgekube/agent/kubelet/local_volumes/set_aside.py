@@ -1,4 +1,4 @@
-"""Measures the data that a node has set aside, and deletes it when an administrator requests that."""
+"""Measures the data that a node has set aside, and deletes it when the server requests that."""
 
 import logging
 import shutil
@@ -8,6 +8,7 @@ from pathlib import Path
 
 from edgekube.agent.kubelet.local_volumes.disk import DiskState
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
+from edgekube.agent.kubelet.local_volumes.offline_start import UNMERGED_PREFIX
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import LocalVolumeSpec, VolumePlacement
 from edgekube.lib.filesystem.beneath import remove_tree
@@ -48,10 +49,18 @@ class SetAsideData:
             elif subject != self._measured and disk.has_private_dir:
                 size = await handle.on_disk(partial(_measure, disk.set_aside_paths))
                 usage = await handle.on_disk(partial(shutil.disk_usage, handle.private_dir))
-                handle.report(set_aside_bytes=size, disk_bytes=usage.total)
+                path = await handle.on_disk(
+                    partial(_find_expendable, handle.private_dir, disk.set_aside_paths)
+                )
+                handle.report(set_aside_bytes=size, disk_bytes=usage.total, expendable_path=path)
                 self._measured = subject
         except VolumeError as error:
             log.warning("cannot measure or delete the data that was set aside: %s", error)
+
+
+def _find_expendable(private_dir: Path, paths: Sequence[str]) -> str:
+    marks = {each.name for each in private_dir.iterdir()}
+    return next((path for path in paths[:-1] if f"{UNMERGED_PREFIX}{Path(path).name}" not in marks), "")
 
 
 def _measure(paths: Sequence[str]) -> int:

@@ -34,7 +34,9 @@ ENTRIES = {
     "VolumeDiverged": Entry(
         is_external=True,
         summary="has changes to a volume that the app no longer sees",
-        remedy="Copy what you need from that path on the node, and then delete it.",
+        remedy="Copy what you need from that path on the node. If it is a file, first run "
+        "`sudo mount -o loop,ro,subvol=data PATH /mnt`, and unmount it afterward. Then delete it with "
+        "`edgekube backup remove --prune PATH --node NODE`.",
         docs="volumes.md#a-volume-has-diverged",
     ),
     "NotConnected": Entry(

@@ -224,7 +224,7 @@ ENTRIES = {
         is_external=True,
         summary="has backups that exceed their size limit",
         remedy="Raise the limit with `edgekube backup configure --max-size`, or delete old backups:",
-        command="edgekube backup remove --prune",
+        command="edgekube backup remove --prune --only backups",
         docs="volumes.md#backups-or-unused-data-are-over-their-limit",
     ),
     "ManifestDamaged": Entry(

@@ -6,6 +6,7 @@ from edgekube.lib.problems.entry import (
 )
 
 _USE_DATA = "edgekube volume use-data {name} -n {namespace} --node {node}"
+_PRUNE_UNCLAIMED = "edgekube backup remove --prune {volume} --only unclaimed --node {node}"
 
 ENTRIES = {
     "DataMissing": Entry(
@@ -48,15 +49,10 @@ ENTRIES = {
     "DataUnclaimed": Entry(
         severity="Warning",
         summary="has data on a node that no volume uses",
-        remedy="Delete the data with `edgekube backup remove --prune CLAIM`, or make the claim use it:",
+        remedy=f"Delete the data with `{_PRUNE_UNCLAIMED}`, or make the claim use it:",
         command=_USE_DATA,
         docs="volumes.md#a-node-has-unclaimed-data",
-        variants={
-            "Surplus": Fix(
-                "If you do not need this data, delete it:",
-                "edgekube backup remove --prune {namespace}/{name} --node {node}",
-            )
-        },
+        variants={"Surplus": Fix("If you do not need this data, delete it:", _PRUNE_UNCLAIMED)},
     ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",
@@ -107,6 +103,12 @@ ENTRIES = {
         command="edgekube backup add {name} -n {namespace}",
         docs="volumes.md#a-backup-fails-or-is-overdue",
     ),
+    "BackupTooLarge": Entry(
+        summary="gets no backups because of the size limit",
+        remedy="Raise the limit with `edgekube backup configure --max-size`, or delete its older backups:",
+        command="edgekube backup remove --prune {volume} --only backups",
+        docs="volumes.md#backups-or-unused-data-are-over-their-limit",
+    ),
     "BackupOverdue": Entry(
         summary="is overdue for a backup",
         remedy="Check that the volume's node is online and within its data budget.",
@@ -116,7 +118,7 @@ ENTRIES = {
         severity="Warning",
         summary="keeps too much unused volume data",
         remedy="List the data, and confirm its deletion:",
-        command="edgekube backup remove --prune",
+        command="edgekube backup remove --prune --only set-aside --only retained --node {name}",
         docs="volumes.md#backups-or-unused-data-are-over-their-limit",
     ),
     "VolumeOffline": Entry(

@@ -16,6 +16,7 @@ from edgekube.api.edge.backups import (
     RecoveredClaim,
     Recovery,
     RecoveryRequest,
+    existed_at,
 )
 from edgekube.api.errors import AlreadyExists, BadRequest, Conflict, Invalid, NotFound, StatusError
 from edgekube.api.helpers.persistent_volumes import Claim, claim_reference
@@ -25,7 +26,6 @@ from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.scheme import Scheme
 from edgekube.client.typed import Client
-from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.backups.recovery import objects
 from edgekube.server.backups.recovery.claims import ClaimData, Storage, claim_of, plan_data, surviving_data
@@ -66,7 +66,7 @@ class Recoverer:
             plan_data,
             claims,
             storage,
-            backups=[each for each in listed.items if parse_time(each.time) <= before],
+            backups=[each for each in listed.items if existed_at(each, before)],
             prefers_backups=prefers_backups,
             node=request.node,
         )

@@ -107,7 +107,7 @@ def earlier_data_refusal(disks: DiskReports, node: str) -> str:
         return (
             f"node {holder} reports data of an earlier claim with this name. Use it with `edgekube volume "
             f"use-data {claim} --node {holder}`, or start empty with "
-            f"`edgekube backup remove --prune {data.volume}`"
+            f"`edgekube backup remove --prune {data.volume} --only unclaimed`"
         )
     return (
         f"node {node} has not reported its data since the server was restored"

@@ -182,6 +182,7 @@ def plan_volume(
     topics: DashboardTopics,
 ) -> Retained:
     """Return the retained MQTT messages that describe a volume, as payloads by topic."""
+    assert volume.status != "Retained"  # Only the CLI builds such summaries.
     state = VolumeState(
         status=volume.status,
         node=volume.node,

@@ -2,7 +2,6 @@
 
 import os
 from contextlib import contextmanager, nullcontext
-from types import SimpleNamespace
 from typing import NamedTuple
 
 import msgspec
@@ -33,13 +32,6 @@ class Backups:
 
     def __init__(self):
         self.destination = MemoryDestination(pytest.MonkeyPatch())
-        self.destination.restic.side_effect = self._run_restic
-        self._times = {}
-
-    async def _run_restic(self, *arguments, **_options):
-        """Succeed, and print the time of any snapshot that the arguments name."""
-        time = "".join(self._times.get(each, "") for each in arguments)
-        return SimpleNamespace(exit_code=0, stdout=msgspec.json.encode({"time": time}))
 
     def new_controller(self, client, informers):
         volumes = informers.of(LOCAL_VOLUMES)
@@ -48,7 +40,12 @@ class Backups:
         self._settings = Settings(client, informers)
         self.gateway = BackupGateway(connection, volumes=volumes, reader=writer)
         schedule = VolumeSchedule(
-            volumes, writer, settings=self._settings, destination=connection, on_first_backup=lambda: None
+            volumes,
+            writer,
+            settings=self._settings,
+            destination=connection,
+            events=None,
+            on_first_backup=lambda: None,
         )
         controller = Controller("volume-backups", schedule)
         controller.wait_for(self._settings._secrets)
@@ -60,10 +57,8 @@ class Backups:
             msgspec.structs.replace(CONFIGURATION, schedule=f"@every {BACKUP_SECONDS}s")
         )
 
-    def add(self, volume, data, *, time):
-        backup = self.destination.add(f"volumes/{volume}/snapshots", os.urandom(SALT_BYTES) + data)
-        self._times[backup] = time
-        return backup
+    def add(self, volume, data):
+        return self.destination.add(f"volumes/{volume}/snapshots", os.urandom(SALT_BYTES) + data)
 
     def read(self, volume, backup):
         return self.destination.files[f"volumes/{volume}/snapshots/{backup}"][SALT_BYTES:]
@@ -131,14 +126,12 @@ class _Restic:
         self._volume = repository.gateway.volume
         self._directory = directory
         self._data = b""
-        self._time = ""
 
-    async def run(self, command, backup, *options):
+    async def run(self, command, backup, *_options):
         await host.transfer_delay()
         with _request(self._node) as backups:
             if command == "backup":
                 self._data = host.pack(self._directory)
-                self._time = next(each for each in options if each.startswith("--time="))
             else:
                 (self._directory / "data").mkdir()
                 host.unpack(backups.read(self._volume, backup), self._directory / "data")
@@ -147,4 +140,4 @@ class _Restic:
     async def commit(self):
         with _request(self._node) as backups:
             await backups.gateway._require_backup(self._volume, self._node.name)
-            return backups.add(self._volume, self._data, time=self._time)
+            return backups.add(self._volume, self._data)

@@ -54,8 +54,10 @@ async def _run(world, command):
             await _take_out_of_service(world, world.nodes[name])
         case ["edgekube", "volume", "use-data", claim, "-n", _, "--node", node]:
             await _decide(world, _use_data, claim=claim, node=node)
-        case ["edgekube", "backup", "remove", "--prune", claim, "--node", node]:
-            await _decide(world, _delete_data, claim=claim.rpartition("/")[2], node=node)
+        case ["edgekube", "backup", "remove", "--prune", volume, "--only", "unclaimed", "--node", node]:
+            for each in holdings(world.server.informers.of(VOLUME_INVENTORIES)):
+                if (each.node, each.data.volume) == (node, volume):
+                    await _delete_data(world, world.claims[each.data.claim.name], each)
         case ["edgekube", "volume" | "backup", name, *arguments] if name in ACTIONS:
             options = _parse(arguments)
             world.counts["command", name] += 1

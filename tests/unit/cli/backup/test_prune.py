@@ -1,12 +1,16 @@
 """Tests which data `edgekube backup remove --prune` offers to delete."""
 
+import argparse
+from unittest.mock import Mock
+
 import pytest
 
-from edgekube.api.edge.backups import Backup
+from edgekube.api.edge.backups import Backup, BackupList
 from edgekube.api.edge.volume_inventories import HeldData, Holding
+from edgekube.cli.backup import prune
 from edgekube.cli.backup.prune import data_on_nodes, old_backups, unclaimed
 from edgekube.cli.volume.requests import VolumeError
-from tests.support.controllers.local_volumes import volume
+from tests.support.controllers.local_volumes import TIME, volume
 
 
 @pytest.mark.parametrize(
@@ -28,3 +32,29 @@ def test_unclaimed_data_stays_while_it_may_be_the_newest():
     for current in (volume(epoch=3), volume(review={})):
         with pytest.raises(VolumeError, match="may have the newest data"):
             unclaimed(held, current)
+
+
+@pytest.mark.parametrize(
+    ("names", "only", "node", "expected"),
+    [
+        (["shop/db"], ["unclaimed"], None, ["Deleted"]),
+        ([], ["backups"], None, ["old-backup"]),
+        ([], ["set-aside", "retained"], "b", ["b:/1", "b:/2", "hours"]),
+        (["/2"], None, "b", ["b:/2"]),
+    ],
+)
+def test_remedy_deletes_only_the_data_that_its_problem_names(monkeypatch, names, only, node, expected):
+    reports = {"a": {"setAsidePaths": ["/2"]}, "b": {"setAsidePaths": ["/1", "/2"]}}
+    backups = tuple(Backup(id=each, time="", volume="pvc-1") for each in ("old-backup", "new"))
+    held = Holding("c", HeldData(path="/ssd/pvc-2_shop_db", epoch=4))
+    monkeypatch.setattr(
+        prune, "list_volumes", lambda _: [volume(reports=reports), volume(retention={"since": TIME})]
+    )
+    monkeypatch.setattr(prune, "list_unclaimed", lambda _: [held])
+    monkeypatch.setattr(prune, "read_configuration", lambda _: Mock(max_size_bytes=1))
+    monkeypatch.setattr(prune.catalog, "list_backups", lambda _: BackupList(items=backups, size_bytes=2))
+    online = {"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    session = Mock(namespace="shop", get=lambda _: {"items": [online]})
+    prune.prune(session, names, options=argparse.Namespace(only=only, node=node, yes=True))
+    everything = ("Deleted", "old-backup", "a:/2", "b:/1", "b:/2", "hours")
+    assert [each for each in everything if each in str(session.mock_calls)] == expected

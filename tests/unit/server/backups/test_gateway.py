@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.backups import gateway_path
 from edgekube.api.errors import BadRequest, Conflict, Expired, Forbidden, NotFound, TooManyRequests
@@ -14,7 +15,7 @@ from edgekube.apiserver.base.user import User
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.server.backups import gateway
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import MemoryDestination, digest, volume
+from tests.support.memory_backups import CONFIGURATION, MemoryDestination, digest, volume
 from tests.support.tables import cases
 from tests.support.tasks import running
 
@@ -30,6 +31,7 @@ class Server:
     def __init__(self, monkeypatch):
         self.disk = MemoryDestination(monkeypatch)
         self.live = volume()
+        self.patch = AsyncMock()
         self.cache = ObjectCache([self.live])
         self.cache.synced.set()
         self.gateway = gateway.BackupGateway(self.disk.connection, volumes=self.cache, reader=self)
@@ -234,3 +236,18 @@ async def test_upload_is_refused_when_the_destination_vanishes_during_a_backup(s
     with pytest.raises(BackupError, match="disk is mounted"):
         await server.send("POST", PACK)
     assert not server.disk.files
+
+
+async def test_one_volume_cannot_take_all_the_room_that_other_backups_leave(server):
+    server.disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=119)
+    server.disk.add("volumes/other/data", bytes(100))
+    await server.send("POST", PACK)
+    with pytest.raises(Forbidden, match="size limit"):
+        await server.send("POST", f"index/{NAME}")
+    assert not await server.disk.names("volumes/pv/index")
+    assert server.patch.call_args.args[1] == {"status": {"backup": {"sizeLimit": "Reached"}}}
+    server.live = volume("new")
+    await server.send("POST", PACK, name="new")
+    server.live = volume()
+    server.disk.settings.current = lambda: CONFIGURATION
+    await server.send("POST", f"index/{NAME}")

@@ -11,6 +11,7 @@ def records_at(*hours):
             volume="pvc-1",
             number=number,
             time=int(parse_time(f"{hour}:00:00Z")),
+            data_time=1,
             request="0" * 12,
             snapshot=f"{number:064}",
         )

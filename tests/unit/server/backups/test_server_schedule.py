@@ -33,7 +33,8 @@ def schedule_for(disk, problems, key=KEY):
 def test_backup_of_the_server_must_include_every_volume_that_has_a_backup(number, time, expected):
     rows = [("", 1, 10), ("", 2, 20), ("old", 1, 5), ("pv", number, time)]
     records = [
-        Record(volume=name, number=count, time=at, request="", snapshot="") for name, count, at in rows
+        Record(volume=name, number=count, time=at, data_time=at, request="", snapshot="")
+        for name, count, at in rows
     ]
     assert last_complete_backup(records) == expected
 
@@ -56,7 +57,7 @@ async def test_failure_is_reported_until_the_work_has_been_repeated(disk, comman
         await asyncio.sleep(120)
         assert not problems.current
         (record,) = await disk.repositories.records()
-        assert schedule.last_backup == record.time
+        assert schedule.last_backup == record.data_time
     assert (record.number, record.snapshot != earlier) == (2, True)
 
 

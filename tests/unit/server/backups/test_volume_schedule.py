@@ -5,13 +5,14 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from edgekube.api.edge.backups import BackupConfiguration, Destination
+from edgekube.api.edge.backups import BackupConfiguration, Destination, Retention
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import Conflict
 from edgekube.api.resource import Key
+from edgekube.cli.backup.restore import select_backup
 from edgekube.lib.clock import parse_time
 from edgekube.server.backups.volume_schedule import Step, VolumeSchedule, plan
-from tests.support.memory_backups import MemoryDestination, digest, volume
+from tests.support.memory_backups import CONFIGURATION, MemoryDestination, digest, volume
 
 YESTERDAY = "2026-03-03T03:01:00Z"
 LAST_MONTH = "2026-02-03T03:01:00Z"
@@ -25,19 +26,20 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
     ("spec", "report", "backup", "expected"),
     [
         ({}, {}, {}, 60),
+        ({}, {}, {"time": LAST_MONTH}, 60),
         ({}, {}, {"destination": "/old"}, Step.RESET),
-        ({}, {}, {"time": LAST_MONTH}, Step.MARK_DUE),
-        ({}, {}, {"time": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
+        ({}, {}, {"recordedAt": LAST_MONTH}, Step.MARK_DUE),
+        ({}, {}, {"recordedAt": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
         ({}, {}, DUE, Step.REQUEST),
-        ({"retention": {"since": YESTERDAY}}, {}, {"time": ""}, 600),
-        (EPHEMERAL, {}, {"time": ""}, 600),
+        ({"retention": {"since": YESTERDAY}}, {}, {"recordedAt": ""}, 600),
+        (EPHEMERAL, {}, {"recordedAt": ""}, 600),
         (EPHEMERAL | REQUESTED, SUCCEEDED, {}, Step.CONCLUDE),
         ({}, {"state": "Missing"}, DUE, 60),
         ({"source": {"type": "Backup"}}, {}, DUE, 60),
         ({"handover": "move"}, {}, DUE, 60),
         ({"request": {"id": "r", "action": "Restore"}}, {}, {"verifiedAt": LAST_MONTH}, 60),
         ({"epoch": 2}, {}, DUE, 60),
-        ({}, {"state": "Missing"}, {"time": ""}, Step.MARK_DUE),
+        ({}, {"state": "Missing"}, {"recordedAt": ""}, Step.MARK_DUE),
         ({}, {}, DUE | {"verifiedAt": LAST_MONTH}, Step.MAINTAIN),
         ({"backupRequest": "newer"}, SUCCEEDED, DUE, 60),
         (REQUESTED, {"backup": {"request": "new", "state": "Running"}}, DUE, 60),
@@ -55,7 +57,7 @@ def test_next_step_one_minute_before_the_schedule(spec, report, backup, expected
         "spec": {"placements": [{"node": "pi1", "path": "/data", "role": "Primary"}]} | spec,
         "status": {
             "nodes": [{"node": "pi1", "epoch": 1, "state": "Ready"} | report],
-            "backup": {"destination": "/backups", "time": YESTERDAY, "verifiedAt": YESTERDAY} | backup,
+            "backup": {"destination": "/backups", "recordedAt": YESTERDAY, "verifiedAt": YESTERDAY} | backup,
         },
     }
     configuration = BackupConfiguration(destination=Destination(url="/backups"))
@@ -68,7 +70,7 @@ def disk(monkeypatch):
     return MemoryDestination(monkeypatch)
 
 
-async def reconcile(disk, current, *, sibling=None, error=None, on_first_backup=lambda: None):
+async def reconcile(disk, current, *, sibling=None, error=None, events=None, on_first_backup=lambda: None):
     """Take one step, and return its patches. Each patch fails with `error`."""
     writer = Mock(patch=AsyncMock(side_effect=error))
     schedule = VolumeSchedule(
@@ -76,6 +78,7 @@ async def reconcile(disk, current, *, sibling=None, error=None, on_first_backup=
         writer,
         settings=disk.settings,
         destination=disk.connection,
+        events=events,
         on_first_backup=on_first_backup,
     )
     await schedule.reconcile(Key("", "pv"))
@@ -157,6 +160,7 @@ async def test_failed_backup_is_repeated_after_a_delay(disk, monkeypatch):
         writer := AsyncMock(),
         settings=disk.settings,
         destination=disk.connection,
+        events=None,
         on_first_backup=None,
     )
     await schedule.reconcile(key)
@@ -183,3 +187,50 @@ async def test_available_volumes_of_a_pod_get_the_same_request(disk, sibling, co
     patches = await reconcile(disk, due, sibling=volume("log", **{"backupRequest": ""} | sibling))
     assert len(patches) == count
     assert all(each["spec"] == patches[0]["spec"] for each in patches)
+
+
+@pytest.mark.parametrize(
+    ("reported", "shown"), [(LAST_MONTH, LAST_MONTH), ("2099-01-01T00:00:00Z", YESTERDAY)]
+)
+async def test_backup_shows_the_time_of_its_data_but_is_kept_and_selected_by_the_servers_time(
+    disk, monkeypatch, reported, shown
+):
+    now = parse_time(YESTERDAY)
+    monkeypatch.setattr("time.time", lambda: now)
+    attempt = {"request": "now", "state": "Succeeded", "id": disk.add("volumes/pv/snapshots", b"good")}
+    current = volume(report={"backup": attempt | {"time": reported}})
+    (patch,) = await reconcile(disk, current)
+    assert patch["status"]["backup"].items() >= {("time", shown), ("recordedAt", YESTERDAY)}
+    (record,) = await disk.repositories.records()
+    disk.files[f"records/volumes/pv/{record.name}"] = b"damaged"
+    (backup,) = await disk.repositories.backups()
+    assert (backup.time, record.time) == (shown, now)
+    assert [select_backup(current, [backup], before=each) for each in (now - 1, now)] == [None, backup]
+
+
+@pytest.mark.parametrize(
+    ("last", "used_bytes", "damage", "kept"),
+    [
+        (1, 1, "", [3, 4]),
+        (3, 1, "", [2, 3, 4]),
+        (4, 1, "", [1, 2, 3, 4]),
+        (3, 10**12, "", [1, 2, 3, 4]),
+        (1, 1, "bad pack", [1, 2, 3, 4]),
+    ],
+)
+async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
+    disk, last, used_bytes, damage, kept
+):
+    disk.settings.current = lambda: msgspec.structs.replace(
+        CONFIGURATION, retention=Retention(last=last), max_size_bytes=1000
+    )
+    for content in (b"1", b"2", b"3", b"4"):
+        await disk.add_backup(content)
+    disk.errors["check"] = damage
+    current = volume(
+        backupRequest="", report={"usedBytes": used_bytes}, backup=DUE | {"sizeLimit": "Reached"}
+    )
+    *_, end = await reconcile(disk, current, events=(events := Mock()))
+    assert [each.number for each in await disk.repositories.records()] == kept
+    outcome = (end["status"]["backup"]["sizeLimit"], events.normal.called)
+    assert outcome == (("Exhausted", False) if 1 in kept else (None, True))

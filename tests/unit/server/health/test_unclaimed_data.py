@@ -19,7 +19,7 @@ from tests.support.controllers.local_volumes import persistent_volume, volume
         (1, [], [], ["volume use-data db -n shop"]),
         (1, [], [persistent_volume()], []),
         (9, [volume()], [persistent_volume()], ["volume use-data db -n shop"]),
-        (1, [volume()], [persistent_volume()], ["backup remove --prune shop/db"]),
+        (1, [volume()], [persistent_volume()], ["backup remove --prune pvc-1 --only unclaimed"]),
         (1, [volume(roles={"c": "Retired"})], [], []),
     ],
 )

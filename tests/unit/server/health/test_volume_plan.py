@@ -49,7 +49,12 @@ def summarize(online=ONLINE, *, confirmed=None, options=(), **state):
         ({"copy": CURRENT, "confirmed": {}, "options": {"is_starting": True}}, "Ready", []),
         ({"copy": {"time": RECENT}, "confirmed": {"shed": 661}}, "Ready", ["CopyStale"]),
         ({"backup": {"time": RECENT}, "options": {"backup_schedule": "0 * * * *"}}, "Ready", []),
-        ({"backup": {"time": OLD}, "options": {"backup_schedule": "0 * * * *"}}, "Ready", ["BackupOverdue"]),
+        (
+            {"backup": {"recordedAt": OLD}, "options": {"backup_schedule": "0 * * * *"}},
+            "Ready",
+            ["BackupOverdue"],
+        ),
+        ({"backup": {"error": "refused", "sizeLimit": "Exhausted"}}, "Ready", ["BackupTooLarge"]),
         ({"backup": {"dueSince": OLD}}, "Ready", ["BackupOverdue"]),
         ({"backup": {"dueSince": OLD, "error": "refused"}}, "Ready", ["BackupFailed"]),
         ({"backup": {"damage": "bad pack", "error": "bad pack"}}, "Ready", ["BackupDamaged"]),

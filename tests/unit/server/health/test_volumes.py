@@ -66,7 +66,7 @@ async def test_board_with_data_is_removed_only_after_confirmation(client, fleet,
     assert printed(capsys) == 'board "empty" removed'
     with pytest.raises(UsageError, match="Add --yes"):
         await served.edgekube("node", "remove", "shed", "barn")
-    assert "default/db barn no copy and no backup manual barn no known copy" in printed(capsys)
+    assert "default/db barn no copy and no backup all data manual barn no known copy" in printed(capsys)
 
     answers.isatty = lambda: True
     with pytest.raises(UsageError, match="canceled"):
@@ -81,7 +81,9 @@ async def test_standby_counts_as_stranded_only_if_its_copy_is_the_last_one(clien
     await add_volume(client, "fine", copy=COPY)
     await add_volume(client, "lost", copy=COPY, state="Missing")
     assert await served.edgekube("node", "remove", "shed", "--yes") == 0
-    assert printed(capsys).endswith('REMAINS default/lost shed no copy and no backup board "shed" removed')
+    assert printed(capsys).endswith(
+        'LOSS default/lost shed no copy and no backup all data board "shed" removed'
+    )
 
 
 async def test_request_needs_confirmation_and_reports_its_result(client, served, monkeypatch):

@@ -21,6 +21,7 @@ from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE
 from edgekube.api.edge.local_volumes import BackupAttempt
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
@@ -130,14 +131,17 @@ class BackupService:
         handle.report_backup(BackupAttempt(request=request, state="Running"))
         directory = handle.directory
         taken_at = None
+        now = transfer.server_time(repository)
         if handle.has_snapshots:
             directory, taken_at = await moments.snapshot_for(
-                handle, request, snapshotter=self._snapshotter, now=transfer.server_time(repository)
+                handle, request, snapshotter=self._snapshotter, now=now
             )
         backup = transfer.back_up(repository, directory, taken_at=taken_at, verify=handle.verify)
         backup_id = await race(backup, self._interrupt())
         log.info("backed up the volume %s as %s", name, backup_id[:8])
-        return BackupAttempt(request=request, state="Succeeded", id=backup_id)
+        return BackupAttempt(
+            request=request, state="Succeeded", id=backup_id, time=format_time(taken_at or now)
+        )
 
     async def _interrupt(self) -> NoReturn:
         """Raise an error when a running backup must stop."""

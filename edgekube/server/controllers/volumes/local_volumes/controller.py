@@ -35,6 +35,7 @@ from edgekube.server.controllers.volumes.local_volumes.plan import (
     sends_data_elsewhere,
 )
 from edgekube.server.controllers.volumes.local_volumes.review import with_review
+from edgekube.server.controllers.volumes.local_volumes.set_aside import is_over_limit
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, primary_name
 from edgekube.server.controllers.volumes.local_volumes.transitions import step_error
@@ -195,7 +196,8 @@ class LocalVolumeReconciler:
             # The rules of admission may have changed since the last dry run.
             self._next_pods.forget(key)
             return await self._reconcile(key, is_readmitted=True)
-        recheck = STANDBY_RECHECK_SECONDS if volume.spec.copies > 1 else None
+        needs_recheck = volume.spec.copies > 1 or any(map(is_over_limit, volume.status.nodes))
+        recheck = STANDBY_RECHECK_SECONDS if needs_recheck else None
         await self._apply(state, planned)
         if claim and planned.event:
             self._events.record(claim, planned.event)

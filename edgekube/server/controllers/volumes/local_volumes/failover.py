@@ -8,7 +8,7 @@ import dataclasses
 import math
 
 from edgekube.api.edge.copy_evidence import copy_age, stale_after_seconds
-from edgekube.api.edge.local_volumes import LocalVolume, VolumeSource, VolumeTransition
+from edgekube.api.edge.local_volumes import LocalVolume, VolumeSource, VolumeTransition, has_promoted_copy
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.client.control.events import WARNING, EventToRecord
 from edgekube.lib.clock import format_time, parse_time
@@ -54,6 +54,7 @@ def nodes_with_copies(state: VolumeState) -> list[str]:
         key=lambda name: (
             not (name in standbys and state.has_newer_data(name)),
             not (name in standbys and state.reports(name, "Ready")),
+            not has_promoted_copy(state.volume, name),
             not ((report := state.report(name)) and report.has_copy),
             name not in standbys,
             not can_run_pods(state, name),
@@ -85,19 +86,15 @@ def plan_failover(state: VolumeState) -> Plan:
     names = [name for name in nodes_with_copies(state) if has_complete_copy(state.volume, name)]
     if not names:
         message = "The volume cannot fail over, because no Ready node reports a complete copy."
-        return Plan(spec=state.spec, message=message)
+        if promoted := [name for name in nodes_with_copies(state) if has_promoted_copy(state.volume, name)]:
+            message = f"The failover to {promoted[0]} was reverted, and that node has set its copy aside."
+        return Plan(spec=state.spec, message=message, needs_decision=bool(promoted))
     usable = [name for name in names if not _pod_refusal(state, name)]
     for name in usable:
         if _promotions(state, name) or not any(
             _data_refusal(each, name, lost=state.primary) for each in group
         ):
-            is_approved = any(each.is_requested for each in _promotions(state, name))
-            return promote(
-                state,
-                VolumeTransition(
-                    action="Failover", from_node=state.primary, to_node=name, is_approved=is_approved
-                ),
-            )
+            return promote(state, VolumeTransition(action="Failover", from_node=state.primary, to_node=name))
     if not usable:
         message = f"The volume does not fail over, because {_pod_refusal(state, names[0])}."
         return Plan(spec=state.spec, message=message)
@@ -108,10 +105,8 @@ def plan_failover(state: VolumeState) -> Plan:
 
 
 def _may_have_booted(state: VolumeState, group: list[VolumeState]) -> bool:
-    """Return whether a standby's promise may be newer than the proof, and the owner has not decided yet."""
+    """Return whether a standby's promise may be newer than the proof."""
     names = [name for name in standby_names(state.volume) if state.is_online(name)]
-    if any(each.is_requested for name in names for each in _promotions(state, name)):
-        return False
     return any(has_binding_promise(each, name) for each in group for name in names)
 
 
@@ -184,6 +179,9 @@ def promote(state: VolumeState, transition: VolumeTransition) -> Plan:
     """Make the target of a transition the primary with its own copy, and report the loss."""
     target = transition.to_node
     source = VolumeSource(type="Standby", epoch=state.spec.epoch + 1)
+    if state.spec.source and has_promoted_copy(state.volume, target):
+        # The epoch excludes any data that the node had set aside before that promotion.
+        source = VolumeSource(type="Existing", epoch=state.spec.source.epoch + 1)
     text = f"The volume fails over from {state.primary} to {target}. {_describe_loss(state, target)}"
     event = EventToRecord(WARNING, "VolumeFailover", text)
     return Plan(spec=switch(state, transition, source=source), event=event)

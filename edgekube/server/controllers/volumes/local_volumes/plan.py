@@ -19,6 +19,7 @@ from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import
 from edgekube.server.controllers.volumes.local_volumes.promises import promises_to_release
 from edgekube.server.controllers.volumes.local_volumes.retention import plan_retention, recovery_status
 from edgekube.server.controllers.volumes.local_volumes.review import plan_review
+from edgekube.server.controllers.volumes.local_volumes.set_aside import plan_pruning
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
     failover_obstacle,
@@ -34,8 +35,10 @@ from edgekube.server.controllers.volumes.local_volumes.transitions import (
 )
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
+    join_promotion,
     plan_drain,
     plan_request,
+    promotion_to_join,
 )
 from edgekube.server.controllers.volumes.local_volumes.users import (
     MAX_USERS,
@@ -58,7 +61,7 @@ def _plan_placement(state: VolumeState) -> Plan:
         return Plan(spec=replace(_deleted_spec(state), review=None))
     if not state.primary:
         return Plan(spec=_recreated_spec(state, persistent))
-    return plan_review(state) or _plan_confirmed(state, persistent)
+    return plan_review(state) or plan_pruning(state) or _plan_confirmed(state, persistent)
 
 
 def _plan_confirmed(state: VolumeState, persistent: Volume) -> Plan:
@@ -71,7 +74,7 @@ def _plan_confirmed(state: VolumeState, persistent: Volume) -> Plan:
         return plan_transition(state, transition)
     if spec.request:
         return plan_request(state, spec.request)
-    planned = follow_sibling(state) or _plan_protection(state)
+    planned = join_promotion(state) or follow_sibling(state) or _plan_protection(state)
     return dataclasses.replace(planned, evict=_late_pods(state)) if planned.spec == state.spec else planned
 
 
@@ -149,7 +152,8 @@ def _refreshed_spec(state: VolumeState, persistent: Volume) -> LocalVolumeSpec:
     if spec.transition:
         return spec
     spec = replace(without_forbidden_standbys(state, spec), standby_images=standby_images(state))
-    if spec.request is None or spec.handover != spec.request.id:
+    cause = spec.request or promotion_to_join(state)
+    if cause is None or spec.handover != cause.id:
         spec = replace(spec, handover="")
     if (report := state.report(state.primary)) and report.state == "Ready":
         return replace(spec, source=None, epoch=report.epoch)

@@ -11,6 +11,9 @@ from edgekube.api.edge.local_volumes import (
     RequestResult,
     StandbyCopy,
     VolumeNodeStatus,
+    VolumeTransition,
+    has_promoted_copy,
+    placement_of,
     primary_of,
     report_of,
 )
@@ -162,6 +165,23 @@ def has_complete_copy(volume: LocalVolume, node: str) -> bool:
     """Return whether a node is a standby, and reports a copy of the current epoch."""
     report = report_of(volume, node)
     return node in standby_names(volume) and report is not None and report.state == "Ready"
+
+
+def must_join(volume: LocalVolume, promotion: VolumeTransition) -> bool:
+    """Return whether a volume has yet to follow the owner's promotion of another volume of its pods."""
+    spec = volume.spec
+    target = promotion.to_node
+    placement = placement_of(volume, target)
+    if (
+        primary_name(volume) != promotion.from_node
+        or not placement
+        or placement.role in {"Primary", "Deleted"}
+    ):
+        return False
+    if spec.review or spec.transition or (spec.request and spec.request.action != "UseStandby"):
+        return False
+    report = report_of(volume, target)
+    return report is None or report.state == "Ready" or report.has_copy or has_promoted_copy(volume, target)
 
 
 def copy_on(volume: LocalVolume, node: str) -> StandbyCopy:

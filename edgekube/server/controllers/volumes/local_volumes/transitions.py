@@ -35,6 +35,7 @@ from edgekube.server.controllers.volumes.local_volumes.state import (
     VolumeState,
     copy_on,
     has_complete_copy,
+    must_join,
     primary_name,
 )
 from edgekube.server.controllers.volumes.local_volumes.users import permission_refusal
@@ -107,18 +108,22 @@ def _commit(state: VolumeState, transition: VolumeTransition) -> Plan:
     target = transition.to_node
     for sibling in state.lasting_siblings if transition.action in {"Failover", "UseStandby"} else ():
         claim = f"the claim {sibling.spec.claim_name} of the same pod"
+        must_revert = bool(_recorded_failure(sibling, transition))
         if primary_name(sibling) == target:
             report = report_of(sibling, target)
             is_expected = bool(sibling.spec.transition) and (report is None or report.state != "Ready")
+        elif transition.action == "UseStandby" or transition.is_approved:
+            is_expected = must_join(sibling, transition)
         else:
             is_lost = primary_name(sibling) == transition.from_node and not state.is_online(
                 transition.from_node
             )
             is_expected = is_lost and sibling.spec.copies > 1 and has_complete_copy(sibling, target)
             is_expected = is_expected and state.same_primary_seconds < COPY_ERROR_SECONDS
-            if not is_expected and transition.action == "Failover" and not transition.is_approved:
-                message = f"The volume stays on {transition.from_node}: {claim} cannot fail over to {target}"
-                return _revert(state, transition, message=message)
+            must_revert = not is_expected
+        if must_revert or (is_expected and _cancellation(state, transition)):
+            reason = _cancellation(state, transition) or f"{claim} cannot fail over to {target}"
+            return _revert(state, transition, message=f"The volume stays on {transition.from_node}: {reason}")
         if is_expected:
             return Plan(
                 spec=state.spec, result=_result(transition, "Running", message=f"Waiting for {claim}.")
@@ -211,7 +216,8 @@ def _revert(state: VolumeState, transition: VolumeTransition, *, message: str) -
     spec = state.spec
     if state.primary == transition.to_node:
         spec = with_roles(state, {transition.to_node: "Standby", transition.from_node: "Primary"})
-        source = VolumeSource(type="Existing", epoch=transition.from_epoch)
+        promoted_on = transition.to_node if transition.action in {"Failover", "UseStandby"} else ""
+        source = VolumeSource(type="Existing", epoch=transition.from_epoch, promoted_on=promoted_on)
         spec = replace(spec, epoch=state.next_epoch, source=source)
     return Plan(
         spec=replace(spec, handover="", transition=None),
@@ -250,5 +256,5 @@ def stranded_pods(state: VolumeState) -> list[core_v1.Pod]:
 def _result(
     transition: VolumeTransition, outcome: Literal["Running", "Succeeded", "Failed"], *, message: str
 ) -> RequestResult | None:
-    """Return the progress of a transition. A failover has no ID, and keeps the result of the last request."""
+    """Return the progress of a transition. One without an ID keeps the result of the last request."""
     return RequestResult(id=transition.id, state=outcome, message=message) if transition.id else None

@@ -9,6 +9,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeRequest,
     VolumeSource,
     VolumeTransition,
+    has_promoted_copy,
     report_of,
 )
 from edgekube.client.control.events import WARNING, EventToRecord
@@ -19,6 +20,7 @@ from edgekube.server.controllers.volumes.local_volumes.failover import (
     proof_instructions,
 )
 from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
+from edgekube.server.controllers.volumes.local_volumes.set_aside import set_aside_refusal
 from edgekube.server.controllers.volumes.local_volumes.standbys import (
     candidates,
     shortage_reason,
@@ -28,6 +30,7 @@ from edgekube.server.controllers.volumes.local_volumes.state import (
     Plan,
     VolumeState,
     copy_on,
+    must_join,
     standby_names,
 )
 from edgekube.server.controllers.volumes.local_volumes.transitions import begin_move, switch
@@ -46,6 +49,7 @@ def plan_request(state: VolumeState, request: VolumeRequest) -> Plan:
         _primary_refusal(state, request.action, target=target)
         or _requested_target_refusal(state, request.action, target=target)
         or _copy_refusal(state, request)
+        or set_aside_refusal(state, request)
     ):
         return refuse(state, request.id, message=refusal)
     transition = VolumeTransition(
@@ -71,14 +75,15 @@ def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: Vol
 def _use_standby(state: VolumeState, transition: VolumeTransition, *, is_target_named: bool) -> Plan:
     """Promote the target's copy, or return to the data that it had as a primary.
 
-    A promotion turns a copy into the volume's data, which the node sets aside if the promotion is reverted.
-    Such data can also be months old, so it is used only if the administrator has named the node.
+    Unless a reverted promotion has left it, such data can be months old. It is then used only if the
+    administrator has named the node.
     """
     target = transition.to_node
     if (report := state.report(target)) is None:
         text = f"Waiting for {target} to report its data."
         return Plan(spec=state.spec, result=RequestResult(id=transition.id, state="Running", message=text))
-    if report.state == "Ready" or report.has_copy or state.has_newer_data(target):
+    has_copy = report.has_copy or has_promoted_copy(state.volume, target)
+    if report.state == "Ready" or has_copy or state.has_newer_data(target):
         return promote(state, transition)
     if not is_target_named:
         message = f"Node {target} has no complete copy of the volume."
@@ -201,6 +206,29 @@ def _requested_target_refusal(state: VolumeState, action: str, *, target: str) -
     if target == state.primary and state.is_online(target) and not _is_misplaced(state):
         return ""
     return f"Node {target} {refusal}." if (refusal := target_refusal(state, target)) else ""
+
+
+def promotion_to_join(state: VolumeState) -> VolumeTransition | None:
+    """Return the owner's promotion of another volume of the same pods, if this volume must follow it."""
+    for sibling in () if state.spec.is_ephemeral else state.lasting_siblings:
+        other = sibling.spec.transition
+        is_approved = other and (other.action == "UseStandby" or other.is_approved)
+        if other and is_approved and must_join(state.volume, other) and not has_ended(state, other.id):
+            return other
+    return None
+
+
+def join_promotion(state: VolumeState) -> Plan | None:
+    """Take this volume to the moment of a sibling's copy, even if its own data is intact, or return None."""
+    if (other := promotion_to_join(state)) is None:
+        return None
+    target = other.to_node
+    if not (state.is_online(state.primary) or have_pods_stopped(state)):
+        return refuse(state, other.id, message=proof_instructions(state.primary))
+    if refusal := permission_refusal(state, target):
+        return refuse(state, other.id, message=f"Node {target} {refusal}.")
+    transition = replace(other, action="Failover", is_requested=False, is_approved=True)
+    return stop_pods(state, other.id) or _use_standby(state, transition, is_target_named=False)
 
 
 def follow_sibling(state: VolumeState) -> Plan | None:

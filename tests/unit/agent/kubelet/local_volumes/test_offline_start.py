@@ -200,6 +200,9 @@ async def test_data_of_an_override_is_kept_and_reported_if_the_volume_has_left(
         kept = retired.handle.private_dir / "set-aside/1"
         await asyncio.sleep(70)
         assert ((kept / "rows").read_text(), cluster.reasons) == ("forced", reasons)
+        kept.with_name("2").mkdir()
+        await asyncio.sleep(70)
+        assert retired.handle.status.expendable_path == (str(kept) if was_accepted else "")
         shutil.rmtree(kept)
         await asyncio.sleep(70)
         assert cluster.reasons == []

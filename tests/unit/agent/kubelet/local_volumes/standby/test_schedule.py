@@ -123,3 +123,14 @@ async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_pat
             await until(lambda: handle.standbys and handle.standbys[0].time)
             process.kill.assert_called_once()
             assert not problems.current, "the loop must survive without the help of the supervisor"
+
+
+@pytest.mark.looptime
+async def test_copy_keeps_its_moment_while_the_standby_promotes_another_volume(tmp_path, hanging):
+    handle = protected(tmp_path)
+    handle.is_neighbor_promoted_on = lambda _node: True
+    async with running(CopyScheduler(None, None).run(handle)):
+        await asyncio.sleep(10)
+        assert not handle.standbys
+        handle.is_neighbor_promoted_on = lambda _node: False
+        await until(lambda: hanging)

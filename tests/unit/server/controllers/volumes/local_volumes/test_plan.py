@@ -654,7 +654,7 @@ def test_volume_leaves_a_primary_with_missing_data_only_after_its_pods_have_stop
     assert cluster.served()[0] == ("b" if ending in {"stopped", "written off"} else "a")
 
 
-def test_copy_of_a_reverted_promotion_is_used_if_the_request_names_its_node(make):
+def test_copy_of_a_reverted_promotion_is_used_by_the_next_request(make):
     cluster = make()
     cluster.disks["a", 0] = Disk()
     cluster.settle()
@@ -663,8 +663,7 @@ def test_copy_of_a_reverted_promotion_is_used_if_the_request_names_its_node(make
     cluster.update(0, spec=replace(cluster.spec, request=None))
     cluster.settle()
     assert (cluster.served(), cluster.disk("b").copy) == (("a", None), None)
-    assert "repeat the command with --to b" in cluster.request("UseStandby").message
-    assert cluster.request("UseStandby", node="b").state == "Succeeded"
+    assert cluster.request("UseStandby").state == "Succeeded"
     assert cluster.served() == ("b", "copied")
 
 
@@ -845,3 +844,42 @@ def test_moves_with_random_outages_and_delays_lose_no_write(make, runs):
             cluster.set_node(node)
         cluster.settle()
         assert (cluster.served()[1], cluster.spec.request) == (written, None), seed
+
+
+def lose_first_of_two_volumes(make):
+    cluster = make(copies=[2, 2])
+    cluster.disks["a", 0] = Disk()
+    cluster.errors["b", 1] = "A node copies the volumes of a pod only together."
+    cluster.settle()
+    return cluster
+
+
+def test_use_standby_also_takes_the_intact_volume_after_its_pods_have_stopped(make):
+    cluster = lose_first_of_two_volumes(make)
+    cluster.request("UseStandby", until=lambda: cluster.spec.transition)
+    cluster.is_stopping_slowly = True
+    cluster.settle(same_primary_seconds=600)
+    assert (cluster.status.result.state, cluster.roles(1)["a"]) == ("Running", "Primary")
+    cluster.is_stopping_slowly = False
+    cluster.settle()
+    assert cluster.served(0) == cluster.served(1) == ("b", "copied")
+    assert cluster.disk("a", 1).set_aside == ["latest"]
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_promotion_is_reverted_for_all_volumes_and_one_request_repeats_it(make, is_online):
+    cluster = lose_first_of_two_volumes(make)
+    if is_online:
+        cluster.request("UseStandby", until=lambda: cluster.spec.transition)
+    else:
+        cluster.errors.clear()
+        cluster.report("a", 1, state="Ready")
+        cluster.write_off("a", "removal")
+        cluster.settle(lambda: cluster.spec.transition)
+    cluster.run_primary("b", 0)
+    cluster.errors["Standby"] = "I/O error"
+    cluster.settle(error_seconds=60)
+    assert cluster.served(0)[0] == cluster.served(1)[0] == "a"
+    del cluster.errors["Standby"]
+    assert cluster.request("UseStandby").state == "Succeeded"
+    assert cluster.served(0) == cluster.served(1) == ("b", "copied")

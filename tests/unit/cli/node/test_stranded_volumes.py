@@ -1,0 +1,32 @@
+"""Tests the loss that the confirmation of `edgekube node remove` states."""
+
+import pytest
+
+from edgekube.api.kinds.edgekube_v1 import VolumeCopy, VolumeSummary
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.cli.node.stranded_volumes import plan_stranded, stranded_table
+
+
+@pytest.mark.parametrize(
+    ("copies", "backup", "loss"),
+    [
+        ({"b": "T2", "c": "T1"}, "T3", "all changes since T1"),
+        ({"b": ""}, "T3", "all changes since an unknown time"),
+        ({"leaving": "T4"}, "T3", "all changes since T3"),
+        ({}, "", "all data"),
+    ],
+)
+def test_loss_counts_from_the_oldest_copy_that_a_failover_can_use(copies, backup, loss):
+    meta = meta_v1.ObjectMeta(name="pv")
+    summary = VolumeSummary(
+        metadata=meta,
+        volume="pv",
+        node="a",
+        status="Offline",
+        backup_time=backup,
+        copies=tuple(VolumeCopy(node=node, time=time) for node, time in copies.items()),
+    )
+    volume = core_v1.PersistentVolume(
+        metadata=meta, spec=core_v1.PersistentVolumeSpec(), status=core_v1.PersistentVolumeStatus()
+    )
+    assert loss in stranded_table(plan_stranded([volume], [summary], leaving={"a": {}, "leaving": {}}))
