@@ -100,6 +100,8 @@ async def finish_in_thread(work: Callable[[], T]) -> T:
         while not future.done():
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait([future])
+        if not future.cancelled():
+            future.exception()  # After a cancellation, asyncio would log the error as never retrieved.
 
 
 class DaemonThreads:

@@ -28,6 +28,7 @@ class VolumeNode:
         self.file = self.directory / "rows"
         self.is_in_sync = True
         self.backup_error = ""
+        self.restore_seconds = 0
         self.handles = {}
         self.images = FakeDiskImages(folder / "images")
         tasks = tuple(VolumeTask(name=role, role=role, run=self._task) for role in ("Primary", "Standby"))
@@ -60,6 +61,7 @@ class VolumeNode:
         assert not self.running()
         assert not self.handles
         (scratch / "rows").write_text("restored")
+        await asyncio.sleep(self.restore_seconds)
         if self.backup_error:
             raise VolumeError(self.backup_error)
         return scratch

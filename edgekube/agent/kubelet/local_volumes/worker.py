@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -294,10 +295,19 @@ class VolumeWorker:
         if source.type == "Import":
             from edgekube.agent.kubelet.local_volumes import archives  # noqa: PLC0415 - rarely used
 
-            return await archives.import_archive(self.handle, scratch)
+            return await self._download(archives.import_archive, scratch)
         if source.type not in self._features.sources:
             raise VolumeError(f"this node does not support the source {source.type}")
-        return await self._features.sources[source.type](self.handle, scratch)
+        prepare = self._features.sources[source.type]
+        return await (
+            prepare(self.handle, scratch) if source.type == "Standby" else self._download(prepare, scratch)
+        )
+
+    async def _download(self, prepare: Callable[[NodeVolume, Path], Awaitable[Path]], scratch: Path) -> Path:
+        from edgekube.agent.kubelet.local_volumes.standby import space  # noqa: PLC0415 - rarely used
+
+        write = partial(space.while_syncing, scratch, partial(prepare, self.handle, scratch))
+        return await space.within_space(self.handle.private_dir, write, expected_bytes=0)
 
     def _set_outcome(self, outcome: Outcome, state: DiskState | None = None) -> None:
         handle = self.handle

@@ -55,6 +55,8 @@ class Maintenance:
                 self._handle.report(is_damaged=is_damaged)
                 if found:
                     await finish_in_thread(partial(self._free_space, *found))
+                elif self._is_primary:
+                    self._handle.needs_check.set()
             except (EdgekubeError, OSError) as error:
                 problem = str(error)
             self._handle.report(disk_image_error=problem[:MAX_ERROR_LENGTH])

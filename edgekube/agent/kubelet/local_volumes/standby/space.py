@@ -1,8 +1,8 @@
-"""Keeps a copy from filling the disk that receives it, and from delaying the other users of that disk."""
+"""Keeps a copy or a restore from filling a disk, and from delaying the other users of that disk."""
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -15,6 +15,7 @@ T = TypeVar("T")
 RESERVED_PERCENT = 10
 """The share of a disk's space and inodes that copies leave free. By default, pods are evicted at 5%."""
 SPACE_CHECK_SECONDS = 0.2
+SYNC_SECONDS = 1.0
 MAX_UNSYNCED_BYTES = 8 << 20
 """An SD card writes this in about a second, which is how long another program's fsync may have to wait."""
 
@@ -34,7 +35,7 @@ async def require_space(disk: Path, more_bytes: int = 0) -> None:
     """Raise DiskFull unless `has_space` is true."""
     if not await asyncio.to_thread(has_space, disk, more_bytes):
         raise DiskFull(
-            f"the disk is too full. It needs room for a copy in {disk}, and {RESERVED_PERCENT}% of its "
+            f"the disk is too full. It needs room for the new data in {disk}, and {RESERVED_PERCENT}% of its "
             "space and inodes must stay free. Free some space on that node"
         )
 
@@ -54,6 +55,20 @@ async def within_space(disk: Path, write: Callable[[], Coroutine[Any, Any, T]], 
     result = await race(write(), watch())
     await require_space(disk)
     return result
+
+
+async def while_syncing(directory: Path, write: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `write`. Data in a disk image takes its space only when it is synced."""
+
+    async def run() -> T:
+        return await write()
+
+    async def keep_syncing() -> NoReturn:
+        while True:
+            await asyncio.sleep(SYNC_SECONDS)
+            await asyncio.to_thread(sync_file_system, directory)
+
+    return await race(run(), keep_syncing())
 
 
 class WritePacer:

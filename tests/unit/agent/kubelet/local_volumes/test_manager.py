@@ -19,6 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.testing.board import FakeBoard
 from edgekube.testing.runtime import FakeRuntime
+from tests.support.disk_operations import record_disk_operations, simulate_free_space
 from tests.support.kubelet.kubelet_harness import FACTS, USAGE
 from tests.support.kubelet.volume_node import start_with_data, volume_node
 
@@ -393,3 +394,18 @@ async def test_pod_is_initialized_again_for_new_data(node, source, runs):
     await asyncio.sleep(20)
     assert (len(node.running()), len(init_containers())) == (1, runs)
     assert node.directory.stat().st_mode & stat.S_ISGID
+
+
+async def test_restore_stops_before_it_fills_the_disk(node, monkeypatch):
+    await start_with_data(node)
+    record_disk_operations(monkeypatch)
+    disk = simulate_free_space(monkeypatch)
+    node.restore_seconds = 20
+    await node.assign(epoch=2, source="Backup")
+    disk.f_bavail = 99
+    await asyncio.sleep(1)
+    assert "too full" in node.report["message"]
+    assert list(node.disk.rglob("rows")) == [node.file]
+    disk.f_bavail = 100
+    await asyncio.sleep(30)
+    assert node.file.read_text() == "restored"

@@ -81,6 +81,9 @@ def inline_disk(monkeypatch):
 
     # Virtual time does not wait for threads.
     monkeypatch.setattr("edgekube.lib.aio.DaemonThreads.run", run_inline)
+    monkeypatch.setattr(
+        asyncio, "to_thread", lambda work, *values: run_inline(None, None, lambda: work(*values))
+    )
     record_disk_operations(monkeypatch)
 
 

@@ -137,7 +137,7 @@ def test_write_that_was_synced_just_before_a_power_cut_counts_as_a_change(images
     images.snapshot(root / "data", root / "snapshots/1")
     with (root / "data/file").open("ab", buffering=0) as file:
         file.write(b" new")
-        os.fsync(file)
+        os.fsync(file.fileno())
     subprocess.run(["cp", "--sparse=always", tmp_path / "image", tmp_path / "after-power-cut"], check=True)
     images.attach(tmp_path / "after-power-cut", tmp_path / "volume")
     root = images.mount(tmp_path / "after-power-cut")
