@@ -42,6 +42,8 @@ def record_disk_operations(monkeypatch):
 
 def simulate_free_space(monkeypatch):
     """Give every disk 1,000 free blocks of 1 MB and 1,000 free inodes. A test can change the result."""
-    disk = SimpleNamespace(f_blocks=1000, f_bavail=1000, f_frsize=10**6, f_files=1000, f_favail=1000)
+    disk = SimpleNamespace(
+        f_blocks=1000, f_bfree=1000, f_bavail=1000, f_frsize=10**6, f_files=1000, f_favail=1000
+    )
     monkeypatch.setattr(os, "statvfs", lambda _path: disk)
     return disk

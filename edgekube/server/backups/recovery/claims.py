@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.backups import Backup, at_one_moment, moment_warnings
 from edgekube.api.edge.local_volumes import LocalVolume, SavedClaim, primary_of
 from edgekube.api.errors import BadRequest
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.persistent_volumes import (
     LOCAL_PATH,
     PROVISIONED_BY,
@@ -106,6 +107,7 @@ def plan_data(
     """
     found = {}
     newest = {}
+    warnings: list[str] = []
     for claim in claims:
         own = [
             each
@@ -115,6 +117,7 @@ def plan_data(
         ]
         if not (own and prefers_backups) and (surviving := surviving_data(claim, storage)):
             found[claim.metadata.name] = surviving
+            warnings += _offline_warnings(claim, storage)
         elif own:
             newest[claim.metadata.name] = own[-1]
     selected = {each.claim_name: each for each in at_one_moment(list(newest.values()), backups)}
@@ -125,7 +128,20 @@ def plan_data(
             found[claim.metadata.name] = _from_backup(
                 renewed, backup, storage=storage, node=node or backup.node
             )
-    return found, moment_warnings(list(selected.values()), backups)
+    return found, warnings + moment_warnings(list(selected.values()), backups)
+
+
+def _offline_warnings(claim: Claim, storage: Storage) -> list[str]:
+    volume = storage.local.get(claim.spec.volume_name)
+    if volume is None or (primary := primary_of(volume)) is None:
+        return []
+    if (node := storage.nodes.get(primary.node)) and has_condition(node.status.conditions, "Ready"):
+        return []
+    warning = (
+        f"The data of {claim.metadata.name} is on {primary.node}, which is offline. The claim waits for "
+        "that node, or fails over to a standby copy, which lacks the last writes."
+    )
+    return [warning]
 
 
 def _from_backup(claim: Claim, backup: Backup, *, storage: Storage, node: str) -> ClaimData:

@@ -35,7 +35,12 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 
 PREFIX = "/edgekube/v1"
-PUBLIC = {f"GET {PREFIX}/ca", f"POST {PREFIX}/join", f"POST {PREFIX}/servers/join"}
+PUBLIC = {
+    f"GET {PREFIX}/ca",
+    f"GET {PREFIX}/predecessors",
+    f"POST {PREFIX}/join",
+    f"POST {PREFIX}/servers/join",
+}
 """The routes that need no credentials."""
 FOR_ALL_USERS = {f"POST {PREFIX}/dashboard-link", f"GET {PREFIX}/cluster-name"}
 """The routes that any authenticated user may call. All remaining routes are for administrators."""

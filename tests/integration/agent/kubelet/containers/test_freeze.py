@@ -74,7 +74,7 @@ async def test_pod_stays_frozen_for_each_of_two_tasks(pod):
 
 
 async def test_time_limit_cancels_the_work_and_thaws(pod):
-    with pytest.raises(FreezeError, match=r"within the 0\.1 seconds"):
+    with pytest.raises(FreezeError, match=r"for only 0\.1 seconds"):
         async with Freezer(pod.mount).frozen([pod.cgroup], limit_seconds=0.1):
             await asyncio.Event().wait()
     eventually(pod.is_writing, "the pod writes again")

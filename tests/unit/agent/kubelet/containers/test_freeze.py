@@ -48,7 +48,7 @@ async def test_pods_are_frozen_only_while_a_separate_process_can_thaw_them(tmp_p
 
 async def test_volume_is_not_read_before_every_process_has_stopped(tmp_path):
     (tmp_path / "pod2/cgroup.events").write_text("frozen 0")
-    with pytest.raises(FreezeError, match=r"within the 0\.1 seconds"):
+    with pytest.raises(FreezeError, match=r"for only 0\.1 seconds"):
         await states_while_frozen(tmp_path)
     assert states(tmp_path) == ["0", "0"]
 

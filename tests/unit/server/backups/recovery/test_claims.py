@@ -43,3 +43,12 @@ def test_volume_from_a_backup_is_never_empty_and_returns_only_to_its_own_node():
     assert spec.placements[0].node == "b"
     with pytest.raises(BadRequest, match="--to"):
         select(backups=[BACKUP], nodes={"a": node("a")})
+
+
+@pytest.mark.parametrize(
+    ("nodes", "warns"), [(NODES, False), ({"a": node("a", ready=False)}, True), ({}, True)]
+)
+def test_owner_is_warned_if_the_retained_data_is_unreachable(nodes, warns):
+    storage = Storage(local={"pvc-1": volume()}, persistent={}, classes={}, nodes=nodes)
+    _, warnings = plan_data([CLAIM], storage, backups=(), prefers_backups=False, node="", namespace_uid="1")
+    assert any("lacks the last writes" in each for each in warnings) == warns
