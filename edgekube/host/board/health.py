@@ -69,9 +69,13 @@ class Occurrences(NamedTuple):
 
 
 class KernelLog:
-    """Reads /dev/kmsg incrementally, starting at the oldest record that the kernel still has."""
+    """Reads /dev/kmsg incrementally, starting at the oldest record that the kernel still has.
 
-    def __init__(self, device: Path) -> None:
+    Like RECORD, `pattern` must capture the time of a record and the name of a device.
+    """
+
+    def __init__(self, device: Path, pattern: re.Pattern[bytes] = RECORD) -> None:
+        self._pattern = pattern
         self._device = device
         self._descriptor = -1
         self._found: dict[str, Occurrences] = {}
@@ -83,7 +87,7 @@ class KernelLog:
         accessible.
         """
         for record in self._records():
-            for match in RECORD.finditer(record):
+            for match in self._pattern.finditer(record):
                 key = match[2].decode() if match[2] else UNDERVOLTAGE
                 self._found[key] = Occurrences(
                     self._found.get(key, Occurrences()).total + 1, int(match[1]) / 1e6

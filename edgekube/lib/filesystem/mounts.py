@@ -155,8 +155,9 @@ def _remove_mounts(table: Sequence[list[bytes]]) -> None:
     for fields in reversed(table):
         name = _unescaped(fields[4])
         _detach(name)
+        point = Path(os.fsdecode(name))
         with contextlib.suppress(OSError):
-            Path(os.fsdecode(name)).rmdir()
+            (point.unlink if point.is_file() and not point.stat().st_size else point.rmdir)()
 
 
 def _detach(name: bytes) -> None:

@@ -115,12 +115,12 @@ def real_images(folder):
 
 
 def damage_block(image, contents):
-    """Change a byte wherever a real image has a block that starts with `contents`."""
+    """Change a byte wherever a real image has a block that contains the start of `contents`."""
     with closing_descriptor(os.open(image, os.O_RDWR)) as file:
         offset = 0
         with contextlib.suppress(OSError):  # The seek fails after the last data.
             while block := os.pread(file, 4096, offset := os.lseek(file, offset, os.SEEK_DATA)):
-                if block.startswith(contents[:4096]):
+                if contents[:64] in block:
                     os.pwrite(file, bytes([block[0] ^ 1]), offset)
                 offset += len(block)
         os.fsync(file)

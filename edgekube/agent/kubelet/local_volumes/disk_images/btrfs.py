@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import re
 import shutil
 import stat
 import struct
@@ -21,6 +22,7 @@ from uuid import UUID
 
 from edgekube.agent.kubelet.local_volumes import sandbox
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, SNAPSHOTS, DiskImageError
+from edgekube.host.board.health import KernelLog, Occurrences
 from edgekube.lib.aio import cancel_and_wait, open_in_thread
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem import mounts
@@ -43,6 +45,12 @@ SUBVOLUME_INODE = 256
 READ_ONLY_FLAG = 1
 IOC_GET_SUBVOL_INFO = 0x81F8943C
 IOC_GET_DEV_STATS = 0xC4089434
+_METADATA_ERROR = re.compile(
+    rb"^[0-7],\d+,(\d+),[^;]*;BTRFS \w+ \(device (loop\d+)[^)]*\): (?:loop\d+ )?"
+    rb"(?:checksum verify failed|parent transid verify failed|bad tree block|bad fsid|corrupt (?:leaf|node))",
+    re.MULTILINE,
+)
+"""The kernel's messages about damaged metadata, which the error counters of the device omit."""
 _SUBVOLUME_INFO = struct.Struct("=288xQ48xQ152x")
 _DEVICE_STATS = struct.Struct("=3Q5Q968x")
 
@@ -59,6 +67,10 @@ class BtrfsImages:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._mounting = threading.Lock()
+        self._log = KernelLog(Path("/dev/kmsg"), _METADATA_ERROR)
+        self._reading_log = threading.Lock()
+        self._old_messages: dict[Path, int] = {}
+        """The number of messages about each root's loop device that concern an earlier image or state."""
 
     def create(self, image: Path) -> Path:
         """Create an image that can grow to the size of its disk, as a plain directory can."""
@@ -78,6 +90,8 @@ class BtrfsImages:
         root = self._root_of(image)
         with self._mounting:
             if root.is_mount():
+                if root not in self._old_messages:
+                    self._forget_messages(root)
                 return root
             # After a disk was unplugged or copied, the same file system is still mounted from another file.
             for stale in self._folder.glob(f"{_uuid_of(root)}_*"):
@@ -88,6 +102,7 @@ class BtrfsImages:
                 os.truncate(image, _capacity(image))
             # mount(8) reuses a loop device that still has the file, so an image is never mounted twice.
             _run("mount", "--no-mtab", "-t", "btrfs", "-o", MOUNT_OPTIONS, image, root)
+            self._forget_messages(root)
             # Without direct I/O, the data occupies the page cache twice. Some file systems lack it.
             with contextlib.suppress(DiskImageError):
                 _run("losetup", "--direct-io=on", mounts.source_of(root))
@@ -172,7 +187,9 @@ class BtrfsImages:
             raise DiskImageError("the snapshot is incomplete")
 
     def has_errors(self, root: Path) -> bool:
-        """Read the error counters of the device, which include the reads of pods and survive a reboot."""
+        """Read the kernel log and the error counters of the device. Both include the reads of pods."""
+        if self._count_messages(root) > self._old_messages[root]:
+            return True
         stats = bytearray(_DEVICE_STATS.pack(1, 5, *[0] * 6))
         with opened_folder(root) as descriptor:
             fcntl.ioctl(descriptor, IOC_GET_DEV_STATS, stats)
@@ -193,6 +210,7 @@ class BtrfsImages:
             raise
         if result.exit_code == 0:
             await asyncio.to_thread(_run, "btrfs", "device", "stats", "--reset", root)
+            await asyncio.to_thread(self._forget_messages, root)
         elif not await asyncio.to_thread(self.has_errors, root):
             raise DiskImageError(f"btrfs scrub failed: {result.stderr.decode(errors='replace').strip()}")
 
@@ -204,6 +222,13 @@ class BtrfsImages:
         """Discard the free blocks, which the loop device turns into holes."""
         _free_deleted(root)
         _run("fstrim", root)
+
+    def _count_messages(self, root: Path) -> int:
+        with self._reading_log:
+            return self._log.read().get(Path(mounts.source_of(root)).name, Occurrences()).total
+
+    def _forget_messages(self, root: Path) -> None:
+        self._old_messages[root] = self._count_messages(root)
 
     def _root_of(self, image: Path) -> Path:
         """Return a mount point that stays the same when the image is renamed, but not when it is copied."""

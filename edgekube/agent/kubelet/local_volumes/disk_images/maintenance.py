@@ -26,6 +26,7 @@ CHECK_SECONDS = 30.0
 SCRUB_CHECK_SECONDS = 3600.0
 """A damaged image is scrubbed at this interval, so that the problem ends after the file was replaced."""
 SCRUB_INTERVAL_SECONDS = 30 * 86400
+SCRUB_MARKER = "scrubbed"
 MIN_TRIM_BYTES = 64 << 20
 
 
@@ -67,8 +68,9 @@ class Maintenance:
             await asyncio.sleep(SCRUB_CHECK_SECONDS)
             try:
                 found = await finish_in_thread(self._find)
-                if found is not None and await finish_in_thread(partial(self._begin_scrub, found[1])):
+                if found is not None and await finish_in_thread(partial(self._is_scrub_due, found[1])):
                     await self._images.scrub(found[1])
+                    await finish_in_thread((found[1] / SCRUB_MARKER).touch)
                 self._scrub_error = ""
             except (EdgekubeError, OSError) as error:
                 self._scrub_error = str(error)
@@ -81,13 +83,11 @@ class Maintenance:
             return image, self._images.mount(image)
         return None
 
-    def _begin_scrub(self, root: Path) -> bool:
+    def _is_scrub_due(self, root: Path) -> bool:
         """Return whether a scrub is due. The date is stored, because many boards are turned off at night."""
-        marker = root / "scrubbed"
+        marker = root / SCRUB_MARKER
         is_recent = marker.exists() and abs(time.time() - marker.stat().st_mtime) < SCRUB_INTERVAL_SECONDS
-        if not is_recent:
-            marker.touch()
-        return not is_recent or bool(self._scrub_error) or self._images.has_errors(root)
+        return not is_recent or self._images.has_errors(root)
 
     def _free_space(self, image: Path, root: Path) -> None:
         for snapshot in snapshots_in(root) if self._is_primary else ():

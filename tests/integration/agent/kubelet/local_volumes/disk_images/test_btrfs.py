@@ -15,7 +15,7 @@ from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError
 from edgekube.lib.filesystem.files import sync_file_system, write_atomic
 from edgekube.lib.filesystem.mounts import unmount_images
 from tests.support.disks import fill_disk
-from tests.support.kubelet.disk_images import real_images, receive, stream_of
+from tests.support.kubelet.disk_images import damage_block, real_images, receive, stream_of
 
 pytestmark = pytest.mark.root
 
@@ -143,3 +143,32 @@ def test_write_that_was_synced_just_before_a_power_cut_counts_as_a_change(images
     root = images.mount(tmp_path / "after-power-cut")
     assert (root / "data/file").read_text() == "old new"
     assert images.has_changed(root / "data", root / "snapshots/1")
+
+
+def test_bad_block_in_the_metadata_counts_when_a_pod_reads_it(images, tmp_path):
+    image = tmp_path / "image"
+    root = images.create(image)
+    for number in range(100):
+        (root / f"data/{number}").write_text(f"file {number} " * 100)
+    unmount_images(image)
+    damage_block(image, b"file 50 ")
+    assert not images.has_errors(images.mount(image))
+    with pytest.raises(OSError, match="Input/output error"):
+        (root / "data/50").read_text()
+    assert images.has_errors(root)
+    unmount_images(image)
+    assert not images.has_errors(images.create(tmp_path / "on-the-same-loop-device"))
+
+
+def test_image_is_released_although_another_pod_has_a_copy_of_its_mounts(images, tmp_path):
+    images.create(tmp_path / "image")
+    images.attach(tmp_path / "image", tmp_path / "volume")
+    for name in ("volume/file", "sub-path"):
+        (tmp_path / name).touch()
+    subprocess.run(["mount", "--bind", tmp_path / "volume/file", tmp_path / "sub-path"], check=True)
+    script = f"for _ in 1 2; do grep -c {tmp_path}/ /proc/self/mountinfo; read _; done"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["unshare", "--mount", "sh", "-c", script], **pipes) as pod:
+        assert int(pod.stdout.readline()) >= 3
+        unmount_images(tmp_path / "image")
+        assert pod.communicate()[0] == b"0\n"
