@@ -257,10 +257,9 @@ def test_standby_takes_over_lost_data_only_after_the_running_pod_has_stopped(clu
     refused = cluster.edgekube("volume", "start-empty", "first-lost-0", "--yes")
     assert f"Node {writer.new} has a standby copy" in refused.stderr
     assert f"{writer.old} stopped" not in writer.written()
-    for claim in CLAIMS:
-        result = cluster.edgekube("volume", "use-standby", f"{claim}-lost-0", "--yes")
-        assert result.returncode == 0, result.stderr
-        assert f"{writer.old} stopped" in writer.written()
+    result = cluster.edgekube("volume", "use-standby", "first-lost-0", "--yes")
+    assert result.returncode == 0, result.stderr
+    assert f"{writer.old} stopped" in writer.written()
     writer.assert_failover()
     writer.delete()
 

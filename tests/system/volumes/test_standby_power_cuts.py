@@ -80,4 +80,6 @@ async def test_newest_copy_is_always_intact_and_copying_resumes(tmp_path, simula
             assert describe(pair.newest) in (old, describe(pair.data))
         else:
             assert describe(pair.newest) == describe(pair.data)
+        # An agent does this twice a minute.
+        images.trim(images.mount(pair.store.newest_image()))
     assert 0 < interrupted < CUTS
