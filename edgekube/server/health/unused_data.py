@@ -12,7 +12,7 @@ from edgekube.server.health.check import Check
 
 
 def find_excess(volumes: Iterable[LocalVolume], nodes: Iterable[str]) -> Iterator[Problem]:
-    """Yield a problem for each of `nodes` that is over the limit. Its disks are told apart by their sizes."""
+    """Yield a problem for each of `nodes` that is over the limit. Each disk is identified by its size."""
     used = Counter[tuple[str, int]]()
     for volume in volumes:
         for report in volume.status.nodes:

@@ -53,7 +53,7 @@ class PodHealth(NamedTuple):
     """The number of boots that have made the soak begin again."""
     is_suspended: bool = False
     suspensions: int = 0
-    """How often the node has stopped the pod in this boot, for example because its lease had expired."""
+    """The number of times that the node has stopped the pod in this boot, as for an expired lease."""
     boot_id: str = ""
     excused_until: float = 0.0
     trial: str = ""
