@@ -39,7 +39,7 @@ class Standby:
         self.peers = Mock(key_of=lambda name: name)
         self.volume = receiver._StandbyVolume(self.handle, self.peers, images=None, others={})
         self.rsync = AsyncMock(return_value=Exited(0, ""))
-        record_disk_operations(monkeypatch)
+        self.operations = record_disk_operations(monkeypatch)
         monkeypatch.setattr(rsync, "require_rsync", Mock())
         monkeypatch.setattr(rsync, "receive", self.rsync)
 
@@ -203,3 +203,17 @@ async def test_free_space_is_checked_for_as_long_as_a_pass_runs(standby, monkeyp
     standby.rsync.side_effect = run_forever
     assert await standby.receive(PASS, Commit()) == 0
     assert "too full" in standby.handle.message
+
+
+async def test_directory_is_synced_before_it_is_recorded_as_the_copy(standby):
+    await standby.receive(PASS, Commit())
+    assert "syncfs" in standby.operations[: standby.operations.index("save copy")]
+
+
+@pytest.mark.parametrize("name", ["foreign", "unknown"])
+def test_copy_can_depend_only_on_volumes_of_the_same_primary(standby, name):
+    others = {"own": standby.volume, "foreign": Mock(primary_key=lambda: "other")}
+    volume = receiver._StandbyVolume(standby.handle, standby.peers, images=None, others=others)
+    assert volume._private_dirs(["own"]) == [standby.handle.private_dir]
+    with pytest.raises(CopyError, match="does not accept all volumes"):
+        volume._private_dirs(["own", name])
