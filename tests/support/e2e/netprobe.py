@@ -132,8 +132,10 @@ def stdin_closed():
 def datagrams(host, port, count):
     """Send `count` datagrams, each from a new port, and print how often each response occurred."""
     answers = Counter()
-    for _ in range(int(count)):
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+    # The sockets stay open, because the kernel could otherwise select a port twice.
+    with contextlib.ExitStack() as sockets:
+        for _ in range(int(count)):
+            sock = sockets.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
             sock.settimeout(TIMEOUT_SECONDS)
             sock.connect((host, int(port)))
             try:

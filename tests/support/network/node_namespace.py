@@ -9,7 +9,7 @@ import subprocess
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv6Address, IPv6Network
 from pathlib import Path
@@ -210,9 +210,20 @@ class Node:
     ) -> list[str]:
         inside = where or (Path(self.pods[pod].netns) if pod is not None else self.namespace)
         target = (self.dialect.at(address or frontend.address), frontend.port)
-        return netns.run_inside(
-            inside, lambda: [ask(target, frontend.transport, timeout=timeout) for _ in range(times)]
-        )
+
+        def ask_all() -> list[str]:
+            answers = []
+            with ExitStack() as clients:
+                for _ in range(times):
+                    client = clients.enter_context(connected(target, frontend.transport, timeout=timeout))
+                    client.send(b"?")
+                    answers.append(client.recv(100).decode())
+                    # A UDP socket keeps its port. A later socket with that port would join its flow.
+                    if frontend.transport is TCP:
+                        client.close()
+            return answers
+
+        return netns.run_inside(inside, ask_all)
 
     @contextmanager
     def outsider(self, *routes: str) -> Iterator[Path]:
