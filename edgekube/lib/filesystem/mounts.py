@@ -136,6 +136,12 @@ def unmount_file_system(folder: Path) -> None:
     _remove_mounts([fields for fields in table if fields[2] in devices])
 
 
+def backing_file(device: str) -> Path:
+    """Return the file of a loop device, even a deleted one. Raise FileNotFoundError if there is none."""
+    file = Path("/sys/block", Path(device).name, "loop/backing_file").read_bytes()
+    return Path(os.fsdecode(file[:-1].removesuffix(b" (deleted)")))
+
+
 def unmount_images(path: Path) -> None:
     """Like `unmount_file_system`, but for each loop device whose file is or was at or below `path`."""
     path = path.resolve()
@@ -143,10 +149,7 @@ def unmount_images(path: Path) -> None:
     for fields in _mountinfo():
         if fields[-2].startswith(b"/dev/loop"):
             with contextlib.suppress(FileNotFoundError):
-                file = Path(
-                    "/sys/block", Path(os.fsdecode(fields[-2])).name, "loop/backing_file"
-                ).read_bytes()
-                if Path(os.fsdecode(file[:-1].removesuffix(b" (deleted)"))).is_relative_to(path):
+                if backing_file(os.fsdecode(fields[-2])).is_relative_to(path):
                     found.append(fields)
     _remove_mounts(found)
 

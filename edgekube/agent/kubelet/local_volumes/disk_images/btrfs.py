@@ -51,6 +51,8 @@ _METADATA_ERROR = re.compile(
     re.MULTILINE,
 )
 """The kernel's messages about damaged metadata, which the error counters of the device omit."""
+DAMAGE_ATTRIBUTE = "trusted.edgekube.damaged"
+"""An extended attribute of the image file, which preserves such a message across a restart."""
 _SUBVOLUME_INFO = struct.Struct("=288xQ48xQ152x")
 _DEVICE_STATS = struct.Struct("=3Q5Q968x")
 
@@ -189,7 +191,13 @@ class BtrfsImages:
     def has_errors(self, root: Path) -> bool:
         """Read the kernel log and the error counters of the device. Both include the reads of pods."""
         if self._count_messages(root) > self._old_messages[root]:
+            # A full disk must not hide the damage.
+            with contextlib.suppress(OSError):
+                os.setxattr(_image_of(root), DAMAGE_ATTRIBUTE, b"", os.XATTR_CREATE)
             return True
+        with contextlib.suppress(OSError):
+            if DAMAGE_ATTRIBUTE in os.listxattr(_image_of(root)):
+                return True
         stats = bytearray(_DEVICE_STATS.pack(1, 5, *[0] * 6))
         with opened_folder(root) as descriptor:
             fcntl.ioctl(descriptor, IOC_GET_DEV_STATS, stats)
@@ -209,8 +217,7 @@ class BtrfsImages:
             await run_program("btrfs", "scrub", "cancel", str(root), env={"PATH": SEARCH_PATH})
             raise
         if result.exit_code == 0:
-            await asyncio.to_thread(_run, "btrfs", "device", "stats", "--reset", root)
-            await asyncio.to_thread(self._forget_messages, root)
+            await asyncio.to_thread(self._forget_damage, root)
         elif not await asyncio.to_thread(self.has_errors, root):
             raise DiskImageError(f"btrfs scrub failed: {result.stderr.decode(errors='replace').strip()}")
 
@@ -230,6 +237,12 @@ class BtrfsImages:
     def _forget_messages(self, root: Path) -> None:
         self._old_messages[root] = self._count_messages(root)
 
+    def _forget_damage(self, root: Path) -> None:
+        _run("btrfs", "device", "stats", "--reset", root)
+        self._forget_messages(root)
+        with contextlib.suppress(OSError):
+            os.removexattr(_image_of(root), DAMAGE_ATTRIBUTE)
+
     def _root_of(self, image: Path) -> Path:
         """Return a mount point that stays the same when the image is renamed, but not when it is copied."""
         with closing_descriptor(os.open(image, os.O_RDONLY | os.O_NOATIME)) as file:
@@ -244,6 +257,10 @@ def _free_deleted(root: Path) -> None:
     with contextlib.suppress(DiskImageError):
         _run("timeout", "10", "btrfs", "subvolume", "sync", root)
     sync_file_system(root)
+
+
+def _image_of(root: Path) -> Path:
+    return mounts.backing_file(mounts.source_of(root))
 
 
 def _uuid_of(root: Path) -> str:

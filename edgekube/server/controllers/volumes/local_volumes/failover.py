@@ -57,11 +57,17 @@ def nodes_with_copies(state: VolumeState) -> list[str]:
             not has_promoted_copy(state.volume, name),
             not ((report := state.report(name)) and report.has_copy),
             name not in standbys,
+            _is_damaged(state, name),
             not can_run_pods(state, name),
             name not in map(primary_name, state.siblings),
             -parse_time(copy_on(state.volume, name).time),
         ),
     )
+
+
+def _is_damaged(state: VolumeState, node: str) -> bool:
+    report = state.report(node)
+    return report is not None and report.is_damaged
 
 
 def can_run_pods(state: VolumeState, node: str) -> bool:
@@ -147,6 +153,8 @@ def _data_refusal(state: VolumeState, target: str, *, lost: str) -> str:
         return f"{claim} of the same pod has no usable copy on {target}"
     if newer := next(filter(state.has_newer_data, standby_names(state.volume)), ""):
         return f"{newer} reports data of {claim} that the server has no record of"
+    if _is_damaged(state, target):
+        return f"{target} cannot read a part of its copy of {claim}"
     if error := copy_on(state.volume, target).error:
         return f"the last copy of {claim} to {target} has failed: {error.rstrip('.')}"
     # By removing the node, the owner has already given up its data.
@@ -183,6 +191,8 @@ def promote(state: VolumeState, transition: VolumeTransition) -> Plan:
         # The epoch excludes any data that the node had set aside before that promotion.
         source = VolumeSource(type="Existing", epoch=state.spec.source.epoch + 1)
     text = f"The volume fails over from {state.primary} to {target}. {_describe_loss(state, target)}"
+    if _is_damaged(state, target):
+        text += " The copy is damaged, so some older data is lost too."
     event = EventToRecord(WARNING, "VolumeFailover", text)
     return Plan(spec=switch(state, transition, source=source), event=event)
 

@@ -158,6 +158,15 @@ def test_bad_block_in_the_metadata_counts_when_a_pod_reads_it(images, tmp_path):
     assert images.has_errors(root)
     unmount_images(image)
     assert not images.has_errors(images.create(tmp_path / "on-the-same-loop-device"))
+    assert images.has_errors(images.mount(image))
+
+
+async def test_clean_scrub_ends_the_damage_that_was_recorded_before_a_restart(images, tmp_path):
+    root = images.create(tmp_path / "image")
+    os.setxattr(tmp_path / "image", btrfs.DAMAGE_ATTRIBUTE, b"")
+    assert images.has_errors(root)
+    await images.scrub(root)
+    assert not images.has_errors(root)
 
 
 def test_image_is_released_although_another_pod_has_a_copy_of_its_mounts(images, tmp_path):

@@ -2,7 +2,12 @@
 
 import pytest
 
-from edgekube.server.controllers.volumes.local_volumes.failover import plan_failover
+from edgekube.api.edge.local_volumes import VolumeTransition
+from edgekube.server.controllers.volumes.local_volumes.failover import (
+    nodes_with_copies,
+    plan_failover,
+    promote,
+)
 from edgekube.server.controllers.volumes.local_volumes.transitions import plan_transition
 from tests.support.controllers.local_volumes import (
     OFFLINE,
@@ -18,6 +23,7 @@ FAILOVER = {"action": "Failover", "fromNode": "a", "toNode": "b"}
 PROMOTED = {"roles": {"a": "Retired", "b": "Primary"}, "source": {"type": "Standby"}, "transition": FAILOVER}
 FENCED = {"fencing": {"leaseSeconds": 30}}
 FAILED = {"copy": {"error": "The disk is full."}}
+DAMAGED = {"reports": {"b": {"isDamaged": True}}}
 
 
 def aged(seconds):
@@ -34,6 +40,8 @@ def aged(seconds):
         "at the owner's limit": ({"maxCopyAgeSeconds": 60}, aged(30), ""),
         "writes during the lease count": ({"maxCopyAgeSeconds": 60}, aged(31), "the limit is 60 seconds"),
         "failed copy": (FAILED, aged(1), "has failed: The disk is full"),
+        "damaged copy": (DAMAGED, aged(1), "cannot read a part"),
+        "other copy is damaged": ({}, {"siblings": [volume(**FENCED, **DAMAGED)]}, "cannot read a part"),
         "not confirmed since a restart": (
             {"copy": {"isCurrent": True}},
             {"copy_ages": lambda _: {}},
@@ -75,6 +83,14 @@ def test_owner_decides_unless_all_copies_are_recent_and_good(primary, changes, f
     )
     assert (planned.spec.transition is None, planned.needs_decision) == (bool(reason), bool(reason))
     assert reason in planned.message
+
+
+def test_intact_copy_is_preferred_and_a_damaged_one_is_reported_as_a_loss():
+    assert nodes_with_copies(state(volume(roles={"c": "Standby"}), a=WRITTEN_OFF)) == ["b", "c"]
+    found = state(volume(roles={"c": "Standby"}, **DAMAGED), a=WRITTEN_OFF)
+    assert nodes_with_copies(found) == ["c", "b"]
+    transition = VolumeTransition(action="UseStandby", from_node="a", to_node="b")
+    assert "The copy is damaged" in promote(found, transition).event.message
 
 
 def test_loss_counts_from_the_last_confirmation_until_the_failover():
