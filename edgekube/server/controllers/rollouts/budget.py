@@ -47,19 +47,29 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not is_expected:
-            has_claim = doubt == LOST and any(
-                writes_to_claim(each.pod.spec) for each in members[name].replicas
-            )
-            failover = (
-                "Its updated pods do not move to another node with their volumes. " if has_claim else ""
-            )
             message = (
                 f"No further node is updated, because the revision may have harmed node {name}. "
-                f"{doubt.message} {failover}To continue without that node, pin it or raise maxFailures."
+                f"{doubt.message} {_remedy(observed, members[name])}"
             )
             return Halt("Blocked", "NodeLost", message)
     name, doubt = next(iter(doubts.items()))
     return Halt("Progressing", "WaitingForNodes", f"The rollout waits for node {name}. {doubt.message}")
+
+
+def _remedy(observed: ObservedRollout, member: Member) -> str:
+    """Name the owner's decision, which also releases the claims of `recreation.stranded_claims`."""
+    status = observed.rollout.status
+    may_have_claim = not member.replicas or any(writes_to_claim(each.pod.spec) for each in member.replicas)
+    if not (member.doubt == LOST and may_have_claim and status.data_revisions):
+        return "To continue without that node, pin it or raise maxFailures."
+    owner = observed.workload.owner
+    target = f"{owner.kind.lower()}/{owner.metadata.name}"
+    namespace = f"-n {owner.metadata.namespace}"
+    return (
+        "Its pods with volumes are not replaced. To start them on another node with the new revision, run "
+        f"`edgekube rollout pin {target} {member.before.name} {namespace}`. To start the previous revision "
+        f"on their data, run `edgekube rollout abort {target} {namespace}`."
+    )
 
 
 def excess_losses(members: Mapping[str, Member], halt: Halt | None) -> frozenset[str]:

@@ -62,6 +62,8 @@ class Obstacle(NamedTuple):
 
 
 UNHEALTHY = "Unhealthy"
+REBOOTING = "Rebooting"
+SUSPENDED = "Suspended"
 LOST = Obstacle("OfflineAfterSwitch", "The node went offline after it began to switch to the new revision.")
 NOT_DOWNLOADED = Obstacle("NotDownloaded", "The pod is created again with its previous version.")
 _DISK_FULL = Obstacle("DiskFullAfterSwitch", "The node's disk became full after it began to switch.")
@@ -348,15 +350,14 @@ def _doubt(
             return Obstacle(trial.state, node_message(trial.message, trial.id))
     for pod in updated:
         health = observed.health[pod.metadata.uid]
-        if health.early_boots >= MAX_INTERRUPTIONS and observed.soaked_seconds(pod) < observed.soak_seconds:
-            return Obstacle(
-                "Rebooting", f"The node has rebooted {health.early_boots} times since its update."
-            )
-        is_soaking = not before.soaked and observed.soaked_seconds(pod) < observed.soak_seconds
-        if health.suspensions >= MAX_INTERRUPTIONS and is_soaking:
+        # A pod still looks ready for a while after it has disconnected its node.
+        has_settled = observed.has_soaked(pod) and (before.soaked or before.name in observed.responded)
+        if health.early_boots >= MAX_INTERRUPTIONS and not has_settled:
+            return Obstacle(REBOOTING, f"The node has rebooted {health.early_boots} times since its update.")
+        if health.suspensions >= MAX_INTERRUPTIONS and not (before.soaked or has_settled):
             # A fenced pod that disconnects its node is stopped before the server notices the outage.
             return Obstacle(
-                "Suspended", f"The node keeps stopping pod {pod.metadata.name}. Check the pod's events."
+                SUSPENDED, f"The node keeps stopping pod {pod.metadata.name}. Check the pod's events."
             )
         was_running = before.soaked or health.restarts or health.interruptions
         if not health.is_ready and (was_running or observed.is_start_overdue(pod)):

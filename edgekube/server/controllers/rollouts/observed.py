@@ -151,6 +151,10 @@ class ObservedRollout:
         """Return how long a ready pod has worked, without the outages of its node."""
         return self.age(pod) + self.health[pod.metadata.uid].earlier_ready_seconds
 
+    def has_soaked(self, pod: core_v1.Pod) -> bool:
+        """Return whether a pod is ready and has worked for a whole soak, according to its last report."""
+        return self.is_ready(pod) and self.soaked_seconds(pod) >= self.soak_seconds
+
     def has_crashed(self, pod: core_v1.Pod) -> bool:
         """Return whether a container has restarted after its pod was ready, and not because of a boot."""
         crashed_at = self.health[pod.metadata.uid].crashed_at

@@ -29,7 +29,14 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.rollouts import budget, downgrades, start, summary
-from edgekube.server.controllers.rollouts.members import Member, absent_nodes, members_of, was_due
+from edgekube.server.controllers.rollouts.members import (
+    REBOOTING,
+    SUSPENDED,
+    Member,
+    absent_nodes,
+    members_of,
+    was_due,
+)
 from edgekube.server.controllers.rollouts.observed import (
     WITNESS_SECONDS,
     ObservedRollout,
@@ -315,7 +322,10 @@ def _witnesses(observed: ObservedRollout, members: Mapping[str, Member]) -> froz
 
 
 def _awaits_verdict(observed: ObservedRollout, member: Member) -> bool:
-    """Return whether a node fails because of `readyTimeoutSeconds` as soon as it has responded to a ping."""
+    """Return whether a response to a ping ends a doubt, or fails a node because of `readyTimeoutSeconds`."""
+    is_restarting = member.doubt is not None and member.doubt.reason in {REBOOTING, SUSPENDED}
+    if is_restarting and all(observed.has_soaked(each.pod) for each in member.replicas):
+        return True
     return (
         member.is_testing
         and member.failure is None

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
-from edgekube.api.edge.staged_rollouts import rollout_name
+from edgekube.api.edge.staged_rollouts import rollout_name, writes_to_host
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
@@ -58,6 +58,7 @@ from edgekube.server.controllers.rollouts.pod_writer import StepWriter
 from edgekube.server.controllers.rollouts.recreation import (
     data_revision,
     host_revision,
+    lost_nodes,
     returning_to,
     stranded_claims,
     with_inheritance,
@@ -132,6 +133,9 @@ class Directions:
             return returning_to(pod, node)
         if revision := data_revision(status, pod):
             pod = build(revision)
+        elif node in lost_nodes(status) and not writes_to_host(pod.spec):
+            # The pod starts on another node, which the new revision might disconnect too.
+            return build(self.revision_for(""))
         return preferring_node(pod, node) if node else pod
 
     def revisions_in_use(self) -> set[str]:

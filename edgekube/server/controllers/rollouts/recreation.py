@@ -19,7 +19,7 @@ from edgekube.server.controllers.daemonset.daemon_pods import pin_to_node
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import attempt_id
 from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step, needs_scheduler
-from edgekube.server.controllers.rollouts.workload import Destination, Workload, replicas_of
+from edgekube.server.controllers.rollouts.workload import Destination, Workload, is_uncommitted, replicas_of
 from edgekube.server.scheduler.placement import tolerating_closure
 
 _HOST_PREFIX = "node/"
@@ -50,10 +50,12 @@ def _data_revisions(
         step.replica.pod.metadata.uid: step.goal.revision for step in steps if step.action in REPLACEMENTS
     }
     rollout_id = attempt_id(status, status.revision)
-    lost = {node.name for node in status.nodes if node.reason == LOST.reason}
+    lost = lost_nodes(status)
     users = defaultdict(list)
     for replica in replicas_of(workload):
         # A node that loses its connection during a trial goes back, so a replacement does the same.
+        if replica.node in lost and is_uncommitted(replica.pod):
+            continue
         trial = None if replica.node in lost else replica.trial
         is_on_trial = trial is not None and trial.id == rollout_id and trial.state != ROLLED_BACK
         revision = starting.get(
@@ -78,6 +80,11 @@ def _data_revisions(
         # The waves already give the current revision to such a node, and each entry costs a write.
         and not (claim.startswith(_HOST_PREFIX) and revision == status.revision)
     }
+
+
+def lost_nodes(status: StagedRolloutStatus) -> set[str]:
+    """Return the nodes that went offline after they began to switch."""
+    return {node.name for node in status.nodes if node.reason == LOST.reason}
 
 
 def stranded_claims(

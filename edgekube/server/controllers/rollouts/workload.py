@@ -264,6 +264,12 @@ def _trial_of_successor(successor: core_v1.Pod) -> Trial:
     return _reported_trial(trial_id, find_condition(status.conditions, pod_rollouts.SWITCHED))
 
 
+def is_uncommitted(pod: core_v1.Pod) -> bool:
+    """Return whether a pod was created as a successor, and has not passed its trial."""
+    is_successor = pod_rollouts.replacement_of(pod) is not None
+    return is_successor and _trial_of_successor(pod).state != pod_rollouts.COMMITTED
+
+
 def _reported_trial(trial_id: str, condition: core_v1.PodCondition | None) -> Trial:
     if condition is None:
         return Trial(trial_id, pod_rollouts.WAITING)

@@ -11,6 +11,7 @@ from tests.support.rollout_states import (
     OFFLINE,
     actions,
     announced,
+    in_place,
     observe,
     owner,
     pod,
@@ -119,6 +120,48 @@ def test_revision_follows_its_volume_from_a_lost_node_only_within_the_budget(lef
     status = stored("b", "Updated", revision="new") | {"data_revisions": {"data": "new"}}
     result = directions(left, {"nodes": {"b": OFFLINE}, "status": status} | state)
     assert result.may_create(pod("c", spec=CLAIM)) is may_move
+
+
+def after_removal(history, **state):
+    """Return the directions after the pods of the offline node a have been removed one by one."""
+    status = {}
+    for pods in (*history, []):
+        result = directions(
+            pods, state | {"nodes": {"a": OFFLINE}, "status": status, "missing": 0 if pods else 1}
+        )
+        status = asdict(result.rollout.status)
+    return result
+
+
+IN_PLACE = replace(in_place("a", "Trial"), spec=pod("a", "new", spec=CLAIM).spec)
+SUCCESSOR = successor("a", spec=CLAIM)
+
+
+@cases(
+    "kind, history, volume, revision",
+    {
+        "trial in place": ("StatefulSet", [[IN_PLACE]], CLAIM, "old"),
+        "successor is removed last": (
+            "Deployment",
+            [[pod("a", spec=CLAIM), SUCCESSOR], [SUCCESSOR]],
+            CLAIM,
+            "old",
+        ),
+        "no data": ("StatefulSet", [[pod("a", "new")]], {}, "old"),
+        "may return to its hostPath": ("StatefulSet", [[pod("a", "new", spec=FOLDER)]], FOLDER, "new"),
+    },
+)
+def test_revision_does_not_spread_from_a_node_that_is_out_of_service(kind, history, volume, revision):
+    result = after_removal(history, owner=owner(kind))
+    created = result.replacement("a", lambda each: pod("a", each, spec=volume))
+    assert (created.spec.containers[0].image, result.may_create(created)) == (f"app:{revision}", True)
+
+
+@pytest.mark.parametrize("volume", [CLAIM, {}], ids=["claim", "no claim"])
+def test_status_names_the_decision_if_a_removed_pod_is_not_replaced(volume):
+    result = after_removal([[successor("a", "Committed", spec=volume)]])
+    is_named = "`edgekube rollout pin deployment/app a -n default`" in result.rollout.status.message
+    assert (is_named, result.may_create(pod("a", spec=volume))) == (bool(volume), not volume)
 
 
 def test_lost_node_does_not_hold_the_volume_of_another_node():

@@ -3,6 +3,8 @@
 import math
 from dataclasses import replace
 
+import pytest
+
 from edgekube.server.controllers.rollouts.health import observe_health
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.workload import preferring_node
@@ -145,3 +147,20 @@ def test_pod_that_its_node_keeps_stopping_blocks_the_rollout(stops, boot_at, pha
     health = measure(dict(enumerate([running, *[stopped, running] * stops])), boot_at=boot_at)
     observed = observe([running], policy={"soak_seconds": 60})
     assert plan(replace(observed, health={"a": health}, now=7)).status.phase == phase
+
+
+@cases(
+    "is_ready, responded, phase",
+    {
+        "stopped again": (False, "a", "Blocked"),
+        "seems ready": (True, "", "Blocked"),
+        "has responded": (True, "a", "Complete"),
+    },
+)
+@pytest.mark.parametrize("counter", ["suspensions", "early_boots"])
+def test_repeated_stops_block_the_rollout_until_the_node_confirms_a_soak(counter, is_ready, responded, phase):
+    observed = observe([pod("a", "new", ready=is_ready)], age=70)
+    health = {"a": observed.health["a"]._replace(**{counter: 3})}
+    planned = plan(replace(observed, health=health, responded=frozenset(responded)))
+    assert planned.status.phase == phase
+    assert planned.pings == ({"a"} if is_ready and not responded else set())
