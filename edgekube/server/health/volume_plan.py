@@ -4,7 +4,7 @@
 in this module do no I/O.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -47,6 +47,7 @@ def plan_summary(
     online: Mapping[str, bool],
     *,
     now: float,
+    out_of_service: Container[str] = (),
     copy_ages: CopyAges = no_confirmations,
     is_starting: bool = False,
     backup_schedule: str = "",
@@ -56,6 +57,7 @@ def plan_summary(
     Args:
         online: Whether each of the volume's nodes is online. Removed nodes have no entry.
         now: The server's time in Unix seconds.
+        out_of_service: The nodes that the owner has tainted as out of service.
         is_starting: Whether the server has just started, so that the nodes' confirmations may be missing.
         backup_schedule: The cron schedule of the backups, or "" if they are off.
     """
@@ -88,7 +90,8 @@ def plan_summary(
             for path in each.set_aside_paths[:MAX_SET_ASIDE_PATHS]
         ),
     )
-    if problem := _review_problem(volume, summary):
+    lacks_taint = primary.node not in out_of_service
+    if problem := _review_problem(volume, summary, lacks_taint=lacks_taint):
         return msgspec.structs.replace(summary, problems=(problem,))
     messages = dict(_data_problems(volume, summary, report=report))
     messages.update(_disk_image_problems(volume, online))
@@ -105,21 +108,22 @@ def plan_summary(
     recovery = _recovery(
         volume, summary, reports=[each for each in volume.status.nodes if each.node in online]
     )
+    needs_taint = lacks_taint and any(online[each.node] for each in summary.copies)
     problems = (
-        _describe(kind, summary, recovery=recovery, message=messages[kind])
+        _describe(kind, summary, recovery=recovery, message=messages[kind], needs_taint=needs_taint)
         for kind in ENTRIES
         if kind in messages
     )
     return msgspec.structs.replace(summary, problems=tuple(problems))
 
 
-def _review_problem(volume: LocalVolume, summary: VolumeSummary) -> Problem | None:
+def _review_problem(volume: LocalVolume, summary: VolumeSummary, *, lacks_taint: bool) -> Problem | None:
     """Return the decision that the owner must make after a restore of the server, if there is one."""
     review = volume.spec.review
     if review is None or not review.finding or (summary.status == "Offline" and not review.suggested_node):
         return None
     reason = "DataConflict" if review.finding == "Conflict" else "DataUnconfirmed"
-    is_primary_missing = summary.status == "Offline" and review.finding == "Unreachable"
+    is_primary_missing = summary.status == "Offline" and review.finding == "Unreachable" and lacks_taint
     return Problem(
         reason="FailoverWaiting" if is_primary_missing else reason,
         message=printable(volume.status.message, 2 * MAX_MESSAGE),
@@ -279,7 +283,9 @@ def _backup_problems(
         yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {reason}"
 
 
-def _describe(reason: str, summary: VolumeSummary, *, recovery: tuple[str, str], message: str) -> Problem:
+def _describe(
+    reason: str, summary: VolumeSummary, *, recovery: tuple[str, str], message: str, needs_taint: bool
+) -> Problem:
     meta = summary.metadata
     values = {"node": summary.node}
     if reason == "BackupTooLarge":
@@ -296,6 +302,7 @@ def _describe(reason: str, summary: VolumeSummary, *, recovery: tuple[str, str],
         message=printable(message.strip(), 2 * MAX_MESSAGE),
         subject=Subject(kind="Volume", namespace=meta.namespace, name=meta.name),
         values=values,
+        variant="OtherCause" if reason == "FailoverWaiting" and not needs_taint else "",
         caused_by=(Subject.node(summary.node),) if reason == "VolumeOffline" else (),
     )
 

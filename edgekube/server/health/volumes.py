@@ -8,6 +8,7 @@ from edgekube.api.edge.backups import SECRET_FIELDS, configuration_in
 from edgekube.api.edge.copy_evidence import GRACE_SECONDS, CopyAges, no_confirmations
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.helpers.pod_references import BACKUP_SECRET
+from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VolumeSummary
 from edgekube.api.resource import Key, key_of
@@ -88,12 +89,18 @@ class VolumeSummaryController:
         if volume is None or _claim_of(volume) != key:
             self.summaries.delete(key)
             return None
-        nodes = filter(None, (self._nodes.get(Key("", name)) for name in _nodes_of(volume)))
+        nodes = [node for name in _nodes_of(volume) if (node := self._nodes.get(Key("", name)))]
         online = {node.metadata.name: status_of(node)[0] not in OFFLINE_MESSAGES for node in nodes}
         summary = plan_summary(
             volume,
             online,
             now=self._clock(),
+            out_of_service={
+                node.metadata.name
+                for node in nodes
+                for taint in node.spec.taints
+                if taint.key == OUT_OF_SERVICE
+            },
             copy_ages=self._copy_ages,
             is_starting=self._tick() - self._started_at < GRACE_SECONDS,
             backup_schedule=self._backup_schedule(),

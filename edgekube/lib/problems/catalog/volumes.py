@@ -64,6 +64,11 @@ ENTRIES = {
         remedy="Bring the node back. If its board is dead, disconnect its power and then allow the failover:",
         command="kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
         docs="volumes.md#a-volume-does-not-fail-over",
+        variants={
+            "OtherCause": Fix(
+                "Bring the node back, or make sure that a standby node is online and can run the pod."
+            )
+        },
     ),
     "FailoverRefused": Entry(
         summary="does not fail over without your decision",

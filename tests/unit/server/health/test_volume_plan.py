@@ -120,6 +120,27 @@ def test_current_expires_and_the_copy_then_shows_its_last_confirmation(age, expe
     assert (copy.is_current, copy.time) == expected
 
 
+REVIEW = {"finding": "Unreachable", "suggestedNode": "shed"}
+
+
+@pytest.mark.parametrize(
+    ("review", "is_standby_online", "options", "command"),
+    [
+        (None, True, {}, "kubectl taint node"),
+        (None, False, {}, ""),
+        (None, True, {"out_of_service": {"barn"}}, ""),
+        (REVIEW, True, {}, "kubectl taint node"),
+        (REVIEW, True, {"out_of_service": {"barn"}}, "edgekube volume use-data"),
+    ],
+)
+def test_taint_is_suggested_only_if_it_can_help(review, is_standby_online, options, command):
+    tree = local_volume(copy={"time": RECENT})
+    tree["spec"]["review"] = review
+    online = {"barn": False, "shed": is_standby_online}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), online, now=NOW, **options).problems
+    assert problem.command.split()[:3] == command.split()
+
+
 def test_refused_failover_names_the_decision():
     tree = local_volume(copy={"time": OLD})
     tree["status"] |= {"needsDecision": True, "message": "The copy is too old."}
