@@ -330,6 +330,8 @@ def pinned_node_keeps_its_revision(world, app, run):
 
 @invariant(When.PERIODICALLY, needs_policy=True)
 def failure_is_undone(world, app):
+    is_withheld = any(claim.volume and claim.volume.spec.review for claim in app.ledger.claims)
+    confirmed_at = now() - world.duration(("confirmed", app.name), not is_withheld)
     for node in world.hosts(app) if app.stable.is_good else ():
         run = evidence.ongoing_failure(app, node.name)
         if run is None or run.culprit in app.accepted or not app.bound_pods(node.name):
@@ -350,6 +352,9 @@ def failure_is_undone(world, app):
             failed_at = next(
                 (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), bound_at
             )
+        if not any(each.is_running and each.node == node.name for each in app.runs):
+            # After a restore of the server, no version may start until the volume's data is confirmed.
+            failed_at = max(failed_at, confirmed_at)
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
         needed = world.hosts(app) if evidence.has_surplus_pod(world, app, node) else [node]
         if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:

@@ -44,6 +44,7 @@ class World:
         self.history = []
         self.counts = Counter()
         self._true_since = {}
+        self._failovers = set()
 
     async def start(self):
         await self.server.boot()
@@ -75,6 +76,10 @@ class World:
         self.history.append((now(), text.replace(str(self.server.folder), "")))
 
     def _record_failover(self, event):
+        # After a restart of the server, the new informer lists the old events again.
+        if (event.metadata.uid, event.count) in self._failovers:
+            return
+        self._failovers.add((event.metadata.uid, event.count))
         claim = self.claims[event.involved_object.name]
         self.record(f"{claim.name}: {event.message}")
         self.expect_moves()

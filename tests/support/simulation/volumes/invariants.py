@@ -54,7 +54,7 @@ def _failovers(app, run):
     """Yield the lost rows and the announcements of each volume that only failovers have changed."""
     for _, _, lost, decisions in app.ledger.openings[run]:
         failovers = [each for each in decisions if each.action == "Failover"]
-        if lost and failovers and all(each.rows is None for each in decisions):
+        if lost and failovers and all(each.rows is None and each.action != "UseData" for each in decisions):
             yield lost, failovers
 
 
