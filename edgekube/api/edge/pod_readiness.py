@@ -18,6 +18,8 @@ WAITING_FOR_DATA = "WaitingForData"
 """The cause for which a container waits while its node withholds a local-path volume."""
 SUSPENDED = "PodSuspended"
 """The reason of the Ready condition of a pod that its own node has stopped, for example to move a volume."""
+LEASE_EXPIRED = "LeaseExpired"
+"""The reason that replaces `SUSPENDED` if the node has stopped the pod because of `when-offline: stop`."""
 
 
 def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
@@ -65,4 +67,6 @@ def is_marked_not_ready(pod: core_v1.Pod) -> bool:
 
 def is_suspended(pod: core_v1.Pod) -> bool:
     """Return whether the pod is not Ready because its own node has stopped it."""
-    return any((each.type, each.reason) == ("Ready", SUSPENDED) for each in pod.status.conditions)
+    return any(
+        each.type == "Ready" and each.reason in {SUSPENDED, LEASE_EXPIRED} for each in pod.status.conditions
+    )

@@ -7,7 +7,7 @@ this module do no I/O.
 
 from dataclasses import dataclass, replace
 
-from edgekube.api.edge.pod_readiness import outage_of
+from edgekube.api.edge.pod_readiness import LEASE_EXPIRED, outage_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_rejected
@@ -37,6 +37,7 @@ EVICTED = Rule(reason="Evicted", count=1, seconds=3600.0)
 REJECTED = Rule(reason="RejectedByNode", count=2, seconds=600.0)
 STOPPED = Rule(reason="PodsKeepEnding", count=2, seconds=600.0)
 DELETED = Rule(reason="PodsKeepEnding", count=5, seconds=120.0)
+FENCED = Rule(reason="PodsKeepEnding", count=3, seconds=600.0)
 UNREADY = Rule(reason="ProbeFailed", count=3, seconds=300.0)
 
 
@@ -83,12 +84,18 @@ def find_setback(
     if status.reason in _EXPECTED_ENDS:
         return None
     began = old.metadata.creation_timestamp
+    ready = find_condition(old.status.conditions, "Ready")
     if new is None or _is_gone(new):
         rule, cause = _cause_of_end(status)
         is_plain = rule is DELETED and not find_condition(status.conditions, "DisruptionTarget")
         if is_plain and now - parse_time(began) >= MANUAL_RESTART_SECONDS:
             return None
-    elif (name := _newly_unready(old, new)) and (ready := find_condition(old.status.conditions, "Ready")):
+    elif ready and _has_lost_lease(new) and not _has_lost_lease(old):
+        # The node has returned before the server noticed its outage.
+        rule = FENCED
+        cause = f"Node {node.metadata.name} has stopped it, because the node could not reach the server."
+        began = ready.last_transition_time
+    elif ready and (name := _newly_unready(old, new)):
         rule = UNREADY
         cause = f"Container {name} was ready, and then failed its readiness probe."
         began = ready.last_transition_time
@@ -100,6 +107,10 @@ def find_setback(
 
 def _is_gone(pod: core_v1.Pod) -> bool:
     return bool(pod.metadata.deletion_timestamp) or pod.status.phase in TERMINAL_PHASES
+
+
+def _has_lost_lease(pod: core_v1.Pod) -> bool:
+    return any((each.type, each.reason) == ("Ready", LEASE_EXPIRED) for each in pod.status.conditions)
 
 
 def _cause_of_end(status: core_v1.PodStatus) -> tuple[Rule, str]:

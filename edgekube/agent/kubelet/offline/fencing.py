@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.api.edge.offline_pods import lease_seconds
 from edgekube.api.edge.offline_policy import STOP, WHEN_OFFLINE
+from edgekube.api.edge.pod_readiness import LEASE_EXPIRED
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.filesystem.files import write_unsynced
@@ -176,7 +177,7 @@ class PodFence:
                         reason="NodeOffline", message=LEASE_EXPIRED_MESSAGE, grace=grace, disrupted=True
                     )
                 )
-            worker.suspend(grace, holder=HOLDER)
+            worker.suspend(grace, holder=HOLDER, reason=LEASE_EXPIRED)
         return quarter
 
     def _file(self, worker: PodWorker) -> Path:

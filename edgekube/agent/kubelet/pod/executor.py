@@ -53,6 +53,7 @@ from edgekube.agent.kubelet.pod.state import (
 )
 from edgekube.agent.kubelet.volumes.image import images_of
 from edgekube.api.edge.image_pins import find_pin, pod_images_of
+from edgekube.api.edge.pod_readiness import SUSPENDED
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
@@ -326,7 +327,7 @@ class ContainerCreator:
         worker_state.failures.pop(container.name, None)
         self._create_backoff.forget(container.name)
         worker_state.attempts[container.name] = step.attempt
-        worker_state.is_suspended = worker_state.shutdown_grace is not None
+        worker_state.suspension_reason = "" if worker_state.shutdown_grace is None else SUSPENDED
         if previous is not None:
             is_same = all(
                 previous.labels.get(label) == spec.labels.get(label)

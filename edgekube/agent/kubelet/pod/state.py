@@ -98,8 +98,8 @@ class WorkerState:
     removed: bool = False
     """Whether the pod has been removed from the cluster cache."""
     termination: TerminationReason | None = None
-    is_suspended: bool = False
-    """Whether the node has stopped the running pod on purpose, and has not created a container since."""
+    suspension_reason: str = ""
+    """The reason why the node has stopped the running pod on purpose, until it creates a container again."""
     shutdown_grace: float | None = None
     """The grace period in seconds while the pod is suspended, for example during a node shutdown."""
     update: UpdateState | None = None

@@ -21,7 +21,6 @@ from edgekube.agent.kubelet.pod.container_view import (
 from edgekube.agent.kubelet.pod.state import Failure
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.listeners import PORT_CLOSED
-from edgekube.api.edge.pod_readiness import SUSPENDED
 from edgekube.api.helpers.node_features import restarts_all_containers
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import texts_of_pod
@@ -162,8 +161,8 @@ def _conditions(
         "Ready": _readiness_gates_condition(pod) if ready[0] else ready,
         "ContainersReady": ready,
     }
-    if worker_state.is_suspended and not ready[0] and phase not in TERMINAL_PHASES:
-        condition_values["Ready"] = (False, SUSPENDED, "The node has stopped the pod on purpose.")
+    if (suspension := worker_state.suspension_reason) and not ready[0] and phase not in TERMINAL_PHASES:
+        condition_values["Ready"] = (False, suspension, "The node has stopped the pod on purpose.")
     has_restart_rule = restarts_all_containers(pod.spec)
     if has_restart_rule and any(view.superseded and view.running for view in views):
         condition_values["AllContainersRestarting"] = (
@@ -432,6 +431,7 @@ def _crash_loop(
     restart = snapshot.worker_state.restarts.get(view.name)
     if (
         restart is None
+        or snapshot.worker_state.suspension_reason
         or backoff.retry_at(restart, exited.finished_at) <= snapshot.now
         or resize.is_outdated(view, snapshot)
     ):

@@ -48,6 +48,7 @@ from edgekube.agent.kubelet.status.network_state import pod_address
 from edgekube.api.edge.failure_causes import PROBE_FAILED
 from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.pod_config import config_of
+from edgekube.api.edge.pod_readiness import SUSPENDED
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.edge.resource_claims import unneeded_claims
 from edgekube.api.helpers.conditions import find_condition, has_condition
@@ -247,14 +248,15 @@ class PodWorker:
         infos = self._observer.containers_of(self.pod)
         return any(info.phase is ContainerPhase.RUNNING for info in infos)
 
-    def suspend(self, grace: float, *, holder: str = "shutdown") -> None:
+    def suspend(self, grace: float, *, holder: str = "shutdown", reason: str = SUSPENDED) -> None:
         """Stop the pod's containers within `grace` seconds, and keep them stopped.
 
         `holder` names the requester, such as "shutdown". The containers start again when `resume` is called
-        with the same `holder`, or when the agent restarts.
+        with the same `holder`, or when the agent restarts. `reason` appears in the Ready condition.
         """
         self.suspensions[holder] = grace
-        self.state.is_suspended |= self.running
+        if self.running:
+            self.state.suspension_reason = reason
         self.state.shutdown_grace = min(self.suspensions.values())
         self._terminating.set()
         self.wake()
@@ -268,7 +270,8 @@ class PodWorker:
         if self.suspensions.pop(holder, None) is None or self.suspensions:
             return
         state.shutdown_grace = None
-        state.is_suspended &= not self.running
+        if self.running:
+            state.suspension_reason = ""
         state.restarts.clear()
         if not (state.removed or state.termination or self.pod.metadata.deletion_timestamp):
             self._terminating.clear()

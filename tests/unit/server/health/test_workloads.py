@@ -566,6 +566,10 @@ async def test_neither_a_boot_nor_a_wrong_clock_hides_a_failing_probe(ahead, bet
     assert await observe(105, started=True, ready=True) == []
 
 
+def stopped_for(reason):
+    return {"conditions": [{"type": "Ready", "status": "False", "reason": reason}]}
+
+
 PREEMPTED = {
     "conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"}]
 }
@@ -578,6 +582,8 @@ PREEMPTED = {
         ({"phase": "Failed", "reason": "Evicted"}, 1, "", ["Evicted"]),
         ({"phase": "Failed", "reason": "NodePorts", "containerStatuses": []}, 2, "", ["RejectedByNode"]),
         ({"phase": "Failed", "reason": "Terminated"}, 5, "", []),
+        (stopped_for("LeaseExpired"), 3, "", ["PodsKeepEnding"]),
+        (stopped_for("PodSuspended"), 3, "", []),
         (PREEMPTED, 2, "", ["PodsKeepEnding"]),
         (pod(state=running(1))["status"], 3, "", ["ProbeFailed"]),
         (pod(state=running(1), restartCount=1)["status"], 3, "", []),

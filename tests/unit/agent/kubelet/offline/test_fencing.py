@@ -31,7 +31,7 @@ class Node:
             finished=False,
             state=Mock(final=None),
             suspensions=self.stopped,
-            suspend=lambda grace, holder: self.stopped.update({holder: grace}),
+            suspend=Mock(side_effect=lambda grace, holder, **_: self.stopped.update({holder: grace})),
             resume=lambda holder: self.stopped.pop(holder, None),
         )
         self.renew = AsyncMock(return_value=["db"])
@@ -82,6 +82,7 @@ async def test_lease_counts_from_the_request_and_leaves_time_to_stop_the_pod(tmp
         assert (node.stopped, float((tmp_path / "db").read_text())) == ({}, pytest.approx(start + 80))
         await asyncio.sleep(2)
         assert node.stopped == {"fence": 25}
+        assert node.worker.suspend.call_args.kwargs["reason"] == "LeaseExpired"
         assert (tmp_path / "db").exists()
 
 

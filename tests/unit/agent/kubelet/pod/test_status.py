@@ -81,6 +81,19 @@ async def test_third_crash_is_reported_although_the_back_off_was_reset(harness, 
         harness.machine.end(harness.containers()[-1].id, code)
 
 
+async def test_pod_that_its_node_stops_repeatedly_is_not_in_a_crash_loop(harness, pod_factory):
+    start(harness, pod_factory)
+    for _ in range(2):
+        await asyncio.sleep(30)
+        (worker,) = harness.kubelet.workers.values()
+        worker.suspend(1, holder="fence", reason="LeaseExpired")
+        await asyncio.sleep(5)
+        status = harness.reporter.statuses["uid-web"][-1]
+        assert find_condition(status.conditions, "Ready").reason == "LeaseExpired"
+        assert status.container_statuses[0].state.waiting is None
+        worker.resume("fence")
+
+
 async def test_slow_pull_is_reported_until_the_container_runs(harness, pod_factory, monkeypatch):
     async def pull(_self, image, _credentials, **_options):
         await asyncio.sleep(100)
