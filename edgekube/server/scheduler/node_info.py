@@ -218,7 +218,7 @@ class NodeInfo:
         """Return a copy of this node with some pods removed (by UID) and others added."""
         clone = copy(self)
         for name in ("pods", "requested", "score_requests", "ports", "owners", "pods_with_anti_affinity"):
-            setattr(clone, name, copy(getattr(self, name)))
+            setattr(clone, name, getattr(self, name).copy())
         for uid in removed:
             clone.remove(uid)
         for pod in added:

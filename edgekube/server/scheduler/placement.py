@@ -108,7 +108,7 @@ class Placement:
         return alone.refusal(pod, node.metadata.name, ignoring={*ignoring, *cluster_wide})
 
     def _plugins(self, pod: core_v1.Pod) -> Plugins:
-        return self.profiles.get(pod.spec.scheduler_name or DEFAULT_SCHEDULER, Plugins())
+        return self.profiles.get(pod.spec.scheduler_name or DEFAULT_SCHEDULER) or Plugins()
 
 
 def tolerating_closure(pod: core_v1.Pod) -> core_v1.Pod:

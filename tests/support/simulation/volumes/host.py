@@ -11,7 +11,7 @@ from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.disk_images import btrfs
 from edgekube.agent.kubelet.local_volumes.standby import directories, rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Data, Exited
-from edgekube.lib.filesystem import changes
+from edgekube.lib.filesystem import changes, mounts
 from edgekube.lib.libc import libc
 from tests.support.kubelet.disk_images import FakeDiskImages
 from tests.support.simulation.determinism import now
@@ -52,6 +52,9 @@ def install(world):
 
     FROZEN_SINCE.clear()
     libc().syncfs = syncfs
+    # The mounts of the machine that runs the simulation are not those of a node.
+    mounts.FSTAB = world.server.folder / "fstab"
+    mounts._mountinfo = list
     # Each write changes the size of a file, so its real times do not matter.
     changes._wait_for_next_tick = lambda _changed_ns: None
     Freezer._guarded = _frozen

@@ -42,11 +42,14 @@ def _setting(state: VolumeState, parameter: str, *, previous: int) -> int:
         values = [parse_setting(parameter, text) for text in texts if text is not None]
     except ValueError:
         return previous
-    has_mistake = any(parameter_mistakes(parameters)) or any(
-        any(annotation_mistakes(each)) for each in annotations
-    )
-    if previous and (has_mistake or state.storage_class is None or state.claim is None):
-        values.append(previous)
-    if not values:
-        return DEFAULTS[parameter]
-    return max(values) if parameter == "copies" else min(values)
+    strictest = max if parameter == "copies" else min
+    value = strictest(values, default=DEFAULTS[parameter])
+    # The search for misspellings is expensive, and matters only if the value would change.
+    if previous not in {0, value} and (
+        state.storage_class is None
+        or state.claim is None
+        or any(parameter_mistakes(parameters))
+        or any(any(annotation_mistakes(each)) for each in annotations)
+    ):
+        return strictest([*values, previous])
+    return value

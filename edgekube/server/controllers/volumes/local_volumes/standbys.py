@@ -1,6 +1,7 @@
 """Selects the nodes that keep copies of a volume, and releases the copies that are no longer needed."""
 
 from collections.abc import Collection, Mapping
+from itertools import islice
 from pathlib import PurePosixPath
 
 from msgspec.structs import replace
@@ -122,8 +123,9 @@ def candidates(state: VolumeState) -> list[str]:
     """Return the nodes that could take the volume now, with the best one first."""
     if not known_users(state):
         return []
-    names = {name for name in state.nodes if name != state.primary and not _candidate_refusal(state, name)}
-    return _ranked(state, names)
+    # The labels exclude most nodes of a fleet, and are much cheaper to check than the scheduler's filters.
+    nearby = (name for name in state.nodes if name != state.primary and not _label_refusal(state, name))
+    return _ranked(state, {name for name in nearby if not target_refusal(state, name)})
 
 
 def shortage_reason(state: VolumeState) -> str:
@@ -133,8 +135,8 @@ def shortage_reason(state: VolumeState) -> str:
     refusals = (
         (name, _candidate_refusal(state, name)) for name in sorted(state.nodes.keys() - {state.primary})
     )
-    examples = [f"{name} {refusal}" for name, refusal in refusals if refusal]
-    return ", ".join(examples[:3]) or "the cluster has too few nodes"
+    examples = (f"{name} {refusal}" for name, refusal in refusals if refusal)
+    return ", ".join(islice(examples, 3)) or "the cluster has too few nodes"
 
 
 def _ranked(state: VolumeState, names: set[str]) -> list[str]:
@@ -222,8 +224,9 @@ def failover_obstacle(state: VolumeState) -> str:
                 f"Its pod also uses the claim {spec.claim_name}, which has no standby copy. "
                 f"Run `edgekube volume protect {spec.claim_name} -n {spec.claim_namespace}`."
             )
-    refusals = [target_refusal(state, name) for name in open_names]
-    return f"Node {open_names[0]} {refusals[0]}." if all(refusals) else ""
+    refusals = (target_refusal(state, name) for name in open_names)
+    first = next(refusals)
+    return f"Node {open_names[0]} {first}." if first and all(refusals) else ""
 
 
 def _new_standbys(state: VolumeState) -> set[str]:
@@ -237,7 +240,7 @@ def _new_standbys(state: VolumeState) -> set[str]:
         others &= {name for each in state.siblings for name in standby_names(each)}
     return names | {
         name
-        for name in others - {state.primary}
+        for name in others - names - {state.primary}
         if not (_label_refusal(state, name) or _copy_refusal(state, name))
     }
 
@@ -250,9 +253,9 @@ def plan_standbys(state: VolumeState) -> Plan:
     count = state.spec.copies - 1
     staying = {name for name in standby_names(state.volume) if _can_stay(state, name)}
     # Checking every node is expensive. Only another volume of the same pod can displace a useful standby.
-    is_settled = sum(not _lacks_space(state, name) for name in staying) >= count and not (
-        count and state.siblings
-    )
+    rivals = {name for each in state.siblings for name in (primary_name(each), *standby_names(each))}
+    is_contested = count and not rivals <= {state.primary, *staying}
+    is_settled = not is_contested and sum(not _lacks_space(state, name) for name in staying) >= count
     chosen = _ranked(state, staying if is_settled else staying | _new_standbys(state))[:count]
     roles: dict[str, VolumeRole] = dict.fromkeys(chosen, "Standby")
     if len(chosen) < count:

@@ -166,3 +166,10 @@ def test_busy_node_keeps_its_copy_but_cannot_take_the_pod():
     assert "free ports" in planned_status(found, Plan(spec=found.spec)).failover_obstacle
     assert not planned_status(state(pods=[user]), Plan(spec=found.spec)).failover_obstacle
     assert roles_in(plan_standbys(found).spec) == {"a": "Primary", "b": "Standby"}
+
+
+@pytest.mark.parametrize(("roles", "checks_others"), [({}, False), ({"c": "Standby"}, True)])
+def test_other_nodes_are_checked_only_while_the_volumes_of_a_pod_disagree(roles, checks_others):
+    checked = set()
+    plan_standbys(state(pods=[pod()], siblings=[volume(roles=roles)], free_disk_bytes=checked.add))
+    assert ("c" in checked) is checks_others
