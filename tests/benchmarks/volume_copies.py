@@ -136,6 +136,7 @@ def measure_phases(databases, destination):
     rows = phase.rows(is_steady=True)
 
     phase = Phase(databases, "Conversion")
+    cluster.kubectl("annotate", "pvc", "--all", "edgekube.io/allow-conversion=true")
     cluster.kubectl("annotate", "pvc", "--all", "edgekube.io/copies=2", "edgekube.io/copy-interval=1m")
     databases.wait_for_start(2, seconds=3600)
     time.sleep(1)

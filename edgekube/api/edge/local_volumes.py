@@ -164,6 +164,8 @@ class LocalVolumeSpec(_Value, frozen=True, kw_only=True):
     """Whether the claim is deleted with its pod. Such a volume has no scheduled backups."""
     is_protected: bool = False
     """Whether the volume has standby copies or scheduled backups. Its data must then support snapshots."""
+    allows_conversion: bool = False
+    """Whether the owner has agreed that the pods stop while their data moves into disk images."""
     epoch: int = 1
     """A number that rises whenever the data is replaced or gets another primary. Older data is never used.
 
@@ -259,6 +261,10 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The entry that the size limit deletes next. It is neither the newest one nor one that has diverged."""
     has_snapshots: bool = False
     """Whether the data is in an image that supports snapshots, and not in a plain directory."""
+    needs_consent: bool = False
+    """Whether the conversion to a disk image would stop a pod, and waits for `spec.allowsConversion`."""
+    lacks_room_for_image: bool = False
+    """Whether the disk had no room for a second copy of the plain directory when that was last measured."""
     disk_image_error: str = ""
     """The reason why the node cannot create or maintain the disk image of a protected volume."""
     is_damaged: bool = False

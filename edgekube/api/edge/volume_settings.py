@@ -15,6 +15,8 @@ ANNOTATIONS = {
     "maxCopyAge": "edgekube.io/max-copy-age",
 }
 """The annotation with which a claim overrides each parameter of its StorageClass."""
+ALLOW_CONVERSION = "edgekube.io/allow-conversion"
+"""With the value "true", the pods of a claim may be stopped to move their data into disk images."""
 PARAMETERS = (*PATH_PARAMETERS, *ANNOTATIONS)
 DEFAULTS = {"copies": 1, "copyInterval": 300, "maxCopyAge": 0}
 MAX_COPIES = 5

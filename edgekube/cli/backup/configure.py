@@ -117,7 +117,8 @@ def run_configure(options: argparse.Namespace) -> None:
         current = read_configuration(session)
         settings = _with_options(current, options)
         if options.destination:
-            confirm_conversion(session, options, volumes=list_volumes(session))
+            volumes = [each for each in list_volumes(session) if not each.spec.is_ephemeral]
+            confirm_conversion(session, options, volumes=volumes)
         if options.destination or settings != replace(current, key=""):
             with Progress("Testing the destination"):
                 session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))

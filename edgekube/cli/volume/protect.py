@@ -7,7 +7,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.edge.volume_settings import ANNOTATIONS, annotation_mistakes, parameter_mistakes
+from edgekube.api.edge.volume_settings import (
+    ALLOW_CONVERSION,
+    ANNOTATIONS,
+    annotation_mistakes,
+    parameter_mistakes,
+)
 from edgekube.api.errors import NotFound, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
@@ -114,7 +119,7 @@ def run_unprotect(session: Session, options: argparse.Namespace) -> None:
     names = ", ".join(map(claim_of, volumes))
     confirm(options, f"The standby copies of {names} will be deleted.")
     for volume in volumes:
-        annotations: dict[str, str | None] = dict.fromkeys(ANNOTATIONS.values())
+        annotations: dict[str, str | None] = dict.fromkeys((*ANNOTATIONS.values(), ALLOW_CONVERSION))
         if not _defaults_to_one_copy(session, volume):
             annotations[ANNOTATIONS["copies"]] = "1"
         _annotate(session, volume, annotations=annotations)

@@ -49,6 +49,7 @@ def plan_summary(
     now: float,
     out_of_service: Container[str] = (),
     copy_ages: CopyAges = no_confirmations,
+    siblings: Sequence[LocalVolume] = (),
     is_starting: bool = False,
     backup_schedule: str = "",
 ) -> VolumeSummary | None:
@@ -58,6 +59,7 @@ def plan_summary(
         online: Whether each of the volume's nodes is online. Removed nodes have no entry.
         now: The server's time in Unix seconds.
         out_of_service: The nodes that the owner has tainted as out of service.
+        siblings: The other volumes of its pods.
         is_starting: Whether the server has just started, so that the nodes' confirmations may be missing.
         backup_schedule: The cron schedule of the backups, or "" if they are off.
     """
@@ -97,7 +99,15 @@ def plan_summary(
     messages.update(_disk_image_problems(volume, online))
     if summary.status == "Ready":
         messages.update(
-            _copy_problems(volume, summary, report=report, online=online, now=now, is_starting=is_starting)
+            _copy_problems(
+                volume,
+                summary,
+                report=report,
+                online=online,
+                now=now,
+                is_starting=is_starting,
+                siblings=siblings,
+            )
         )
         messages.update(_takeover_problems(volume))
     elif summary.status == "Pending" and volume.status.message:
@@ -220,6 +230,7 @@ def _copy_problems(
     online: Mapping[str, bool],
     now: float,
     is_starting: bool,
+    siblings: Sequence[LocalVolume],
 ) -> Iterator[tuple[str, str]]:
     stale_before = now - stale_after_seconds(volume)
     created = volume.metadata.creation_timestamp
@@ -227,11 +238,16 @@ def _copy_problems(
     if len(nodes) < volume.spec.copies - 1:
         yield "CopyMissing", volume.status.message or "No suitable standby node was found."
     copies = {each.node: each for each in summary.copies}
+    blockers = [each.spec.claim_name for each in siblings if each.spec.copies > 1 and _stays_plain(each)]
+    if _stays_plain(volume):
+        return
     for node in nodes:
         copy = copies.get(node)
         own = report_of(volume, node)
         if not online[node]:
             yield "CopyStale" if copy else "CopyMissing", f"The standby node {node} is offline."
+        elif blockers:
+            yield "CopyBlocked", f"The claim {blockers[0]} has no disk image yet."
         elif error := (own.message if own else "") or _sent_to(node, report).error:
             yield "CopyFailed", f"The copy to {node} has failed: {error.rstrip('.')}. {volume.status.message}"
         elif copy is None and parse_time(created) < stale_before:
@@ -240,6 +256,13 @@ def _copy_problems(
             continue
         elif copy and not copy.is_current and parse_time(copy.time or created) < stale_before:
             yield "CopyStale", f"The copy on {node} is from {copy.time or 'an unknown time'}."
+
+
+def _stays_plain(volume: LocalVolume) -> bool:
+    """Return whether a volume cannot be copied, for a reason that `_disk_image_problems` reports."""
+    primary = primary_of(volume)
+    report = report_of(volume, primary.node) if primary and volume.spec.is_protected else None
+    return bool(report and not report.has_snapshots and (report.disk_image_error or report.needs_consent))
 
 
 def _takeover_problems(volume: LocalVolume) -> Iterator[tuple[str, str]]:
@@ -267,6 +290,8 @@ def _disk_image_problems(volume: LocalVolume, online: Mapping[str, bool]) -> Ite
         if report.is_damaged:
             what = "the data that the pods use" if placement.role == "Primary" else "its standby copy"
             yield "DataDamaged", f"{report.node} cannot read a part of {what}."
+        if report.needs_consent and volume.spec.is_protected:
+            yield "ConversionWaiting", f"{report.node} must stop them to move the data into a disk image."
         if report.disk_image_error and volume.spec.is_protected:
             yield "DiskImageFailed", f"{report.node} reports: {report.disk_image_error}"
 

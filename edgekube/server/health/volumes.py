@@ -102,6 +102,7 @@ class VolumeSummaryController:
                 if taint.key == OUT_OF_SERVICE
             },
             copy_ages=self._copy_ages,
+            siblings=[each for name in volume.status.siblings if (each := self._volumes.get(Key("", name)))],
             is_starting=self._tick() - self._started_at < GRACE_SECONDS,
             backup_schedule=self._backup_schedule(),
         )

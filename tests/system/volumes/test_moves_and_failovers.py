@@ -180,6 +180,21 @@ def test_move_takes_both_volumes_without_loss_and_frees_the_old_disk(cluster, tm
     writer.delete()
 
 
+def test_running_pod_stops_once_for_its_conversion_and_only_with_consent(cluster, tmp_path):
+    writer = Writer(cluster, tmp_path, name="plain", copies=1)
+    stopped = f"{writer.old} stopped"
+    cluster.kubectl("annotate", "pvc", "first-plain-0", "edgekube.io/copies=2")
+    writer.wait(
+        lambda: "allow-conversion=true" in cluster.edgekube("status").stdout, "status has the command"
+    )
+    assert stopped not in writer.written()
+    cluster.kubectl("annotate", "pvc", "first-plain-0", "edgekube.io/allow-conversion=true")
+    writer.wait(lambda: writer.count_reports("state", "Ready") == 2 * len(CLAIMS), "all copies exist")
+    for claim in CLAIMS:
+        assert writer.read_volume(claim).count(stopped) == 1
+    writer.delete()
+
+
 def test_protected_claims_are_copied_only_where_their_pod_may_run(cluster, tmp_path):
     writer = Writer(cluster, tmp_path, name="confined", copies=1)
     label = "node-restriction.kubernetes.io/trusted"

@@ -53,6 +53,8 @@ class NodeVolume:
         """Wakes the worker."""
         self.upload: asyncio.Future[tuple[Stream, asyncio.Event]] | None = None
         """While an import waits, this takes the client's stream, and an event to set after its use."""
+        self.needs_first_pass = True
+        """Whether the first pass of a conversion has neither succeeded nor failed yet."""
         self._users = users
         self._send = send
         self._confirm_copy = confirm_copy
@@ -80,8 +82,23 @@ class NodeVolume:
     @property
     def is_converting(self) -> bool:
         """Whether the volume is about to get a disk image, and nothing has prevented that so far."""
+        is_prevented = self.status.disk_image_error or self.status.message or self.needs_consent
+        return self.needs_conversion and not is_prevented
+
+    @property
+    def needs_conversion(self) -> bool:
+        """Whether this node is the primary, and must move the data into a disk image."""
         is_needed = needs_conversion(self.volume.spec, has_image=self.has_snapshots)
-        return is_needed and not (self.status.disk_image_error or self.status.message)
+        return is_needed and self.placement.role == "Primary" and self.status.state != "Missing"
+
+    @property
+    def needs_consent(self) -> bool:
+        """Whether a conversion would stop or delay an app, and the owner has not allowed that."""
+        return (
+            self.needs_conversion
+            and self._users.has_permanent_pod(self.volume)
+            and not any(each.volume.spec.allows_conversion for each in (self, *self.siblings()))
+        )
 
     def siblings(self) -> list["NodeVolume"]:
         """Return the volumes that are connected to this one through pods."""

@@ -64,6 +64,7 @@ class LocalVolumes:
         self._has_synchronized = has_content(self._marker, self._boot_id)
         self._workers: dict[str, VolumeWorker] = {}
         self._changed = Signal()
+        self._conversion_retry_lock = asyncio.Lock()
         self._loops = LoopSet[str]()
         volumes.subscribe(self._volume_changed)
 
@@ -163,6 +164,7 @@ class LocalVolumes:
             users=self._users,
             features=self._features,
             boot=self._boot,
+            conversion_retry_lock=self._conversion_retry_lock,
             is_handed_over=primary is not None and primary.node in final_copy_holders,
         )
 

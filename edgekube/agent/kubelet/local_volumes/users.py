@@ -9,6 +9,7 @@ from edgekube.agent.kubelet.common.pod_spec import grace_of
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.pod.container_spec import pod_cgroup
 from edgekube.agent.kubelet.pod.worker import PodWorker
+from edgekube.agent.kubelet.volumes.host_path import host_paths_into
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.resource import Key
@@ -41,23 +42,21 @@ class VolumeUsers:
 
     def pod_uids(self, volume: LocalVolume) -> frozenset[str]:
         """Return the UIDs of all pods that use a volume."""
-        return frozenset(worker.pod.metadata.uid for worker in self._of(volume))
+        return frozenset(worker.pod.metadata.uid for worker in self._claiming(volume))
+
+    def has_permanent_pod(self, volume: LocalVolume) -> bool:
+        """Return whether a volume has a pod that should always run, even if it is not running now."""
+        return any(worker.active and _always_restarts(worker.pod) for worker in self._of(volume))
 
     def uninterruptible(self, volume: LocalVolume) -> list[str]:
         """Return the names of the running pods that might not start again after `stop`."""
         running = self.running(volume)
         pods = (worker.pod for worker in self._of(volume) if worker.pod.metadata.uid in running)
-        return sorted(
-            pod.metadata.name
-            for pod in pods
-            if any(
-                (each.restart_policy or pod.spec.restart_policy) != "Always" for each in pod.spec.containers
-            )
-        )
+        return sorted(pod.metadata.name for pod in pods if not _always_restarts(pod))
 
     def fs_groups(self, volume: LocalVolume) -> set[int]:
         """Return the fsGroup of each pod that uses a volume and has one."""
-        contexts = (worker.pod.spec.security_context for worker in self._of(volume))
+        contexts = (worker.pod.spec.security_context for worker in self._claiming(volume))
         return {each.fs_group for each in contexts if each and each.fs_group is not None}
 
     def retry(self, volume: LocalVolume) -> None:
@@ -92,6 +91,14 @@ class VolumeUsers:
             await self.containers.refresh(info.id)
 
     def _of(self, volume: LocalVolume) -> list[PodWorker]:
+        claiming = self._claiming(volume)
+        return [
+            worker
+            for worker in self.workers.values()
+            if worker in claiming or any(host_paths_into(worker.pod, [volume], node=self.config.node_name))
+        ]
+
+    def _claiming(self, volume: LocalVolume) -> list[PodWorker]:
         return [
             worker
             for worker in self.workers.values()
@@ -125,3 +132,7 @@ class VolumeUsers:
             if info.phase is ContainerPhase.RUNNING
             and info.labels.get(POD_NAMESPACE) == volume.spec.claim_namespace
         } - self.workers.keys()
+
+
+def _always_restarts(pod: core_v1.Pod) -> bool:
+    return all((each.restart_policy or pod.spec.restart_policy) == "Always" for each in pod.spec.containers)

@@ -16,12 +16,12 @@ from edgekube.agent.kubelet.local_volumes.plan import (
     Outcome,
     Step,
     has_obsolete_copies,
-    needs_conversion,
     plan,
     refusal,
     size_to_report,
 )
 from edgekube.agent.kubelet.local_volumes.set_aside import SetAsideData
+from edgekube.agent.kubelet.local_volumes.standby import space
 from edgekube.agent.kubelet.local_volumes.standby.promises import binding_promise
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError
@@ -58,6 +58,7 @@ class VolumeWorker:
         users: VolumeUsers,
         features: VolumeFeatures,
         boot: Boot,
+        conversion_retry_lock: asyncio.Lock,
         is_handed_over: bool,
     ) -> None:
         self.handle = handle
@@ -72,6 +73,7 @@ class VolumeWorker:
         self._last_refusal: str | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._conversion: Conversion | None = None
+        self._conversion_retry_lock = conversion_retry_lock
         self._superseded = asyncio.Event()
         self._interrupted = asyncio.Event()
         """Cancels a slow step that the spec may no longer require."""
@@ -304,8 +306,6 @@ class VolumeWorker:
         )
 
     async def _download(self, prepare: Callable[[NodeVolume, Path], Awaitable[Path]], scratch: Path) -> Path:
-        from edgekube.agent.kubelet.local_volumes.standby import space  # noqa: PLC0415 - rarely used
-
         write = partial(space.while_syncing, scratch, partial(prepare, self.handle, scratch))
         return await space.within_space(self.handle.private_dir, write, expected_bytes=0)
 
@@ -324,6 +324,8 @@ class VolumeWorker:
                 fields["epoch"] = max(handle.volume.spec.epoch, state.epoch)
         self._outcome = outcome
         handle.report(**fields)
+        if (needs_consent := outcome.is_active and handle.needs_consent) != handle.status.needs_consent:
+            handle.report(needs_consent=needs_consent, disk_image_error="")
 
     async def _update_tasks(self, group: LoopGroup) -> None:
         handle = self.handle
@@ -341,16 +343,16 @@ class VolumeWorker:
         for name in needed.keys() - self._tasks.keys():
             self._tasks[name] = group.start(Component(name, needed[name]))
 
-    def _needs_conversion(self) -> bool:
-        return needs_conversion(self.handle.volume.spec, has_image=self.handle.has_snapshots)
+    def _may_convert(self) -> bool:
+        return self.handle.needs_conversion and not self.handle.needs_consent
 
     def _is_conversion_prepared(self) -> bool:
-        return self._conversion is not None and self._conversion.is_prepared and self._needs_conversion()
+        return self._conversion is not None and self._conversion.is_prepared and self._may_convert()
 
     def _image_tasks(self) -> dict[str, Loop]:
         handle = self.handle
         has_image = handle.has_snapshots or handle.placement.role == "Standby"
-        if self._features.images is None or not (has_image or self._needs_conversion()):
+        if self._features.images is None or not (has_image or self._may_convert()):
             return {}
         from edgekube.agent.kubelet.local_volumes.disk_images import (  # noqa: PLC0415 - only for protected volumes
             conversion,
@@ -359,7 +361,9 @@ class VolumeWorker:
 
         if has_image:
             return {"disk-image": maintenance.Maintenance(handle, self._features.images()).run}
-        self._conversion = self._conversion or conversion.Conversion(handle, self._features.images())
+        self._conversion = self._conversion or conversion.Conversion(
+            handle, self._features.images(), retry_lock=self._conversion_retry_lock
+        )
         return {"conversion": self._conversion.run}
 
     async def _measure_size(self) -> None:
@@ -372,5 +376,10 @@ class VolumeWorker:
                 measured = await threads.run(
                     "size", partial(disk_usage, handle.directory), timeout_seconds=None
                 )
-                handle.report(used_bytes=size_to_report(handle.status.used_bytes, measured.size))
+                fits = partial(space.has_space, handle.directory, measured.size)
+                has_room = handle.has_snapshots or await threads.run("size", fits, timeout_seconds=None)
+                handle.report(
+                    used_bytes=size_to_report(handle.status.used_bytes, measured.size),
+                    lacks_room_for_image=not has_room,
+                )
             await asyncio.sleep(intervals.next("size"))

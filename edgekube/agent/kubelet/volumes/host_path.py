@@ -1,7 +1,7 @@
 """Set up hostPath volumes and check that each path has the requested type."""
 
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from edgekube.agent.kubelet.volumes.base import (
@@ -11,6 +11,8 @@ from edgekube.agent.kubelet.volumes.base import (
     on_disk,
     unmounted_message,
 )
+from edgekube.api.edge.local_volumes import LocalVolume, primary_of
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.filesystem.mounts import missing_mount
@@ -44,6 +46,22 @@ async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) ->
         return await on_disk(disks, path, lambda: _prepare_path(path, source.type))
     except OSError as error:
         raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
+
+
+def host_paths_into(
+    pod: core_v1.Pod, volumes: Iterable[LocalVolume], *, node: str
+) -> Iterator[tuple[str, Key, Path]]:
+    """Yield the name of each hostPath inside a local-path volume, with that volume's key and directory.
+
+    Such a pod must stop and wait like the pods of the claim. It would otherwise keep a replaced directory, or
+    keep a failed disk image from being mounted again.
+    """
+    paths = {each.name: Path(each.host_path.path) for each in pod.spec.volumes if each.host_path}
+    for volume in volumes if paths else ():
+        if (primary := primary_of(volume)) and primary.node == node:
+            for name, path in paths.items():
+                if path.is_relative_to(primary.path):
+                    yield name, key_of(volume), Path(primary.path)
 
 
 def _prepare_path(path: Path, kind: str) -> Path:

@@ -27,6 +27,7 @@ from edgekube.agent.kubelet.volumes.volume_types import KINDS, READ_ONLY, kind_o
 from edgekube.agent.state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.api.edge.pod_readiness import WAITING_FOR_DATA
 from edgekube.api.helpers.csi import RegisteredDriver
+from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.runtime.spec import Device, Mount
@@ -172,7 +173,7 @@ class VolumeManager:
                     await host_path.prepare(self._disks, each.host_path)
                 except VolumeError as error:
                     raise _setup_error(each.name, str(error)) from error
-        for name, key, path in claim.local_paths(self._cache, pod):
+        for name, key, path in self._guarded_paths(pod):
             if self._guard and (volume := self._cache.local_volumes.get(key)):
                 await self._guard().check(volume)
                 continue
@@ -183,10 +184,16 @@ class VolumeManager:
             ):
                 raise _setup_error(name, problem)
         # This loop does not wait, so its result still applies when the caller starts the container.
-        for name, key, path in claim.local_paths(self._cache, pod):
+        for name, key, path in self._guarded_paths(pod):
             volume = self._cache.local_volumes.get(key)
             if self._guard and volume and (problem := self._guard().refusal(volume, path)):
                 raise _setup_error(name, problem, reason=WAITING_FOR_DATA)
+
+    def _guarded_paths(self, pod: core_v1.Pod) -> list[tuple[str, Key, Path]]:
+        return [
+            *claim.local_paths(self._cache, pod),
+            *host_path.host_paths_into(pod, self._cache.local_volumes, node=self._config.node_name),
+        ]
 
     def data_path(self, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
         """Return the path of a volume's data on the node. Raise ConfigError if its claim is not bound."""

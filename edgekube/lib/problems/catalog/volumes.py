@@ -31,6 +31,12 @@ ENTRIES = {
         remedy="Fix the cause on that node, which keeps retrying.",
         docs="volumes.md#a-volume-has-no-working-disk-image",
     ),
+    "ConversionWaiting": Entry(
+        summary="is not protected until you allow its pods to restart",
+        remedy="A large database on an SD card is then down for minutes. At a suitable time, run:",
+        command="kubectl annotate pvc {name} -n {namespace} --overwrite edgekube.io/allow-conversion=true",
+        docs="volumes.md#a-volume-waits-for-its-conversion",
+    ),
     "DataConflict": Entry(
         summary="may have newer data than the restored server has recorded",
         remedy="Select the data with which its pods continue. If you trust {node}, which reports the newest:",
@@ -79,6 +85,11 @@ ENTRIES = {
     "CopyMissing": Entry(
         summary="has too few standby copies",
         remedy="Check that another node in the same site is online and can run the volume's pod.",
+        docs="volumes.md#a-standby-copy-is-missing-or-stale",
+    ),
+    "CopyBlocked": Entry(
+        summary="gets no standby copies because of another volume of its pod",
+        remedy="The volumes of a pod are copied together. Fix the problem of the other volume.",
         docs="volumes.md#a-standby-copy-is-missing-or-stale",
     ),
     "CopyFailed": Entry(

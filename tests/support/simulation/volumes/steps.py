@@ -82,7 +82,8 @@ async def change_copies(world, _step):
             world.expect_moves()  # The node stops the pods to put their data into a disk image.
         app.storage = replace(app.storage, copies=copies)
         for claim in app.ledger.claims:
-            patch = {"metadata": {"annotations": {"edgekube.io/copies": str(copies)}}}
+            annotations = {"edgekube.io/copies": str(copies), "edgekube.io/allow-conversion": "true"}
+            patch = {"metadata": {"annotations": annotations}}
             await client.patch(PERSISTENT_VOLUME_CLAIMS, claim.key, patch)
 
 

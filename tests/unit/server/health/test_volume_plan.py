@@ -183,3 +183,18 @@ def test_review_names_the_decision_of_the_owner(finding, reason):
     tree["spec"]["review"] = {"finding": finding, "suggestedNode": "shed"}
     (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW).problems
     assert (problem.reason, problem.command.endswith("--node shed")) == (reason, True)
+
+
+@pytest.mark.parametrize("state", [INCOMPLETE, {"copy": {"time": OLD}}])
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [({"needsConsent": True}, "ConversionWaiting"), ({"diskImageError": "no space"}, "DiskImageFailed")],
+)
+def test_volume_that_is_not_converted_is_named_as_the_cause_of_missing_copies(fields, reason, state):
+    tree = local_volume(**INCOMPLETE)
+    tree["spec"] |= {"isProtected": True, "claimName": "photos"}
+    tree["status"]["nodes"][0] |= fields
+    plain = msgspec.convert(tree, LocalVolume)
+    assert [each.reason for each in plan_summary(plain, ONLINE, now=NOW).problems] == [reason]
+    (problem,) = summarize(**state, options={"siblings": [plain]}).problems
+    assert (problem.reason, "photos" in problem.message) == ("CopyBlocked", True)

@@ -4,6 +4,7 @@ import asyncio
 import io
 import time
 
+import msgspec
 import pytest
 
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS, SERVICE_ACCOUNTS
@@ -125,14 +126,25 @@ async def test_protect_names_the_restarts_and_covers_all_claims_of_the_pod(clien
         claims = (await client.list(PERSISTENT_VOLUME_CLAIMS)).items
         return [each.metadata.annotations.get("edgekube.io/copies", "1") for each in claims]
 
-    with pytest.raises(UsageError, match=r"restart once.*default/app"):
+    async def consents():
+        claims = (await client.list(PERSISTENT_VOLUME_CLAIMS)).items
+        return [each.metadata.annotations.get("edgekube.io/allow-conversion") for each in claims]
+
+    reports = msgspec.to_builtins((await client.get(LOCAL_VOLUMES, VOLUME)).status.nodes)
+    reports[0]["lacksRoomForImage"] = True
+    await client.patch(LOCAL_VOLUMES, VOLUME, {"status": {"nodes": reports}}, subresource="status")
+    await client.patch(LOCAL_VOLUMES, Key("", "pvc-logs"), {"spec": {"isProtected": True}})
+    with pytest.raises(UsageError, match=r"restart once.*default/app.*barn has no room.*default/db"):
         await served.edgekube("volume", "protect", "db")
     assert await copies() == ["1", "1", "1"]
+    assert not any(await consents())
     await served.edgekube("volume", "protect", "db", "--yes")
+    assert await consents() == ["true", "true", None]
     assert "default/logs has a standby copy on shed." in printed(capsys)
     assert await copies() == ["2", "2", "1"]
     await client.patch(LOCAL_VOLUMES, VOLUME, {"spec": {"copies": 3}})
     with pytest.raises(volume_requests.VolumeError, match="No suitable standby node"):
         await served.edgekube("volume", "protect", "db", "--yes", "--timeout=1s")
     await served.edgekube("volume", "unprotect", "db", "--yes")
+    assert not any(await consents())
     assert await copies() == ["1", "1", "1"]

@@ -2,6 +2,9 @@
 
 The files are copied while the pods run. The worker then stops the pods, and calls `finish` to copy the files
 that have changed meanwhile. Until the image is complete, the directory remains the volume's data.
+
+The volumes of a pod wait for each other's first pass, so that the pod stops once. They do not wait for a
+volume whose pass has failed, because it may need the space that they release when they finish.
 """
 
 import asyncio
@@ -28,9 +31,15 @@ RETRY_AFTER_STOP_SECONDS = 6 * 3600.0
 
 
 class Conversion:
-    """Converts one volume, and reports why it cannot."""
+    """Converts one volume, and reports why it cannot.
 
-    def __init__(self, handle: NodeVolume, images: DiskImages) -> None:
+    Args:
+        retry_lock: The lock of all conversions on this node. Volumes that fit on the disk one at a time
+            would otherwise keep failing together.
+    """
+
+    def __init__(self, handle: NodeVolume, images: DiskImages, *, retry_lock: asyncio.Lock) -> None:
+        self._retry_lock = retry_lock
         self._handle = handle
         self._images = images
         self._backoff = Backoff[None](first=15.0, limit=1800.0)
@@ -41,23 +50,21 @@ class Conversion:
     @property
     def is_prepared(self) -> bool:
         """Whether the worker must stop the pods and call `finish`."""
-        return self._has_copied and not self._handle.uninterruptible_pods()
+        is_waiting = any(each.needs_first_pass for each in self._group())
+        return self._has_copied and not (is_waiting or self._uninterruptible_pods())
 
     async def run(self) -> None:
         """Copy the files while the pods run, and then wake the worker. Run until canceled."""
+        for sibling in self._group():
+            sibling.request_check()  # The consent for this volume also applies to it.
         try:
             while True:
                 await asyncio.sleep(self._retry_at - asyncio.get_running_loop().time())
-                try:
-                    data = await finish_in_thread(self._new_image)
-                    self._contents = await directories.copy_locally(
-                        self._handle.directory, data, disk=self._handle.private_dir
-                    )
-                    await asyncio.to_thread(sync_file_system, data)
-                except (EdgekubeError, OSError) as error:
-                    await self._fail(error, self._backoff.next(None))
-                else:
-                    self._has_copied = True
+                self._handle.needs_first_pass = True
+                async with self._retry_lock if self._retry_at else contextlib.nullcontext():
+                    await self._run_first_pass()
+                self._handle.needs_first_pass = False
+                if self._has_copied:
                     await self._wake_worker()
         finally:
             self._has_copied = False
@@ -77,12 +84,32 @@ class Conversion:
             await self._fail(error, RETRY_AFTER_STOP_SECONDS)
         self._contents = None
 
+    async def _run_first_pass(self) -> None:
+        try:
+            data = await finish_in_thread(self._new_image)
+            self._contents = await directories.copy_locally(
+                self._handle.directory, data, disk=self._handle.private_dir
+            )
+            await asyncio.to_thread(sync_file_system, data)
+        except (EdgekubeError, OSError) as error:
+            await self._fail(error, self._backoff.next(None))
+        else:
+            self._has_copied = True
+
+    def _group(self) -> list[NodeVolume]:
+        volumes = (self._handle, *self._handle.siblings())
+        return [each for each in volumes if each.needs_conversion and not each.needs_consent]
+
+    def _uninterruptible_pods(self) -> list[str]:
+        return [pod for each in self._group() for pod in each.uninterruptible_pods()]
+
     async def _wake_worker(self) -> None:
-        """Keep waking the worker until it cancels this task, and report pods that delay it for long."""
+        """Keep waking the pod's workers until canceled, and report pods that delay them for long."""
         for polls in itertools.count():
-            if not (pods := self._handle.uninterruptible_pods()):
-                self._handle.needs_check.set()
-            elif polls * POLL_SECONDS >= UNREPORTED_WAIT_SECONDS:
+            if self.is_prepared:
+                for each in self._group():
+                    each.request_check()
+            elif (pods := self._uninterruptible_pods()) and polls * POLL_SECONDS >= UNREPORTED_WAIT_SECONDS:
                 message = f"the conversion waits until the pod {pods[0]} has ended, because it cannot restart"
                 self._handle.report(disk_image_error=message)
             await asyncio.sleep(POLL_SECONDS)

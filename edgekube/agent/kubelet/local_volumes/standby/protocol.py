@@ -46,6 +46,10 @@ class Disconnected(CopyError):
     """The other node is unreachable, or does not accept the volume yet. Another attempt costs little."""
 
 
+class FullCopyInterrupted(Disconnected):
+    """The connection ended during a copy of all data, so the next attempt must send all of it again."""
+
+
 class Message(msgspec.Struct, frozen=True, tag=True):
     """The base class of all messages."""
 

@@ -13,7 +13,11 @@ from msgspec.structs import replace
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
 from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
-from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH, Disconnected
+from edgekube.agent.kubelet.local_volumes.standby.protocol import (
+    MAX_ERROR_LENGTH,
+    Disconnected,
+    FullCopyInterrupted,
+)
 from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult, Sender
 from edgekube.api.edge.local_volumes import StandbyCopy, placement_of
 from edgekube.lib.aio import Signal, race, wait_for_event
@@ -50,7 +54,7 @@ def plan_retry(error: Exception, *, failures: int, interval: float, wasted_secon
     not wear out the standby's card.
     """
     backoff = 2.0 ** min(failures - 1, 12)
-    if isinstance(error, Disconnected):
+    if isinstance(error, Disconnected) and not isinstance(error, FullCopyInterrupted):
         return min(backoff, interval, 60)
     return max(min(5 * backoff, interval), min(wasted_seconds * min(failures - 1, 30), MAX_RETRY_SECONDS))
 
@@ -172,6 +176,7 @@ class _Link:
         self._state = StandbyCopy(node=node)
         self._verified_time = ""
         self._failures = 0
+        self._lost_full_copies = 0
         self._copy_seconds = 0.0
         self._settings = _settings(handle)
         self._started_at = self._now()
@@ -194,6 +199,7 @@ class _Link:
         interval, handover = self._settings
         now = self._now()
         self._failures = 0
+        self._lost_full_copies = 0
         self._verified_time = format_time(time.time() - (now - result.data_at))
         if not result.was_unchanged:
             self._copy_seconds = now - self._started_at
@@ -209,16 +215,26 @@ class _Link:
     async def fail(self, error: Exception) -> None:
         now = self._now()
         self._failures += 1
+        failures = self._failures
+        if isinstance(error, FullCopyInterrupted):
+            self._lost_full_copies += 1
+            failures = self._lost_full_copies
         self._due_at = now + plan_retry(
-            error, failures=self._failures, interval=self._settings[0], wasted_seconds=now - self._started_at
+            error, failures=failures, interval=self._settings[0], wasted_seconds=now - self._started_at
         )
-        if self._failures <= UNREPORTED_DISCONNECTS and isinstance(error, Disconnected):
+        message = str(error)
+        if self._lost_full_copies > 1 and isinstance(error, Disconnected):
+            message += (
+                f". A full copy was interrupted {self._lost_full_copies} times, and starts from the "
+                "beginning each time. Give the nodes a stable connection until it is complete"
+            )
+        elif self._failures <= UNREPORTED_DISCONNECTS and isinstance(error, Disconnected):
             return
         if not self._state.error:
             name = self.handle.volume.metadata.name
             log.warning("cannot copy the volume %s to node %s: %s", name, self.node, error)
         data_time = "" if self.sender.is_copy_missing else self._verified_time
-        self._state = StandbyCopy(node=self.node, time=data_time, error=str(error)[:MAX_ERROR_LENGTH])
+        self._state = StandbyCopy(node=self.node, time=data_time, error=message[:MAX_ERROR_LENGTH])
         self._report(self._state)
         with contextlib.suppress(EdgekubeError, OSError):
             await self.sender.release_space()

@@ -24,6 +24,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Commit,
     Data,
     Disconnected,
+    FullCopyInterrupted,
     Hello,
     Snapshot,
     Stored,
@@ -153,8 +154,13 @@ class Sender:
         await channel.send(
             Snapshot(id=name, is_incremental=bool(transfer.parent), size_bytes=size_bytes, siblings=siblings)
         )
-        # The standby can fail at any point of the stream.
-        await race(channel.receive(Stored, timeout_seconds=None), stream())
+        try:
+            # The standby can fail at any point of the stream.
+            await race(channel.receive(Stored, timeout_seconds=None), stream())
+        except Disconnected as error:
+            if transfer.parent is None:
+                raise FullCopyInterrupted(str(error)) from error
+            raise
 
     async def _copy_directory(self) -> CopyResult:
         """Run one pass of a move. Only the final pass gives the standby a complete copy."""

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.local_volumes import LocalVolumeSpec
 from edgekube.api.edge.volume_settings import (
+    ALLOW_CONVERSION,
     ANNOTATIONS,
     DEFAULTS,
     annotation_mistakes,
@@ -23,6 +24,9 @@ def with_settings(state: VolumeState, spec: LocalVolumeSpec) -> LocalVolumeSpec:
         copy_interval_seconds=_setting(state, "copyInterval", previous=interval),
         max_copy_age_seconds=_setting(state, "maxCopyAge", previous=spec.max_copy_age_seconds),
         is_protected=copies > 1 or (state.has_backups and not spec.is_ephemeral),
+        allows_conversion=bool(
+            state.claim and state.claim.metadata.annotations.get(ALLOW_CONVERSION) == "true"
+        ),
     )
 
 

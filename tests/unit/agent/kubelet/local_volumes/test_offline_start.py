@@ -78,6 +78,7 @@ class Cluster:
                 request_promise=self._request,
             ),
             boot=Boot(id=boot, run_dir=self.folder / name / "run", has_synchronized=lambda: self.has_server),
+            conversion_retry_lock=asyncio.Lock(),
             is_handed_over=False,
         )
         async with running(self.workers[name].run()):

@@ -35,7 +35,7 @@ def node(*, running=False, starting=False, bound_to="pv", namespace="shop", cont
     claim = Mock()
     claim.spec = Mock(volume_name=bound_to)
     return users.VolumeUsers(
-        config=None,
+        config=Mock(node_name="pi"),
         claims={Key(namespace, "db"): claim} if bound_to else {},
         workers={"db": Mock(pod=pod, running=running, state=Mock(start_errors={}))},
         containers=Mock(

@@ -59,6 +59,7 @@ class Node:
                 sources={"Backup": self.restore},
             ),
             boot=Boot(id="boot", run_dir=folder, has_synchronized=lambda: True),
+            conversion_retry_lock=asyncio.Lock(),
             is_handed_over=False,
         )
 

@@ -5,10 +5,12 @@ import shutil
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError
-from edgekube.agent.kubelet.local_volumes.standby import directories
+from edgekube.agent.kubelet.local_volumes.standby import directories, space
 from tests.support.disk_operations import record_disk_operations
+from tests.support.kubelet.kubelet_harness import make_pod
 from tests.support.kubelet.volume_node import start_with_data, volume_node
 
 pytestmark = pytest.mark.looptime
@@ -19,7 +21,7 @@ async def node(tmp_path, monkeypatch):
     async def copy_locally(source, target, *, is_final=False, **_options):
         node.passes.append((is_final, bool(node.running())))
         shutil.copytree(source, target, dirs_exist_ok=True)
-        await asyncio.sleep(20)
+        await asyncio.sleep(100 if source.name == "large" else 20)
         if node.running():
             node.file.write_text("last write")
         if node.fails == ("final" if is_final else "first"):
@@ -35,7 +37,7 @@ async def node(tmp_path, monkeypatch):
 
 async def protect(node, seconds=40, **spec):
     await start_with_data(node)
-    await node.assign(isProtected=True, **spec)
+    await node.assign(isProtected=True, allowsConversion=True, **spec)
     await asyncio.sleep(seconds)
 
 
@@ -64,7 +66,7 @@ async def test_withdrawn_protection_leaves_no_image(node):
 
 async def test_node_without_btrfs_runs_the_pod_and_converts_its_volume_later(node):
     node.images.create = Mock(wraps=node.images.create, side_effect=DiskImageError("not installed"))
-    await start_with_data(node, isProtected=True)
+    await start_with_data(node, isProtected=True, allowsConversion=True)
     assert node.report["diskImageError"] == "not installed"
     node.images.create.side_effect = None
     await asyncio.sleep(120)
@@ -87,3 +89,106 @@ async def test_conversion_waits_for_a_pod_that_might_not_start_again(node, polic
     node.harness.delete(*node.harness.cache.pods)
     await asyncio.sleep(90)
     assert node.report["hasSnapshots"]
+
+
+@pytest.mark.parametrize("decision", ["consent", "stop the app"])
+async def test_pod_is_not_stopped_without_consent(node, decision):
+    await start_with_data(node)
+    containers = node.running()
+    await node.assign(isProtected=True)
+    await asyncio.sleep(100)
+    assert (node.running(), node.passes) == (containers, [])
+    assert node.report["needsConsent"]
+    assert not node.handles["Primary"].is_converting, "a backup must not wait for the owner"
+    await node.restart_container()
+    assert not node.passes
+    if decision == "consent":
+        await node.assign(isProtected=True, allowsConversion=True)
+    else:
+        node.harness.delete(*node.harness.cache.pods)
+    await asyncio.sleep(90)
+    assert (node.report["hasSnapshots"], node.report.get("needsConsent")) == (True, None)
+
+
+async def test_pod_that_arrives_during_the_first_pass_is_not_stopped(node):
+    await start_with_data(node)
+    node.harness.delete(*node.harness.cache.pods)
+    await asyncio.sleep(40)
+    await node.assign(isProtected=True)
+    node.put_pod()
+    await asyncio.sleep(100)
+    assert (bool(node.running()), node.passes) == (True, [(False, False)])
+    assert [each.name for each in node.private.iterdir()] == ["identity"]
+
+
+async def protect_two_volumes(node):
+    """Give the pod a second volume, and protect both. Only the first has the consent."""
+    cache = node.harness.cache
+    path = str(node.disk / "large")
+
+    def clone(objects, name, **spec):
+        first = next(each for each in objects if each.metadata.name != name)
+        meta = replace(first.metadata, name=name)
+        objects.set(replace(first, metadata=meta, spec=replace(first.spec, **spec)))
+
+    clone(cache.claims, "large", volume_name="pv2")
+    clone(cache.volumes, "pv2", local=replace(next(iter(cache.volumes)).spec.local, path=path))
+    claims = {"data": "web", "large": "large"}
+    node.put_pod(
+        volumes=[{"name": name, "persistentVolumeClaim": {"claimName": claims[name]}} for name in claims]
+    )
+    node.harness.start()
+    for spec in ({"source": "Empty"}, {}, {"isProtected": True, "allowsConversion": True}):
+        await node.assign(**spec)
+        placement = replace(next(iter(cache.local_volumes)).spec.placements[0], path=path)
+        clone(cache.local_volumes, "pv2", placements=(placement,), allows_conversion=False)
+
+
+async def test_pod_stops_once_for_all_its_volumes(node):
+    await protect_two_volumes(node)
+    containers = set()
+    for _ in range(250):
+        containers.update(each.id for each in node.running())
+        await asyncio.sleep(1)
+    assert (len(containers), len(list(node.disk.glob("*/image")))) == (2, 2)
+
+
+async def test_volumes_that_do_not_fit_together_are_converted_one_after_another(node, monkeypatch):
+    async def copy_locally(*_paths, is_final=False, **_options):
+        is_full = False
+        for _ in range(0 if is_final else 10):
+            await asyncio.sleep(10)
+            is_full |= len(list(node.disk.glob("*/new-image"))) > 1
+        if is_full:
+            raise OSError("no space")
+
+    monkeypatch.setattr(directories, "copy_locally", copy_locally)
+    await protect_two_volumes(node)
+    await asyncio.sleep(500)
+    assert len(list(node.disk.glob("*/image"))) == 2
+
+
+async def test_lack_of_room_is_known_in_advance_and_the_conversion_resumes(node, monkeypatch):
+    monkeypatch.setattr(space, "RESERVED_PERCENT", 100)
+    node.fails = "first"
+    await start_with_data(node)
+    assert node.report["lacksRoomForImage"]
+    await node.assign(isProtected=True, allowsConversion=True)
+    await asyncio.sleep(60)
+    assert node.report["diskImageError"]
+    node.fails = ""
+    await asyncio.sleep(200)
+    assert (node.report["hasSnapshots"], node.report.get("diskImageError")) == (True, None)
+
+
+@pytest.mark.parametrize(("path", "keeps_running"), [("pv1_default_web/rows", False), (".", True)])
+async def test_pod_with_a_host_path_into_the_volume_stops_too(node, path, keeps_running):
+    await start_with_data(node)
+    volumes = [{"name": "files", "hostPath": {"path": str(node.disk / path)}}]
+    pod = make_pod({"containers": [{"name": "app"}], "volumes": volumes})
+    node.harness.put(replace(pod, metadata=replace(pod.metadata, name="files", uid="files")))
+    await node.assign(isProtected=True, allowsConversion=True)
+    await asyncio.sleep(25)
+    assert (len(node.passes), bool(node.running())) == (2, keeps_running)
+    await asyncio.sleep(30)
+    assert (node.report["hasSnapshots"], len(node.running())) == (True, 2)

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import schedule
-from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError, Disconnected
+from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError, Disconnected, FullCopyInterrupted
 from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult
 from edgekube.api.edge.local_volumes import StandbyCopy, VolumePlacement
 from tests.support.kubelet.standby import Handle, running
@@ -42,7 +42,7 @@ class Primary(Handle):
         else:
             outcome.set_result(CopyResult(data_at=asyncio.get_running_loop().time() - age, **fields))
         await asyncio.sleep(0.5)
-        return self.standbys[0]
+        return next(iter(self.standbys), None)
 
 
 @pytest.fixture
@@ -84,3 +84,15 @@ async def test_only_current_standbys_receive_the_data(primary, role):
         primary.update(placements=(VolumePlacement(node="standby", path="", role=role),))
         await asyncio.sleep(600)
         assert (primary.standbys, primary.attempts.qsize(), primary.sender.call_count) == ((), 0, 1)
+
+
+async def test_full_copy_that_keeps_starting_again_is_reported_and_slowed_down(primary):
+    async with primary.scheduling():
+        assert await primary.finish(FullCopyInterrupted("interrupted")) is None
+        await asyncio.sleep(200)
+        assert "from the beginning" in (await primary.finish(FullCopyInterrupted("interrupted"))).error
+        await asyncio.sleep(100)
+        assert primary.attempts.empty()
+        assert "from the beginning" in (await primary.finish(Disconnected("no route"))).error
+        await primary.finish()
+        assert (await primary.finish(CopyError("failed"))).error == "failed"

@@ -7,7 +7,12 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError, snapshots_in
 from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
-from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, CopyError, Disconnected
+from edgekube.agent.kubelet.local_volumes.standby.protocol import (
+    Channel,
+    CopyError,
+    Disconnected,
+    FullCopyInterrupted,
+)
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import VolumePlacement
@@ -180,3 +185,14 @@ async def test_final_copy_of_a_move_does_not_depend_on_the_detection_of_changes(
     pair.primary.update(handover="move")
     await pair.sender.copy()
     assert promoted(pair) == "two"
+
+
+async def test_only_an_interrupted_full_copy_reports_its_lost_progress(pair):
+    for expected in (FullCopyInterrupted, Disconnected):
+        pair.images.send.side_effect = Disconnected("interrupted")
+        with pytest.raises(Disconnected) as raised:
+            await pair.sender.copy()
+        assert raised.type is expected
+        pair.images.send.side_effect = None
+        await pair.sender.copy()
+        write(pair.primary, "two")

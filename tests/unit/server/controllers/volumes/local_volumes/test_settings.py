@@ -38,3 +38,10 @@ def test_settings_apply_and_a_mistake_keeps_the_protection(own, sibling, paramet
     )
     spec = with_settings(found, found.spec)
     assert (spec.copies, spec.copy_interval_seconds) == expected
+
+
+def test_only_the_annotation_allows_a_conversion():
+    for value, expected in (("true", True), ("false", False)):
+        found = state(claim=claim({"allow-conversion": value}), storage_class=storage_class(parameters={}))
+        spec = with_settings(found, found.spec)
+        assert (spec.allows_conversion, spec.copies) == (expected, 1)
