@@ -15,10 +15,12 @@ PREVIOUS_NODE_ANNOTATION = "edgekube.io/previous-node"
 """The node of the pod that a recreated pod replaces. The scheduler selects it if its filters allow that."""
 UNSCHEDULABLE = "Unschedulable"
 """The reason of a node that keeps its pod, because the scheduler's rules allow no new one."""
+NODE_LOST = "NodeLost"
+"""The reason of a rollout that is blocked because its revision may have harmed a node."""
 STALLED = "Stalled"
 """The condition of a DaemonSet or StatefulSet after a rollback. kstatus treats it as a failure."""
 MAX_NAME_LENGTH = 253
-CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", "NodeLost", "Stalled"})
+CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", NODE_LOST, "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
 _VOLATILE_FOLDERS = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 

@@ -16,7 +16,7 @@ from edgekube.api.edge.pod_rollouts import (
     update_of,
 )
 from edgekube.api.edge.pushed_images import PushedImage
-from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, rollout_name
+from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, NODE_LOST, rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
@@ -542,6 +542,8 @@ def _missing_pods(workload: ObservedWorkload) -> Problem | None:
     owner = workload.owner
     if owner is None or workload.pods or (isinstance(owner, apps_v1.Deployment) and owner.spec.paused):
         return None
+    if workload.rollout and workload.rollout.status.reason == NODE_LOST:
+        return None  # The problem of the rollout names the decision for which the pods wait.
     since = owner.metadata.creation_timestamp
     if workload.now - parse_time(since) <= STARTUP_GRACE_SECONDS:
         return None

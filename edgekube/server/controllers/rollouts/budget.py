@@ -7,7 +7,7 @@ I/O.
 from collections.abc import Mapping
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
-from edgekube.api.edge.staged_rollouts import writes_to_claim
+from edgekube.api.edge.staged_rollouts import NODE_LOST, writes_to_claim
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member, Obstacle
@@ -51,7 +51,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
                 f"No further node is updated, because the revision may have harmed node {name}. "
                 f"{doubt.message} {_remedy(observed, members[name])}"
             )
-            return Halt("Blocked", "NodeLost", message)
+            return Halt("Blocked", NODE_LOST, message)
     name, doubt = next(iter(doubts.items()))
     return Halt("Progressing", "WaitingForNodes", f"The rollout waits for node {name}. {doubt.message}")
 
@@ -74,7 +74,7 @@ def _remedy(observed: ObservedRollout, member: Member) -> str:
 
 def excess_losses(members: Mapping[str, Member], halt: Halt | None) -> frozenset[str]:
     """Return the offline nodes because of which `hold` has blocked the rollout with `halt`."""
-    is_blocked = halt is not None and halt.reason == "NodeLost"
+    is_blocked = halt is not None and halt.reason == NODE_LOST
     return frozenset(name for name, member in members.items() if is_blocked and member.doubt == LOST)
 
 

@@ -449,6 +449,14 @@ def test_missing_rollout_policy_is_reported_before_the_next_update():
     assert not reasons(pod(ready=True), **rollout("Complete", "Paused"))
 
 
+@pytest.mark.parametrize(("reason", "further"), [("NodeLost", set()), ("Stalled", {"FailedCreate"})])
+def test_pod_that_waits_for_a_decision_about_a_lost_node_is_no_failed_creation(reason, further):
+    found = rollout("Blocked", reason)
+    old = msgspec.structs.replace(found["owner"].metadata, creation_timestamp=format_time(NOW - 600))
+    found["owner"] = msgspec.structs.replace(found["owner"], metadata=old)
+    assert reasons(**found) == {"RolloutBlocked", *further}
+
+
 def ended(phase="Failed", code=1, **options):
     tree = pod(state=exited(code=code), containerID="1", **options)
     tree["status"]["phase"] = phase

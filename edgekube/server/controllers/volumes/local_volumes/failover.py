@@ -12,6 +12,7 @@ from edgekube.api.edge.local_volumes import LocalVolume, VolumeSource, VolumeTra
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.client.control.events import WARNING, EventToRecord
 from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
 from edgekube.server.controllers.volumes.local_volumes.promises import has_binding_promise
 from edgekube.server.controllers.volumes.local_volumes.standbys import target_refusal
@@ -140,7 +141,7 @@ def _pod_refusal(state: VolumeState, target: str) -> str:
     # A fenced node may return with all its data, so a loss is accepted only if a pod can then run.
     if state.is_written_off(state.primary) or _promotions(state, target):
         return ""
-    can_run = state.pods and not target_refusal(state, target)
+    can_run = any(map(is_active, state.pods)) and not target_refusal(state, target)
     return "" if can_run else f"it has no pod that could run on {target}"
 
 

@@ -93,6 +93,14 @@ def test_intact_copy_is_preferred_and_a_damaged_one_is_reported_as_a_loss():
     assert "The copy is damaged" in promote(found, transition).event.message
 
 
+@pytest.mark.parametrize("replacements", [[], [pod("")]], ids=["not replaced", "replaced"])
+def test_fenced_volume_fails_over_only_for_a_pod_that_waits_for_it(replacements):
+    pods = [pod("a", is_deleted=True), *replacements]
+    planned = plan_failover(state(volume(**FENCED), a=OFFLINE, pods=pods, lease_age_seconds=30))
+    assert bool(planned.spec.transition) is bool(replacements)
+    assert ("no pod that could run" in planned.message) is not bool(replacements)
+
+
 def test_loss_counts_from_the_last_confirmation_until_the_failover():
     found = state(volume(copy={"isCurrent": True}), a=WRITTEN_OFF, **aged(130))
     assert "Up to 4 minutes" in plan_failover(found).event.message
