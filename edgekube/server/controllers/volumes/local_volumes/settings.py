@@ -17,11 +17,11 @@ from edgekube.server.controllers.volumes.local_volumes.state import VolumeState
 def with_settings(state: VolumeState, spec: LocalVolumeSpec) -> LocalVolumeSpec:
     """Return a spec with the current settings for copies and backups."""
     copies = _setting(state, "copies", previous=spec.copies)
-    interval = spec.copy_interval_seconds or DEFAULTS["copyInterval"]
+    interval = _setting(state, "copyInterval", previous=spec.copy_interval_seconds)
     return replace(
         spec,
         copies=copies,
-        copy_interval_seconds=_setting(state, "copyInterval", previous=interval),
+        copy_interval_seconds=interval or DEFAULTS["copyInterval"],
         max_copy_age_seconds=_setting(state, "maxCopyAge", previous=spec.max_copy_age_seconds),
         is_protected=copies > 1 or (state.has_backups and not spec.is_ephemeral),
         allows_conversion=bool(
@@ -52,6 +52,8 @@ def _setting(state: VolumeState, parameter: str, *, previous: int) -> int:
     if previous not in {0, value} and (
         state.storage_class is None
         or state.claim is None
+        # Only a pod on a node shows which the other claims are, and keeps them from being deleted.
+        or not any(pod.spec.node_name and not pod.metadata.deletion_timestamp for pod in state.pods)
         or any(parameter_mistakes(parameters))
         or any(any(annotation_mistakes(each)) for each in annotations)
     ):

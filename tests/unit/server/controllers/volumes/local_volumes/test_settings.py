@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from edgekube.server.controllers.volumes.local_volumes.settings import with_settings
 from tests.support.controllers.local_volumes import (
     CLAIM,
+    pod,
     state,
     storage_class,
 )
@@ -33,6 +34,7 @@ def claim(settings):
 def test_settings_apply_and_a_mistake_keeps_the_protection(own, sibling, parameters, expected):
     found = state(
         claim=None if own is None else claim(own),
+        pods=[pod()],
         sibling_claims=[claim(sibling)],
         storage_class=storage_class(parameters=parameters),
     )
@@ -42,6 +44,23 @@ def test_settings_apply_and_a_mistake_keeps_the_protection(own, sibling, paramet
 
 def test_only_the_annotation_allows_a_conversion():
     for value, expected in (("true", True), ("false", False)):
-        found = state(claim=claim({"allow-conversion": value}), storage_class=storage_class(parameters={}))
+        found = state(
+            claim=claim({"allow-conversion": value}), pods=[pod()], storage_class=storage_class(parameters={})
+        )
         spec = with_settings(found, found.spec)
         assert (spec.allows_conversion, spec.copies) == (expected, 1)
+
+
+@cases(
+    "own, pods, copies",
+    {
+        "running pod": ({}, [pod()], 1),
+        "no pod": ({}, [], 2),
+        "terminating pod": ({}, [pod(is_deleted=True)], 2),
+        "pod that waits for a deleted claim": ({}, [pod("", phase="Pending")], 2),
+        "own annotation": ({"copies": "1"}, [], 1),
+    },
+)
+def test_inherited_protection_outlasts_the_deletion_of_the_app(own, pods, copies):
+    found = state(claim=claim(own), pods=pods, storage_class=storage_class())
+    assert with_settings(found, found.spec).copies == copies
