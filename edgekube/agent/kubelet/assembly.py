@@ -427,6 +427,7 @@ class KubeletAssembly:
         return manager.LocalVolumes(
             self._config,
             self._cache.local_volumes,
+            eviction_bytes=self._evictor.threshold_bytes,
             users=users.VolumeUsers(
                 config=self._config,
                 claims=self._cache.claims,
@@ -508,6 +509,9 @@ class KubeletAssembly:
             containers_synced=self._containers.synced,
             events=self._events,
             is_pulling=self._pull_guard.is_pulling,
+            request_volume_space=lambda: (
+                any(self._cache.local_volumes) and self._local_volumes.load().request_space()
+            ),
             reclaim=(self._container_gc.delete_unused, self._image_gc.delete_unused),
             changed=self._status_changed.set,
         )

@@ -95,6 +95,9 @@ class FakeDiskImages:
     def used_bytes(self, root):
         return sum(len(each or b"") for each in set(_contents(root).values()))
 
+    def snapshot_bytes(self, root):
+        return self.used_bytes(root) - self.used_bytes(root / DATA)
+
     def trim(self, root):
         pass
 

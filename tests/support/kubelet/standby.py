@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.local_volumes.disk_images.btrfs import BtrfsImages
 from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
+from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.standby.peers import Peers
 from edgekube.agent.kubelet.local_volumes.standby.receiver import Receiver
 from edgekube.agent.kubelet.local_volumes.standby.sender import Sender
@@ -48,6 +49,7 @@ class Handle:
         self.private_dir = folder / f"{name}.edgekube"
         self.private_dir.mkdir(parents=True, exist_ok=True)
         self.image = self.private_dir / "image"
+        self.space = SpaceGuard(self.private_dir, primary, eviction_bytes=lambda _size: 0)
         self.has_snapshots = False
         self.is_converting = False
         self.pods = {}

@@ -8,7 +8,7 @@ import msgspec
 
 from edgekube.agent.kubelet.kubelet import KubeletHooks
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
-from edgekube.agent.kubelet.local_volumes.disk_images import conversion, maintenance
+from edgekube.agent.kubelet.local_volumes.disk_images import conversion, maintenance, release
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.types import core_v1
@@ -104,7 +104,7 @@ async def volume_node(tmp_path, monkeypatch):
 
     # Virtual time does not wait for threads.
     monkeypatch.setattr("edgekube.lib.aio.DaemonThreads.run", run_inline)
-    for module in (conversion, maintenance):
+    for module in (conversion, maintenance, release):
         monkeypatch.setattr(module, "finish_in_thread", partial(run_inline, None, None))
     monkeypatch.setattr(
         asyncio, "to_thread", lambda *call, **options: run_inline(None, None, partial(*call, **options))

@@ -37,6 +37,8 @@ STORAGE_LIMIT_CHECK_SECONDS = 60.0
 """The interval between measurements of pods that have local storage limits."""
 EVICTION_WAIT_SECONDS = 30.0
 """The time to wait for an evicted pod to stop, beyond its grace period, before evicting another."""
+VOLUME_WAIT_SECONDS = 90.0
+"""The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
 POLL_SECONDS = 0.5
 MIN_CHECK_INTERVAL_SECONDS = 0.1
 """The minimum interval between checks, no matter how often low memory is signaled."""
@@ -74,6 +76,7 @@ class EvictionManager:
     Args:
         pods: Returns the workers of the node's pods.
         is_pulling: Returns whether an image pull is running or its data is being removed.
+        request_volume_space: Makes volumes free disk space, and returns whether they may still free more.
         reclaim: Functions that free disk space. They are tried before any pod is evicted.
         changed: Called when a pressure condition is set or cleared.
     """
@@ -90,6 +93,7 @@ class EvictionManager:
         events: EventRecorder,
         errors: ObjectErrors,
         is_pulling: Callable[[], bool],
+        request_volume_space: Callable[[], bool],
         reclaim: Sequence[Reclaim],
         changed: Callable[[], None],
     ) -> None:
@@ -102,6 +106,9 @@ class EvictionManager:
         self._events = events
         self._errors = errors
         self._is_pulling = is_pulling
+        self._request_volume_space = request_volume_space
+        self._short_since = math.inf
+        self._observed: plan.Observations = {}
         self._reclaim = reclaim
         self._changed = changed
         self._thresholds = self._settings.thresholds()
@@ -117,6 +124,10 @@ class EvictionManager:
     def conditions(self) -> frozenset[str]:
         """The pressure conditions that are currently true: MemoryPressure, DiskPressure or PIDPressure."""
         return self._state.conditions
+
+    def threshold_bytes(self, disk_bytes: int) -> int:
+        """Return the free space below which the disk of this size has pressure, or 0 for other disks."""
+        return plan.threshold_bytes(self._thresholds, self._observed, disk_bytes=disk_bytes)
 
     def check_admission(self, pod: core_v1.Pod) -> TerminationReason | None:
         """Return why node pressure prevents a new pod from starting, or None if it may start."""
@@ -157,6 +168,8 @@ class EvictionManager:
             return POLL_SECONDS
         if not self._state.met:
             self._logged_no_victim = False
+            if self._short_since <= now:
+                return POLL_SECONDS
         elif await self._relieve_pressure(self._state.met[0]):
             return POLL_SECONDS
         return plan.seconds_to_next_check(
@@ -167,11 +180,13 @@ class EvictionManager:
         """Read the node's resource usage and update the pressure conditions."""
         observed = observations(self._board.stats(sensors=False), memory=self._total_memory)
         self._free_memory = observed["memory.available"].available
+        self._observed = observed
         previous = self._state
         thresholds = list(self._thresholds)
         if self._is_pulling():
             # A pull stops at a disk threshold. Only a shortage that outlasts its cleanup is pressure.
             thresholds = [t for t in thresholds if t.condition != DISK or t in previous.met_since]
+        thresholds = self._unless_volumes_free_space(thresholds)
         self._state = plan.update_state(
             previous,
             thresholds,
@@ -190,6 +205,21 @@ class EvictionManager:
             )
             self._changed()
         return observed
+
+    def _unless_volumes_free_space(self, thresholds: list[Threshold]) -> list[Threshold]:
+        """Omit newly met thresholds while volumes free space. A condition would outlast the shortage."""
+        now = asyncio.get_running_loop().time()
+        new = [
+            t
+            for t in thresholds
+            if t.resource == "ephemeral-storage"
+            and t not in self._state.met_since
+            and plan.is_met(t, self._observed)
+        ]
+        self._short_since = min(self._short_since, now) if new else math.inf
+        if new and now - self._short_since < VOLUME_WAIT_SECONDS and self._request_volume_space():
+            return [t for t in thresholds if t not in new]
+        return thresholds
 
     async def _relieve_pressure(self, threshold: Threshold) -> bool:
         """Free disk space or evict one pod. Return True if a pod was evicted."""

@@ -60,6 +60,13 @@ def is_met(threshold: Threshold, observations: Observations, *, reclaiming: bool
     return observation.available < required
 
 
+def threshold_bytes(thresholds: Sequence[Threshold], observations: Observations, *, disk_bytes: int) -> int:
+    """Return the highest threshold for the free space of a disk, or 0. A disk is identified by its size."""
+    signals = {signal for signal, each in observations.items() if each.capacity == disk_bytes}
+    own = (t for t in thresholds if t.resource == "ephemeral-storage" and t.signal in signals)
+    return max((t.amount.of(disk_bytes) for t in own), default=0)
+
+
 def update_state(
     state: EvictionState,
     thresholds: Sequence[Threshold],

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
+from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.api.edge.local_volumes import BackupAttempt, LocalVolume, StandbyCopy
 
 
@@ -41,6 +42,10 @@ class VolumeHandle(Protocol):
     @property
     def standbys(self) -> tuple[StandbyCopy, ...]:
         """The copies that were last passed to `report_standbys`."""
+
+    @property
+    def space(self) -> SpaceGuard:
+        """Stops work whose disk space the pods need."""
 
     def changes(self) -> AbstractContextManager[asyncio.Event]:
         """Provide an event that is set when the object or its pods change. The caller clears it."""

@@ -11,6 +11,7 @@ import msgspec
 from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
 from edgekube.agent.kubelet.local_volumes.plan import needs_conversion
+from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError, on_disk
 from edgekube.api.edge.copy_evidence import copy_id
@@ -41,6 +42,7 @@ class NodeVolume:
         confirm_copy: Callable[[int, float], None],
         images: Callable[[], DiskImages] | None = None,
         neighbors: Callable[[], Iterable["NodeVolume"]] = tuple,
+        eviction_bytes: Callable[[int], int] = lambda _disk_bytes: 0,
     ) -> None:
         self.volume = volume
         self.placement = placement
@@ -48,6 +50,7 @@ class NodeVolume:
         self.directory = self.disk.directory
         self.private_dir = self.disk.private_dir
         self.image = self.disk.image
+        self.space = SpaceGuard(self.private_dir, placement.node, eviction_bytes=eviction_bytes)
         self.status = VolumeNodeStatus(node=placement.node, epoch=volume.spec.epoch)
         self.needs_check = asyncio.Event()
         """Wakes the worker."""

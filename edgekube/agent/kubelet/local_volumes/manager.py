@@ -36,6 +36,7 @@ class LocalVolumes:
     Args:
         send: Queues a report for the server.
         is_in_sync: Returns whether the node currently has the server's newest objects.
+        eviction_bytes: Returns the eviction threshold of the disk with a given size, or 0 if it has none.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class LocalVolumes:
         send: Callable[[LocalVolumeReport], None],
         confirm_copy: Callable[[int, float], None],
         is_in_sync: Callable[[], bool],
+        eviction_bytes: Callable[[int], int],
         boot_id: str,
     ) -> None:
         self._node = config.node_name
@@ -57,6 +59,7 @@ class LocalVolumes:
         self._send = send
         self._confirm_copy = confirm_copy
         self._is_in_sync = is_in_sync
+        self._eviction_bytes = eviction_bytes
         self._boot_id = boot_id.encode()
         run_dir = config.run_dir or config.data_dir
         self._boot = Boot(id=boot_id, run_dir=run_dir, has_synchronized=lambda: self._has_synchronized)
@@ -79,6 +82,15 @@ class LocalVolumes:
         """Wake the features, because a container has started or stopped."""
         for worker in self._workers.values():
             worker.handle.notify()
+
+    def request_space(self) -> bool:
+        """Make the volumes free disk space. Return False when they have nothing more to give up."""
+        started = {name for name, worker in self._workers.items() if worker.has_inspected}
+        results = [worker.handle.space.request_release() for worker in self._workers.values()]
+        return any(results) or any(
+            each.spec.is_protected and placement_of(each, self._node) and each.metadata.name not in started
+            for each in self._volumes
+        )
 
     async def check(self, volume: LocalVolume) -> None:
         """Inspect a volume's disk, so that the result of `refusal` is current."""
@@ -155,6 +167,7 @@ class LocalVolumes:
             send=self._send,
             confirm_copy=self._confirm_copy,
             images=self._features.images,
+            eviction_bytes=self._eviction_bytes,
             neighbors=lambda: [each.handle for each in self._workers.values()],
         )
         handle.needs_check.set()

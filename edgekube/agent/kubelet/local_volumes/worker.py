@@ -62,6 +62,8 @@ class VolumeWorker:
         is_handed_over: bool,
     ) -> None:
         self.handle = handle
+        self.has_inspected = False
+        """Whether the first check of the disk has ended, so that the tasks run if they can."""
         self._users = users
         self._features = features
         self._offline_start = OfflineStart(handle, boot, request=features.request_promise)
@@ -137,6 +139,7 @@ class VolumeWorker:
                 self.handle.volume = self._offline_start.in_effect(self._received)
                 delay = await self._reconcile_with_backoff(group)
                 self._is_checking = False
+                self.has_inspected = True
                 self._checked.notify()
                 if (current := self.refusal()) != self._last_refusal:
                     self._last_refusal = current
@@ -307,7 +310,9 @@ class VolumeWorker:
 
     async def _download(self, prepare: Callable[[NodeVolume, Path], Awaitable[Path]], scratch: Path) -> Path:
         write = partial(space.while_syncing, scratch, partial(prepare, self.handle, scratch))
-        return await space.within_space(self.handle.private_dir, write, expected_bytes=0)
+        return await self.handle.space.unless_short(
+            partial(space.within_space, self.handle.private_dir, write, expected_bytes=0)
+        )
 
     def _set_outcome(self, outcome: Outcome, state: DiskState | None = None) -> None:
         handle = self.handle

@@ -24,6 +24,14 @@ ENTRIES = {
         command=EDIT_POOLS,
         docs="network.md#a-load-balancer-address-does-not-respond",
     ),
+    "VolumeDiskLow": Entry(
+        is_external=True,
+        severity="Warning",
+        summary="has little free space for a protected volume",
+        remedy="Free some space on the volume's disk. If the app deletes old data only when space is low, "
+        "give it a limit by size or age.",
+        docs="nodes.md#a-disk-is-full",
+    ),
     "VolumeRoleUnconfirmed": Entry(
         is_external=True,
         summary="has a volume that waits for the server or its standby",

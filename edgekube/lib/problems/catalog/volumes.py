@@ -94,7 +94,7 @@ ENTRIES = {
     ),
     "CopyFailed": Entry(
         summary="cannot update a standby copy",
-        remedy="Check the standby node's free disk space, and the connection between the two nodes.",
+        remedy="Check the free disk space of both nodes, and the connection between them.",
         docs="volumes.md#a-standby-copy-is-missing-or-stale",
     ),
     "CopyStale": Entry(
@@ -136,6 +136,20 @@ ENTRIES = {
         remedy="List the data, and confirm its deletion:",
         command="edgekube backup remove --prune --only set-aside --only retained --node {name}",
         docs="volumes.md#backups-or-unused-data-are-over-their-limit",
+    ),
+    "UnusedDataOnFullNode": Entry(
+        severity="Warning",
+        summary="has a full disk and keeps unused volume data",
+        remedy="List the data, and confirm its deletion:",
+        command="edgekube backup remove --prune --only set-aside --only retained --node {name}",
+        docs="nodes.md#a-disk-is-full",
+    ),
+    "CopiesOnFullNode": Entry(
+        severity="Warning",
+        summary="has a full disk and keeps standby copies",
+        remedy="If the copies are on that disk and nothing else can be deleted, give up a claim's copies:",
+        command="edgekube volume unprotect {claim} -n {claim_namespace}",
+        docs="nodes.md#a-disk-is-full",
     ),
     "VolumeOffline": Entry(
         summary="is on an offline node",

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import NoReturn, Protocol
@@ -16,6 +17,7 @@ from edgekube.agent.kubelet.local_volumes.backups.gateway import (
     ServerUnreachable,
 )
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
+from edgekube.agent.kubelet.local_volumes.disk_images.base import BACKUP_PREFIX
 from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE
 from edgekube.api.edge.local_volumes import BackupAttempt
@@ -102,7 +104,7 @@ class BackupService:
         """Take a backup, and delete its snapshot unless the backup will continue later."""
         will_continue = False
         try:
-            return await self._attempt(handle, request)
+            return await handle.space.unless_stopped(BACKUP_PREFIX, partial(self._attempt, handle, request))
         except (_Postponed, asyncio.CancelledError):
             will_continue = True
             raise
@@ -124,6 +126,9 @@ class BackupService:
             if error.status == HTTPStatus.CONFLICT:
                 raise _Postponed(str(error)) from error
             raise
+        if request and handle.space.abandoned_backup == request:
+            # A new snapshot would not show the same moment as the backups of the pod's other volumes.
+            raise handle.space.error()
         if obstacle := self._budget_obstacle():
             raise _Postponed(obstacle)
         if any(each.is_converting for each in (handle, *handle.siblings())):

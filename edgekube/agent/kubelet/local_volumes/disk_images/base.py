@@ -64,6 +64,9 @@ class DiskImages(Protocol):
     def used_bytes(self, root: Path) -> int:
         """Return the size of the data and all snapshots."""
 
+    def snapshot_bytes(self, root: Path) -> int:
+        """Estimate the space that only snapshots use. The result is too high if that takes too long."""
+
     def trim(self, root: Path) -> None:
         """Return the unused space of an image to its disk."""
 

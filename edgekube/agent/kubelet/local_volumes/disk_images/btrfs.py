@@ -225,6 +225,13 @@ class BtrfsImages:
         """Return the size of the data and all snapshots."""
         return shutil.disk_usage(root).used
 
+    def snapshot_bytes(self, root: Path) -> int:
+        """Compare the extents of the whole image with those of `data`."""
+        try:
+            return _extent_bytes(root) - _extent_bytes(root / DATA)
+        except DiskImageError:
+            return self.used_bytes(root)
+
     def trim(self, root: Path) -> None:
         """Discard the free blocks, which the loop device turns into holes."""
         _free_deleted(root)
@@ -257,6 +264,13 @@ def _free_deleted(root: Path) -> None:
     with contextlib.suppress(DiskImageError):
         _run("timeout", "10", "btrfs", "subvolume", "sync", root)
     sync_file_system(root)
+
+
+def _extent_bytes(directory: Path) -> int:
+    """Return the size of the files below a directory, with each shared block counted once."""
+    table = _run("timeout", "5", "btrfs", "filesystem", "du", "--summarize", "--raw", directory)
+    _total, exclusive, shared, *_name = table.splitlines()[-1].split()
+    return int(exclusive) + int(shared)
 
 
 def _image_of(root: Path) -> Path:

@@ -18,6 +18,7 @@ from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.standby import directories
 from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH
 from edgekube.agent.kubelet.local_volumes.standby.scan import Scan
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskFull
 from edgekube.lib.aio import finish_in_thread
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
@@ -65,7 +66,7 @@ class Conversion:
                     await self._run_first_pass()
                 self._handle.needs_first_pass = False
                 if self._has_copied:
-                    await self._wake_worker()
+                    await self._keep_image()
         finally:
             self._has_copied = False
 
@@ -74,10 +75,7 @@ class Conversion:
         disk = self._handle.disk
         try:
             data = await finish_in_thread(partial(self._images.mount, disk.new_image)) / DATA
-            await directories.copy_locally(
-                disk.directory, data, disk=disk.private_dir, base=self._contents, is_final=True
-            )
-            await asyncio.to_thread(sync_file_system, data)
+            await self._copy(data, base=self._contents, is_final=True)
             await self._handle.verify()
             await finish_in_thread(disk.finish_conversion)
         except (EdgekubeError, OSError) as error:
@@ -87,14 +85,31 @@ class Conversion:
     async def _run_first_pass(self) -> None:
         try:
             data = await finish_in_thread(self._new_image)
-            self._contents = await directories.copy_locally(
-                self._handle.directory, data, disk=self._handle.private_dir
-            )
-            await asyncio.to_thread(sync_file_system, data)
+            self._contents = await self._copy(data, base=None, is_final=False)
         except (EdgekubeError, OSError) as error:
             await self._fail(error, self._backoff.next(None))
         else:
             self._has_copied = True
+
+    async def _copy(self, data: Path, *, base: Scan | None, is_final: bool) -> Scan | None:
+        handle = self._handle
+
+        async def copy() -> Scan | None:
+            contents = await directories.copy_locally(
+                handle.directory, data, disk=handle.private_dir, base=base, is_final=is_final
+            )
+            await asyncio.to_thread(sync_file_system, data)
+            return contents
+
+        return await handle.space.unless_short(copy)
+
+    async def _keep_image(self) -> None:
+        """Wait for the final pass, unless the pods need the space of the new image first."""
+        try:
+            await self._handle.space.unless_short(self._wake_worker)
+        except DiskFull as error:
+            self._has_copied = False
+            await self._fail(error, self._backoff.next(None))
 
     def _group(self) -> list[NodeVolume]:
         volumes = (self._handle, *self._handle.siblings())

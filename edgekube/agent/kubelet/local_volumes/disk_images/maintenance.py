@@ -14,12 +14,15 @@ from edgekube.agent.kubelet.local_volumes.disk_images.base import (
     DiskImages,
     snapshots_in,
 )
+from edgekube.agent.kubelet.local_volumes.disk_images.release import SpaceRelease
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.lib.aio import finish_in_thread
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
+from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.problems import Problem
 from edgekube.lib.supervisor import Component, Restart, supervise
 
 CHECK_SECONDS = 30.0
@@ -42,10 +45,25 @@ class Maintenance:
 
     async def run(self) -> None:
         """Run until canceled."""
+        release = SpaceRelease(self._handle, self._images, find_image=self._find)
+        warn = partial(keep_reporting, self._find_low_space, interval_seconds=CHECK_SECONDS)
         await supervise(
+            Component("space-release", release.run, restart=Restart.WITH_PARENT),
+            Component("space-warning", warn, restart=Restart.WITH_PARENT),
             Component("image-checks", self._keep_checking, restart=Restart.WITH_PARENT),
             Component("scrubs", self._keep_scrubbing, restart=Restart.WITH_PARENT),
         )
+
+    async def _find_low_space(self) -> list[Problem]:
+        """Warn in the app's place. The free space of an image does not follow that of its disk."""
+        spec = self._handle.volume.spec
+        if not self._is_primary or spec.retention or not (await self._handle.space.measure()).is_tight:
+            return []
+        message = (
+            f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image, so `df` in its pods "
+            "shows more free space than the disk has."
+        )
+        return [Problem(reason="VolumeDiskLow", message=message)]
 
     async def _keep_checking(self) -> None:
         while True:

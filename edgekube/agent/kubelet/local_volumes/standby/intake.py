@@ -80,7 +80,7 @@ class Intake:
             find_siblings: Returns the private directories of the volumes with the given names.
         """
         request = await channel.receive(Snapshot, Begin)
-        await finish_in_thread(self._settle)
+        previous = await finish_in_thread(self._settle)
         if not isinstance(request, Snapshot):
             return await self._receive_directory(channel)
         siblings = find_siblings(request.siblings)
@@ -93,6 +93,11 @@ class Intake:
                 await finish_in_thread(self._settle)
                 if isinstance(error, DiskFull):
                     await finish_in_thread(self._trim)
+            if isinstance(error, DiskFull) and previous and not request.is_incremental:
+                raise DiskFull(
+                    f"{error}. This full copy must fit next to the old one. To delete the old one first, run "
+                    "`edgekube volume unprotect` and then `edgekube volume protect`"
+                ) from error
             raise
         self._failed_updates = 0
         if siblings:
@@ -106,6 +111,12 @@ class Intake:
         self._store.commit(copy)
         remove_path(self._store.partial)
         self._settle()
+
+    def discard_incomplete(self) -> None:
+        """Delete the remains of interrupted copies. No copy may be running. This method blocks."""
+        remove_path(self._store.partial)
+        if self._store.is_decided():
+            self._settle()
 
     def promote(self) -> Path:
         """Return the image or the directory of the newest copy, ready for pods. This method blocks."""

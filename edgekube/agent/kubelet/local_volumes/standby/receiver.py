@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
-from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
+from edgekube.agent.kubelet.local_volumes.disk_images.base import COPY_PREFIX, DiskImages
 from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 from edgekube.agent.kubelet.local_volumes.standby.peers import HANDSHAKE_TIMEOUT_SECONDS, Peers
 from edgekube.agent.kubelet.local_volumes.standby.promise_requests import answer_request
@@ -170,13 +170,10 @@ class _StandbyVolume:
             newest = await finish_in_thread(self._intake.offer)
             await self.report(self._problem)
             await channel.send(newest)
-            copy = await self._intake.receive(channel, self._private_dirs)
-            if channel.peer_key != self.primary_key():
-                raise CopyError("the sender of the copy is no longer the primary")
-            await finish_in_thread(partial(self._intake.commit, copy))
+            copy_id = await self._handle.space.unless_stopped(COPY_PREFIX, partial(self._store, channel))
             self._problem = ""
             await self.report()
-            await channel.send(Stored(copy.id))
+            await channel.send(Stored(copy_id))
             await channel.receive()  # Wait until the primary disconnects.
         except Disconnected:
             return
@@ -184,6 +181,13 @@ class _StandbyVolume:
             self._problem = str(error)
             await self.report(self._problem)
             await channel.fail(error)
+
+    async def _store(self, channel: Channel) -> str:
+        copy = await self._intake.receive(channel, self._private_dirs)
+        if channel.peer_key != self.primary_key():
+            raise CopyError("the sender of the copy is no longer the primary")
+        await finish_in_thread(partial(self._intake.commit, copy))
+        return copy.id
 
     def _private_dirs(self, names: Sequence[str]) -> list[Path]:
         """Return the private directories of other volumes that have the same primary."""

@@ -1,11 +1,11 @@
 """Decides when a primary updates each standby copy, and reports the results."""
 
 import asyncio
-import contextlib
 import logging
+import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     MAX_ERROR_LENGTH,
     Disconnected,
     FullCopyInterrupted,
+    snapshot_prefix,
 )
 from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult, Sender
 from edgekube.api.edge.local_volumes import StandbyCopy, placement_of
@@ -147,14 +148,17 @@ class CopyScheduler:
 
     async def _copy(self, group: Sequence["_Link"]) -> None:
         first, *others = group
+        copy = partial(first.sender.copy, [each.sender for each in others])
+        for link in group:
+            copy = partial(link.within_space, copy)
         async with self._namespace_slots[first.handle.volume.spec.claim_namespace], self._slots:
             for link in group:
                 link.begin()
             try:
-                result = await first.sender.copy([each.sender for each in others])
+                result = await copy()
             except (EdgekubeError, OSError) as error:
                 for link in group:
-                    await link.fail(error)
+                    link.fail(error)
             else:
                 for link in group:
                     link.succeed(result)
@@ -178,19 +182,48 @@ class _Link:
         self._failures = 0
         self._lost_full_copies = 0
         self._copy_seconds = 0.0
+        self._early_copies = handle.space.early_copies
+        self._was_paused = False
         self._settings = _settings(handle)
         self._started_at = self._now()
         self._due_at = self._now()
 
     async def until_due(self) -> None:
         with self.handle.changes() as changes:
-            while _settings(self.handle) == self._settings:
+            while _settings(self.handle) == self._settings and not self._is_due_early():
                 due_at = self._due_at
                 if not await wait_for_event(changes, due_at - self._now()) and self._due_at <= due_at:
                     return
                 changes.clear()
 
+    def _is_due_early(self) -> bool:
+        if self._was_paused:
+            return self._pause_seconds() <= 0
+        return not self._failures and self._early_copies != self.handle.space.early_copies
+
+    def _pause_seconds(self) -> float:
+        """Return the rest of the pause after a lack of space. A move does not wait, as it frees the disk."""
+        if self.handle.volume.spec.transition:
+            return 0
+        return self.handle.space.paused_until.get(snapshot_prefix(self.node), -math.inf) - self._now()
+
+    async def within_space(self, copy: Callable[[], Awaitable[CopyResult]]) -> CopyResult:
+        """Return the result of `copy`. Raise DiskFull if the volume's disk has no room for its snapshots."""
+
+        async def copy_unless_paused() -> CopyResult:
+            if (seconds := self._pause_seconds()) > 0:
+                self._was_paused = True
+                hours = math.ceil(seconds / 3600)
+                raise self.handle.space.error(
+                    f"it has deleted the snapshot for this copy. A full copy follows within {hours} h"
+                )
+            return await copy()
+
+        return await self.handle.space.unless_stopped(snapshot_prefix(self.node), copy_unless_paused)
+
     def begin(self) -> None:
+        self._early_copies = self.handle.space.early_copies
+        self._was_paused = False
         self._settings = _settings(self.handle)
         self._started_at = self._now()
         self._due_at = self._now()
@@ -212,7 +245,7 @@ class _Link:
         self.handle.confirm_copy(self.node, result.data_at)
         self._report(self._state)
 
-    async def fail(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
         now = self._now()
         self._failures += 1
         failures = self._failures
@@ -236,8 +269,6 @@ class _Link:
         data_time = "" if self.sender.is_copy_missing else self._verified_time
         self._state = StandbyCopy(node=self.node, time=data_time, error=message[:MAX_ERROR_LENGTH])
         self._report(self._state)
-        with contextlib.suppress(EdgekubeError, OSError):
-            await self.sender.release_space()
 
 
 def _settings(handle: VolumeHandle) -> tuple[int, str]:

@@ -31,7 +31,6 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     snapshot_prefix,
 )
 from edgekube.agent.kubelet.local_volumes.standby.scan import Scan
-from edgekube.agent.kubelet.local_volumes.standby.space import has_space
 from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.changes import has_changed
 
@@ -99,11 +98,6 @@ class Sender:
                 transfer.sender.is_copy_missing = False
                 await finish_in_thread(partial(transfer.sender.keep_only, name))
         return CopyResult(data_at=data_at)
-
-    async def release_space(self) -> None:
-        """Delete the snapshots for a failing standby if the disk is almost full. They keep growing."""
-        if self.handle.has_snapshots and not await asyncio.to_thread(has_space, self.handle.private_dir):
-            await finish_in_thread(partial(self.keep_only, ""))
 
     @contextlib.asynccontextmanager
     async def _connect(self) -> AsyncIterator[tuple[Channel, Stored]]:

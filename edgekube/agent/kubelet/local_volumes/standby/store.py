@@ -65,6 +65,10 @@ class CopyStore:
         self.folder.mkdir(mode=0o700, exist_ok=True)
         return self.folder / secrets.token_hex(8)
 
+    def is_decided(self) -> bool:
+        """Return False while a prepared copy may still count, because a sibling may commit its own."""
+        return _load(self.folder.parent).prepared in (None, self._decided())
+
     def settle(self) -> Copy | None:
         """Commit or abandon a prepared copy, delete unused images, and return the newest copy."""
         self._save(_Record(committed=self._decided()))

@@ -228,6 +228,7 @@ async def test_container_may_use_only_the_directory_that_a_worker_has_checked(tm
         send=Mock(),
         confirm_copy=Mock(),
         is_in_sync=lambda: True,
+        eviction_bytes=lambda _size: 0,
         boot_id="1",
     )
     cache.set(node.volume)

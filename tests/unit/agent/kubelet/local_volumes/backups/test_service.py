@@ -37,3 +37,12 @@ async def test_waiting_request_is_resumed_after_the_loop_has_failed(tmp_path):
             await supervisor.cancel_and_crash("back-up")
             primary.response = Refused(503, "full")
             await primary.until_reported("first", "Failed", "full")
+
+
+async def test_backup_that_has_lost_its_snapshot_fails_and_the_next_one_does_not(tmp_path):
+    async with Primary(tmp_path, None).running() as primary:
+        primary.obstacle = "spent"
+        primary.space.abandoned_backup = "first"
+        await primary.until_reported("first", "Failed", str(primary.space.error()))
+        primary.update(backup_request="second")
+        await primary.until_reported("second", "Waiting", "spent")

@@ -1,14 +1,19 @@
 """Tests that a primary never reports a copy as newer than it is. Time is virtual."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import schedule
-from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError, Disconnected, FullCopyInterrupted
+from edgekube.agent.kubelet.local_volumes.standby.protocol import (
+    CopyError,
+    Disconnected,
+    FullCopyInterrupted,
+    snapshot_prefix,
+)
 from edgekube.agent.kubelet.local_volumes.standby.sender import CopyResult
-from edgekube.api.edge.local_volumes import StandbyCopy, VolumePlacement
+from edgekube.api.edge.local_volumes import StandbyCopy, VolumePlacement, VolumeTransition
 from tests.support.kubelet.standby import Handle, running
 
 pytestmark = pytest.mark.looptime
@@ -22,7 +27,6 @@ class Primary(Handle):
         self.attempts = asyncio.Queue()
         self.has_snapshots = True
         self.is_copy_missing = False
-        self.release_space = AsyncMock()
         self.sender = Mock(return_value=self)
         monkeypatch.setattr(schedule, "Sender", self.sender)
         monkeypatch.setattr(schedule, "time", Mock(time=lambda: 3600))
@@ -96,3 +100,20 @@ async def test_full_copy_that_keeps_starting_again_is_reported_and_slowed_down(p
         assert "from the beginning" in (await primary.finish(Disconnected("no route"))).error
         await primary.finish()
         assert (await primary.finish(CopyError("failed"))).error == "failed"
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_pause_after_a_lack_of_space_is_reported_until_it_ends_or_the_volume_moves(primary, is_moved):
+    async with primary.scheduling():
+        await primary.finish()
+        primary.space.paused_until[snapshot_prefix("standby")] = asyncio.get_running_loop().time() + 1000
+        primary.space.early_copies += 1
+        primary.update()
+        await asyncio.sleep(1)
+        assert "the disk of primary became too full" in primary.standbys[0].error
+        await asyncio.sleep(800)
+        if is_moved:
+            primary.update(transition=VolumeTransition(action="Move", from_node="primary", to_node="standby"))
+        await asyncio.sleep(1)
+        assert primary.attempts.qsize() == is_moved
+        assert not (await primary.finish()).error

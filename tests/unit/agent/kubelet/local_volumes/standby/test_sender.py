@@ -145,6 +145,14 @@ async def test_damaged_copy_is_replaced_by_a_new_image(pair, damage, monkeypatch
     assert (was_incremental(pair), promoted(pair), image.exists()) == (False, "one", False)
 
 
+async def test_full_copy_that_does_not_fit_beside_the_old_one_names_the_remedy(pair):
+    await pair.sender.copy()
+    pair.sender.keep_only("")
+    pair.disk.f_bavail = 100
+    with pytest.raises(CopyError, match="volume unprotect"):
+        await pair.sender.copy()
+
+
 async def test_full_standby_keeps_its_copy(pair):
     await pair.sender.copy()
     write(pair.primary, "two")
@@ -152,14 +160,6 @@ async def test_full_standby_keeps_its_copy(pair):
     with pytest.raises(CopyError, match="too full"):
         await pair.sender.copy()
     assert (promoted(pair), pair.standby.is_complete) == ("one", True)
-
-
-@pytest.mark.parametrize(("free_blocks", "kept"), [(100, 1), (99, 0)])
-async def test_snapshot_for_a_failing_standby_does_not_fill_the_disk(pair, free_blocks, kept):
-    await pair.sender.copy()
-    pair.disk.f_bavail = free_blocks
-    await pair.sender.release_space()
-    assert len(snapshots(pair)) == kept
 
 
 @pytest.mark.parametrize(("role", "kept"), [("Standby", 1), ("Deleted", 0)])
