@@ -1,7 +1,7 @@
 """Lists the volumes whose pods wait after a boot without the server, for `edgekube volume force-start`.
 
 The agent keeps one file for each such volume in its run directory. Renaming the file allows the pods to
-start. The permission survives a restart of the agent, and ends with the next boot.
+start. The file survives a restart of the agent, but not a boot.
 """
 
 from dataclasses import dataclass

@@ -12,8 +12,9 @@ from edgekube.config.waiting_volumes import waiting_volumes
 from edgekube.install import settings
 
 WARNING = (
-    "If another node has taken over, the app then runs twice. When this node reaches the server, it sets its "
-    "version of the data aside, and the app continues without the changes that were made here."
+    "This also applies after each boot, until the server or all standby nodes have responded. If another "
+    "node has taken over or does so in that time, the app runs twice. When this node reaches the server, it "
+    "then sets its data aside, and the app continues without the changes that were made here."
 )
 
 
@@ -23,7 +24,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         f"""
         After a boot, the pods of a volume with standby copies wait for the server or for all standby nodes.
-        Run this command as root on the volume's node to start them anyway. It applies until the next boot.
+        Run this command as root on the volume's node to start them anyway.
 
         {WARNING}
         """,
@@ -56,4 +57,4 @@ def run(options: argparse.Namespace) -> None:
     for each in selected:
         with suppress(FileNotFoundError):  # The wait may have ended during the prompt.
             each.allow()
-    print(f"The pods of {names} may start until the next boot. Pods that stop when offline still wait.")
+    print(f"The pods of {names} may start. Pods that stop when offline still wait.")

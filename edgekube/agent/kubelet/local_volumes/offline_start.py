@@ -1,13 +1,16 @@
 """Decides when the pods of a primary may start, if its node has not reached the server since it booted.
 
 A standby may have taken over while the node was off. The pods therefore wait until every standby has given
-a promise (see `standby.promises`), or until the owner runs `edgekube volume force-start` on the node.
+a promise (see `standby.promises`), or until the owner runs `edgekube volume force-start` on the node. The
+empty file `override-HASH` in the private directory extends that decision to later boots. It is deleted when
+the server or all standbys have responded, because the owner's reason for the override has then ended.
 
 If the volume has left the node nevertheless, the worker later sets the data aside. The empty file
 `unmerged-NUMBER` in the private directory marks that data in advance, so that the node reports a problem.
 """
 
 import asyncio
+import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,9 +34,11 @@ from edgekube.lib.supervisor import Component, Restart, current_problems, superv
 SERVER_WAIT_SECONDS = 3.0
 """The time for which the node waits for the server, whose record is newer than that of any standby."""
 PROBLEM_DELAY_SECONDS = 15.0
+"""The time after which the node reports the wait, or applies the override of an earlier boot."""
 POLL_SECONDS = 1.0
 RETRY_SECONDS = 3.0
 UNMERGED_PREFIX = "unmerged-"
+OVERRIDE_PREFIX = "override-"
 NO_RESPONSE = "no response"
 
 
@@ -75,7 +80,9 @@ class OfflineStart:
         )
         self._claim = f"{spec.claim_namespace}/{spec.claim_name}"
         self._interrupted_handover = spec.handover
-        self._state = f"{boot.id} {meta.uid} {spec.epoch} {spec.handover}".encode()
+        role = f"{meta.uid} {spec.epoch} {spec.handover}"
+        self._state = f"{boot.id} {role}".encode()
+        self._override = handle.private_dir / (OVERRIDE_PREFIX + hashlib.sha256(role.encode()).hexdigest())
         self._errors: dict[str, str] = {}
         self._is_allowed = False
 
@@ -107,11 +114,17 @@ class OfflineStart:
             Component("promises", self._request_promises),
         )
 
-    async def report_unmerged_data(self) -> None:
-        """Report data that was used without the server and then set aside. Call this when no step remains."""
+    async def reconcile_marks(self) -> None:
+        """End an obsolete override, and report diverged data. Call this when no step remains."""
         handle = self._handle
         is_final = self._boot.has_synchronized() and not handle.volume.spec.review
-        work = partial(_find_unmerged, handle.private_dir, is_final=is_final)
+        needs_override = self.is_needed and self._obstacle()
+
+        def work() -> list[Path]:
+            if not needs_override:
+                _delete_overrides(handle.private_dir)
+            return _find_unmerged(handle.private_dir, is_final=is_final)
+
         with suppress(VolumeError):
             paths = await handle.on_disk(work, timeout_seconds=DISK_TIMEOUT_SECONDS)
             problems = (
@@ -125,7 +138,7 @@ class OfflineStart:
             current_problems().update(f"unmerged/{self._entry.volume}", problems)
 
     def clear_problems(self) -> None:
-        """Withdraw the report of `report_unmerged_data`, because the worker ends."""
+        """Withdraw the report of `reconcile_marks`, because the worker ends."""
         current_problems().update(f"unmerged/{self._entry.volume}", ())
 
     def _obstacle(self) -> str:
@@ -138,11 +151,18 @@ class OfflineStart:
     async def _await_permission(self) -> None:
         now = asyncio.get_running_loop().time
         report_at = now() + PROBLEM_DELAY_SECONDS
+        folder = self._handle.private_dir
+        threads = DaemonThreads(limit=1)
+        # A permission from before a restart of the agent may have come from promises.
+        was_allowed = self._entry.is_allowed(self._state)
         try:
             while self._obstacle() and not self._entry.is_allowed(self._state):
                 with suppress(OSError):
                     self._entry.publish(self._state)
                 if now() >= report_at:
+                    with suppress(VolumeError, OSError):
+                        if await on_disk(threads, folder, self._override.exists):
+                            break
                     message = f"The pods of the volume {self._claim} wait, because {self._cause()}."
                     problem = Problem(reason="VolumeRoleUnconfirmed", message=message)
                     current_problems().report(problem, key=self._entry.volume)
@@ -154,9 +174,10 @@ class OfflineStart:
             with suppress(OSError):
                 self._entry.withdraw()
         # Without the mark, the data is still kept and listed, so a failure must not stop the pods.
-        folder = self._handle.private_dir
         with suppress(VolumeError, OSError):
-            await on_disk(DaemonThreads(limit=1), folder, partial(_mark_unmerged, folder))
+            if self._obstacle() and not was_allowed:
+                await on_disk(threads, folder, self._override.touch)
+            await on_disk(threads, folder, partial(_mark_unmerged, folder))
         self._is_allowed = True
         self._handle.request_check()
 
@@ -174,7 +195,15 @@ class OfflineStart:
                         self._errors[node] = str(error) or NO_RESPONSE
                     else:
                         self._errors[node] = ""
+                        if self._is_allowed:
+                            self._handle.request_check()
             await asyncio.sleep(RETRY_SECONDS)
+
+
+def _delete_overrides(private_dir: Path) -> None:
+    for file in private_dir.glob(f"{OVERRIDE_PREFIX}*"):
+        file.unlink()
+        sync_folder(private_dir)
 
 
 def _mark_unmerged(private_dir: Path) -> None:

@@ -188,7 +188,7 @@ class VolumeWorker:
             raise VolumeError(f"the disk does not keep the changes to {handle.private_dir}")
         await self._update_tasks(group)
         await self._release()
-        await self._offline_start.report_unmerged_data()
+        await self._offline_start.reconcile_marks()
         await self._set_aside.reconcile(state)
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()

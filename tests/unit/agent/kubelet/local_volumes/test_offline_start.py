@@ -56,7 +56,7 @@ class Cluster:
         await give_promise(self.workers[node].handle, boot_id, standbys=standbys_of(volume.spec))
 
     @asynccontextmanager
-    async def node(self, name, *, boot="first", roles=ROLES, **fields):
+    async def node(self, name, *, boot="first", roles=ROLES, seconds=20, **fields):
         placements = tuple(
             VolumePlacement(node=node, role=role, path=str(self.folder / node / "pv"))
             for node, role in roles.items()
@@ -82,7 +82,7 @@ class Cluster:
             is_handed_over=False,
         )
         async with running(self.workers[name].run()):
-            await asyncio.sleep(20)
+            await asyncio.sleep(seconds)
             yield self.workers[name]
         del self.workers[name]
 
@@ -207,3 +207,35 @@ async def test_data_of_an_override_is_kept_and_reported_if_the_volume_has_left(
         shutil.rmtree(kept)
         await asyncio.sleep(70)
         assert cluster.reasons == []
+
+
+@pytest.mark.parametrize("returning", ["", "server", "standbys"])
+async def test_override_survives_boots_until_the_server_or_the_standbys_have_responded(cluster, returning):
+    async with cluster.node("a"):
+        await force_start("--yes")
+    async with cluster.node("a", boot="second") as primary:
+        assert (primary.refusal(), cluster.reasons) == ("", [])
+        cluster.has_server = returning == "server"
+        await primary.check()
+        if returning == "standbys":
+            async with cluster.node("b"), cluster.node("c"):
+                pass
+    cluster.has_server = False
+    async with cluster.node("a", boot="third") as primary:
+        assert bool(primary.refusal()) == bool(returning)
+
+
+@pytest.mark.parametrize("change", [{"handover": "7"}, {"seconds": 10}])
+async def test_earlier_override_first_waits_for_the_server_and_covers_no_later_move(cluster, change):
+    async with cluster.node("a"):
+        await force_start("--yes")
+    async with cluster.node("a", boot="second", **change) as primary:
+        assert "has not reached the server" in primary.refusal()
+
+
+async def test_restart_of_the_agent_does_not_turn_promises_into_an_override(cluster):
+    async with cluster.node("b"), cluster.node("c"), cluster.node("a"):
+        pass
+    for boot in ("first", "second"):
+        async with cluster.node("a", boot=boot) as primary:
+            assert bool(primary.refusal()) == (boot == "second")
