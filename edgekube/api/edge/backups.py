@@ -146,6 +146,8 @@ class BackupList(_Value, frozen=True, kw_only=True):
     items: tuple[Backup, ...] = ()
     size_bytes: int = 0
     """The space that all backups use at the destination."""
+    are_images_at_limit: bool = False
+    """Whether the pushed images have used up their share of the size limit."""
     error: str = ""
     """The reason why the list is incomplete."""
 

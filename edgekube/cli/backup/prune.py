@@ -231,6 +231,8 @@ def _find_backups(session: Session) -> list[Leftover]:
         for each in list_volumes(session)
         if each.status.backup and each.status.backup.size_limit
     }
+    if listed.are_images_at_limit:
+        refused.add("")  # The server's older backups keep the images that were replaced or deleted.
     return [each for each in old_backups(listed.items) if each.volume in refused]
 
 

@@ -104,11 +104,15 @@ class Administration:
             async with self._destination.open() as repositories:
                 record = await repositories.back_up_server(self._snapshots)
                 self._schedule.retry()
-                await repositories.images.store(record.snapshot, self._images)
-                return await repositories.server.describe(record)
+                limit = self._settings.current().max_size_bytes
+                refusal = await repositories.back_up_images(record.snapshot, self._images, limit=limit)
+                backup = await repositories.server.describe(record)
         except BackupError:
             self._schedule.request_backup()
             raise
+        if refusal:
+            raise BackupError(refusal)
+        return backup
 
     async def verify(self, request: Request) -> Verification:
         """Read all data of one repository, and show the result as a problem of its volume or the server."""

@@ -146,6 +146,15 @@ class Repositories:
             await self.files.sync()
         return record
 
+    async def back_up_images(self, backup: str, images: LocalImages, *, limit: int) -> str:
+        """Upload the images of a backup of the server. Return a message if `limit` prevents that, or ""."""
+        allowance = max(0, (await self.space.measure_images()).allowance(limit))
+        if await self.images.store(backup, images, max_bytes=allowance):
+            return ""
+        return (
+            f"some pushed images have no backup, because the size limit leaves them {allowance / 1e6:.0f} MB"
+        )
+
     async def download_snapshot(self, backup: str) -> bytes:
         """Return the snapshot file in the backup of the server that has this full ID."""
         await self.server.check_key()

@@ -59,21 +59,36 @@ class ImageArchive:
             raise BackupError(f"the backup of {chunk.digest} is damaged")
         return data
 
-    async def store(self, backup: str, local: LocalImages) -> None:
+    async def store(self, backup: str, local: LocalImages, *, max_bytes: int) -> bool:
         """Upload the missing images of the server's newest backup, which has the full ID `backup`.
 
         This skips a blob that the server lacks. The problem PushedImageMissing reports that.
+
+        Returns:
+            False if a blob was omitted, because all images together would exceed `max_bytes`.
         """
         async with self._lock:
             images = await self._list(backup) if backup in await self._files.names(LISTS) else None
             if images is None and (images := await local.needed()):
                 await self._write(LISTS, backup, data=msgspec.json.encode(images))
             if not images:
-                return
-            await self._upload(images, local, sizes=await self._files.sizes(CHUNKS))
+                return True
+            sizes = await self._files.sizes(CHUNKS)
 
-    async def _upload(self, images: Images, local: LocalImages, *, sizes: dict[str, int]) -> None:
-        """Write the chunks that do not have the right size in `sizes`, and add them to it."""
+            def fits(name: str, size: int) -> bool:
+                return sum(sizes.values()) - sizes.get(name, 0) + size <= max_bytes
+
+            return await self._upload(images, local, sizes=sizes, admits=fits)
+
+    async def _upload(
+        self, images: Images, local: LocalImages, *, sizes: dict[str, int], admits: Callable[[str, int], bool]
+    ) -> bool:
+        """Write the chunks that do not have the right size in `sizes`, and add them to it.
+
+        Returns:
+            Whether `admits` has accepted the name and the size of each such chunk.
+        """
+        is_complete = True
         try:
             async for blob in _blobs_of(images, local.read):
                 with suppress(MissingContent):
@@ -83,11 +98,15 @@ class ImageArchive:
                             continue
                         if len(data := await local.read(chunk)) != size:
                             break
+                        if not admits(name, size + self._overhead_bytes):
+                            is_complete = False
+                            break
                         await self._write(CHUNKS, name, data=data)
                         sizes[name] = size + self._overhead_bytes
         except OSError as error:
             raise BackupError(f"the server cannot read its pushed images: {error}") from error
         await self._files.sync()
+        return is_complete
 
     async def verify(self, local: LocalImages) -> str:
         """Read all chunks, and replace damaged ones from this server. Return the remaining damage, or ""."""
@@ -97,7 +116,9 @@ class ImageArchive:
                 name: size for name, size in sizes.items() if await self._open(CHUNKS, name) is not None
             }
             if intact != sizes:
-                await self._upload(await local.needed(), local, sizes=intact)
+                await self._upload(
+                    await local.needed(), local, sizes=intact, admits=lambda name, _: name in sizes
+                )
         if damaged := sizes.keys() - intact.keys():
             return f"the backups of pushed images are damaged: {self._files.url}/{CHUNKS}/{min(damaged)}"
         return ""

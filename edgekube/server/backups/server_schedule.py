@@ -96,27 +96,35 @@ class ServerSchedule:
                     async with self._destination.open() as repositories:
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
+                        refusal = ""
                         for newest in (await repositories.server.records())[-1:]:
-                            await repositories.images.store(newest.snapshot, self._images)
+                            refusal = await repositories.back_up_images(
+                                newest.snapshot, self._images, limit=configuration.max_size_bytes
+                            )
                         self._report(DAMAGED, damage)
-                        await self._check_size(repositories)
+                        refusal = await self._size_refusal(repositories) or refusal
+                    self._problems.update(
+                        OVER_LIMIT, [Problem(reason=OVER_LIMIT, message=refusal)] if refusal else ()
+                    )
                     backoff.forget(FAILED)
-                    await self._wait_until_due(configuration.schedule, self.last_backup)
+                    if refusal:
+                        await wait_for_event(self._wake, CONNECTION_CHECK_SECONDS)
+                    elif not self._is_outdated:
+                        await self._wait_until_due(configuration.schedule, self.last_backup)
                 except (StatusError, StoreError) as error:
                     self._report(FAILED, str(error))
                     await wait_for_event(self._wake, backoff.next(FAILED))
         finally:
             self.last_backup = 0
             self._report(FAILED, "")
-            self._problems.clear(OVER_LIMIT)
+            self._problems.update(OVER_LIMIT, ())
 
-    async def _check_size(self, repositories: Repositories) -> None:
+    async def _size_refusal(self, repositories: Repositories) -> str:
+        """Return why the size limit pauses the server's backups, or "" if it does not."""
         limit = self._settings.current().max_size_bytes
-        if (size := await repositories.space.total_bytes()) > limit:
-            message = f"the backups use {size / 1e6:.0f} MB, and their limit is {limit / 1e6:.0f} MB"
-            self._problems.report(Problem(reason=OVER_LIMIT, message=message))
-        else:
-            self._problems.clear(OVER_LIMIT)
+        if (size := await repositories.space.total_bytes()) <= limit:
+            return ""
+        return f"new backups are paused, because the backups use {size / 1e6:.0f} MB of {limit / 1e6:.0f} MB"
 
     async def watch_destination(self) -> None:
         """Test the destination fully whenever a cheap check or any use of it has a new result."""
@@ -147,7 +155,8 @@ class ServerSchedule:
         while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
             if unchecked_seconds >= CONNECTION_CHECK_SECONDS:
                 async with self._destination.open(check=True) as repositories:
-                    await self._check_size(repositories)
+                    if await self._size_refusal(repositories):
+                        return
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)
             unchecked_seconds += wait
@@ -155,13 +164,11 @@ class ServerSchedule:
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""
         last = last_complete_backup(await repositories.records())
-        if (
-            last
-            and await repositories.accepts(self._snapshots.key())
-            and not self._is_outdated
-            and seconds_until_due(configuration.schedule, last=last, now=time.time())
-        ):
-            return last
+        # The size limit never withholds a snapshot without which the existing backups cannot be restored.
+        if last and await repositories.accepts(self._snapshots.key()):
+            is_due = not seconds_until_due(configuration.schedule, last=last, now=time.time())
+            if not (is_due or self._is_outdated) or await self._size_refusal(repositories):
+                return last
         self._is_outdated = False
         try:
             return (await repositories.back_up_server(self._snapshots)).data_time

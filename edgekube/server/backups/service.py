@@ -202,8 +202,11 @@ class BackupService:
             if self._settings.encoded():
                 async with self._load().destination.open() as repositories:
                     items += await repositories.backups()
+                    limit = self._settings.current().max_size_bytes
                     return backups.BackupList(
-                        items=tuple(items), size_bytes=await repositories.space.total_bytes()
+                        items=tuple(items),
+                        size_bytes=await repositories.space.total_bytes(),
+                        are_images_at_limit=await repositories.space.are_images_at_limit(limit),
                     )
         except BackupError as error:
             return backups.BackupList(items=tuple(items), error=str(error))

@@ -1,4 +1,4 @@
-"""Measures the backups, and limits the space that one volume can take at the destination."""
+"""Measures the backups, and limits the space that one volume or the pushed images can take."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from edgekube.server.backups.images import CHUNKS
 from edgekube.server.backups.rclone import Rclone
 from edgekube.server.backups.repository import FOLDERS
+from edgekube.server.images.replication import CHUNK_BYTES
 
 MAX_FILE_BYTES = 128 << 20
 SHARE_PERCENT = 80
@@ -40,6 +41,17 @@ class Space:
         """Return the present usage of a volume."""
         own = await self._size_of(*(f"volumes/{volume}/{folder}" for folder in FOLDERS))
         return Usage(own_bytes=own, other_bytes=max(0, await self.total_bytes() - own))
+
+    async def measure_images(self) -> Usage:
+        """Return the present usage of the pushed images, which together count as one volume."""
+        return Usage(
+            own_bytes=await self._size_of(CHUNKS), other_bytes=await self._size_of("server", "volumes")
+        )
+
+    async def are_images_at_limit(self, limit: int) -> bool:
+        """Return whether the stored images may leave no room for another chunk with its encryption."""
+        usage = await self.measure_images()
+        return usage.own_bytes > max(0, usage.allowance(limit) - 2 * CHUNK_BYTES)
 
     async def reserve(self, volume: str, size: int, *, attempt: str, limit: int) -> bool:
         """Count an upload, or return False if it does not fit. `attempt` identifies the backup."""

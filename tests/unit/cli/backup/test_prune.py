@@ -58,3 +58,14 @@ def test_remedy_deletes_only_the_data_that_its_problem_names(monkeypatch, names,
     prune.prune(session, names, options=argparse.Namespace(only=only, node=node, yes=True))
     everything = ("Deleted", "old-backup", "a:/2", "b:/1", "b:/2", "hours")
     assert [each for each in everything if each in str(session.mock_calls)] == expected
+
+
+@pytest.mark.parametrize("is_at_limit", [False, True])
+def test_backups_of_the_server_are_pruned_if_their_images_are_at_the_limit(monkeypatch, is_at_limit):
+    backups = tuple(Backup(id=each, time="") for each in ("old", "new"))
+    listed = BackupList(items=backups, are_images_at_limit=is_at_limit)
+    monkeypatch.setattr(prune, "read_configuration", lambda _: Mock(max_size_bytes=1))
+    monkeypatch.setattr(prune.catalog, "list_backups", lambda _: listed)
+    session = Mock(get=lambda _: {"items": []})
+    prune.prune(session, [], options=argparse.Namespace(only=["backups"], node=None, yes=True))
+    assert session.client.send.called == is_at_limit

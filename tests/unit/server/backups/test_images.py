@@ -1,16 +1,21 @@
 """Tests that the destination holds the pushed images of each backup of the server."""
 
+import asyncio
 import contextlib
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
+from edgekube.lib.problems import Problems
 from edgekube.server.backups.images import CHUNKS
+from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.images.replication import Chunk, read_chunk
 from edgekube.server.images.storage import ImageStorage
-from tests.support.memory_backups import ONLY_THE_LAST, MemoryDestination
+from tests.support.memory_backups import CONFIGURATION, KEY, ONLY_THE_LAST, MemoryDestination
 from tests.support.stored_images import StoredImage
+from tests.support.tasks import running
 
 
 @pytest.fixture
@@ -31,7 +36,7 @@ def local(tmp_path, image):
 
 
 async def back_up(disk, local, content=b"first"):
-    await disk.repositories.images.store(await disk.add_backup(content, ""), local)
+    await disk.repositories.images.store(await disk.add_backup(content, ""), local, max_bytes=10**9)
     return [f"{CHUNKS}/{name}" for name in await disk.names(CHUNKS)]
 
 
@@ -68,3 +73,33 @@ async def test_damage_is_repaired_from_the_server_or_reported(disk, local):
     assert not await disk.repositories.images.verify(local)
     disk.files[first] = b""
     assert first in await disk.repositories.maintain_server(ONLY_THE_LAST, local)
+
+
+@pytest.mark.looptime
+async def test_images_stay_within_their_share_of_the_limit_until_there_is_room(
+    disk, local, image, monkeypatch
+):
+    # Virtual time does not wait for threads.
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *values: work(*values)))
+    contents = {image.digests[part]: file.read_bytes() for part, file in image.files.items()}
+    local.read = AsyncMock(side_effect=lambda chunk: contents[chunk.digest])
+    await disk.add_backup(b"first", "")
+    room = sum(map(len, contents.values()))
+    limit = await disk.repositories.space.total_bytes() + room
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=limit)
+    problems = Problems()
+    snapshots = Mock(key=lambda: KEY)
+    schedule = ServerSchedule(
+        disk.settings, disk.connection, images=local, snapshots=snapshots, problems=problems
+    )
+    async with running(schedule.run()):
+        await asyncio.sleep(3700)
+        disk.files[f"{CHUNKS}/{min(await disk.names(CHUNKS))}"] = b"damaged"
+        assert not await disk.repositories.images.verify(local)
+        assert sum((await disk.sizes(CHUNKS)).values()) <= 0.8 * room
+        assert ["pushed images" in each.message for each in problems.current] == [True]
+        assert await disk.repositories.space.are_images_at_limit(limit)
+        limit = 10**9
+        await asyncio.sleep(3700)
+        assert (len(await disk.names(CHUNKS)), list(problems.current)) == (4, [])
+        assert not await disk.repositories.space.are_images_at_limit(limit)

@@ -179,3 +179,17 @@ async def test_backups_over_their_size_limit_are_reported_and_kept(disk):
             await asyncio.sleep(3700)
             assert [each.reason for each in problems.current] == reasons
             assert "volumes/pv/data/pack" in disk.files
+
+
+@pytest.mark.looptime
+async def test_scheduled_backups_pause_at_the_size_limit_and_then_resume(disk):
+    await disk.add_backup(b"earlier", "")
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1000)
+    schedule = schedule_for(disk, Problems())
+    schedule.request_backup()
+    disk.files["volumes/pv/data/pack"] = bytes(1000)
+    async with running(schedule.run()):
+        for number in (1, 2):
+            await asyncio.sleep(3700)
+            assert (await disk.repositories.records())[-1].number == number
+            disk.files["volumes/pv/data/pack"] = b""
