@@ -340,6 +340,7 @@ def _restore_file(
             restore.restore_snapshot(paths, snapshot, revoked=revoked, member=member)
         _stop_other_servers(paths)
     if is_new:
+        print("Keep the old server turned off. Otherwise, apps run twice, and their changes are not merged.")
         _print_admitted([name for name in admitted.boards if name not in options.remove_node], tokens)
     print(f"restored {source} into {paths.root}.")
     if snapshot.key and restore.has_backup_key(paths) and snapshot.key != archive.read_key(paths.backup_key):

@@ -78,7 +78,12 @@ def _warning(origin: Origin) -> str:
             f"The node {origin.node} will be removed. Its volumes will lose the changes since their last "
             "standby copy."
         )
-    return "\n".join((*lines, "The old server must be disconnected from power."))
+    lines.append(
+        "The snapshot contains no pushed images. Unless they are at a backup destination, push them again.\n"
+        "The old server must stay disconnected from power. If it starts and cannot reach this machine at its "
+        "present address, the apps run twice, and their changes there are not merged."
+    )
+    return "\n".join(lines)
 
 
 def _install_server(installed: Settings, origin: Origin) -> None:

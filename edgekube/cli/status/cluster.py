@@ -7,15 +7,22 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.backups import NODE_COPIES_PATH, NodeCopiesStatus
+from edgekube.api.edge.backups import (
+    CONFIGURATION_PATH,
+    NODE_COPIES_PATH,
+    BackupConfiguration,
+    NodeCopiesStatus,
+)
 from edgekube.api.edge.problems import ProblemList, shortened
-from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.edge.pushed_images import PushedImage
+from edgekube.api.errors import Forbidden, NotFound, StatusError
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
-from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, VolumeSummary
+from edgekube.api.kinds.edgekube_v1 import BOARDS, PUSHED_IMAGES, Board, VolumeSummary
 from edgekube.cli.names import require_namespace
 from edgekube.cli.problem_list import read_problems
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, StatusReport
+from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.manage import list_summaries
 from edgekube.lib.problems import Subject
 
@@ -47,8 +54,30 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
         report.rows["Volumes"] = "not counted, because you do not have permission to list them"
     if not namespace and report.counts.get("nodes", Count(0, 0)).total > 1:
         with suppress(Forbidden, NotFound):
-            copies = msgspec.convert(session.get(NODE_COPIES_PATH), NodeCopiesStatus)
-            report.rows["Recovery"] = describe_recovery(copies)
+            report.rows["Recovery"] = read_recovery(session)
+
+
+def read_recovery(session: Session) -> str:
+    """Return `describe_recovery`, followed by the images in use that would be lost with the server."""
+    copies = msgspec.convert(session.get(NODE_COPIES_PATH), NodeCopiesStatus)
+    text = describe_recovery(copies)
+    if not copies.holders:
+        return text
+    images = [
+        f"{each.metadata.namespace}/{each.spec.image}"
+        for each in msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
+        if not each.status.unused_since
+    ]
+    if not images:
+        return text
+    url = ""
+    with suppress(StatusError):  # The server reports invalid settings, and any failure to back up an image.
+        url = msgspec.convert(session.get(CONFIGURATION_PATH), BackupConfiguration).destination.url
+    if url and not url.startswith("/"):
+        return text
+    names = escape_controls(images[0]) if len(images) == 1 else f"{len(images)} images"
+    text += f", {'but' if copies.is_key_exported else 'and'} you must then push {names} again"
+    return f"{text}, or mount {url} there" if url else text
 
 
 def describe_recovery(copies: NodeCopiesStatus) -> str:

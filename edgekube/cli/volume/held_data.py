@@ -36,6 +36,10 @@ from edgekube.cli.volume.requests import (
 
 T = TypeVar("T", bound=Object)
 CLAIM_DELETION_SECONDS = 600.0
+WARNING = (
+    "The app continues without the changes on other nodes, whose data stays listed. Turn off any of them "
+    "that is offline, and keep it off until it can reach the server. Otherwise, the app runs twice."
+)
 
 
 def add_use_data(parser: argparse.ArgumentParser) -> None:
@@ -115,9 +119,8 @@ def run_use_data(session: Session, options: argparse.Namespace) -> None:
     if volume is None:
         _use_without_volume(session, options, holding=found[0])
         return
-    warning = "The volume continues without the changes on other nodes. Turn off any of them that is offline."
     confirm(
-        options, "\n".join(filter(None, (_table(found), escape_controls(volume.status.message), warning)))
+        options, "\n".join(filter(None, (_table(found), escape_controls(volume.status.message), WARNING)))
     )
     request_id = send_request(session, volume, action="UseData", options=argparse.Namespace(to=options.node))
     print(escape_controls(wait_for_result(session, volume, request_id=request_id)))
@@ -130,7 +133,7 @@ def _use_without_volume(session: Session, options: argparse.Namespace, *, holdin
     warning = f"The claim {key} will use this data."
     if bound:
         warning += f" Its pods are deleted, and its present volume {bound.spec.volume_name} is retained."
-    confirm(options, f"{_table([holding])}\n{warning}")
+    confirm(options, f"{_table([holding])}\n{warning}\n{WARNING}")
     for inventory in _list(session, VOLUME_INVENTORIES):
         rivals = {each.path for each in inventory.status.data if each.claim == key}
         selected = tuple(path for path in inventory.spec.selected if path not in rivals)

@@ -77,6 +77,8 @@ async def test_node_takes_over_only_with_a_genuine_snapshot_no_running_server_an
         assert not paths.root.exists()
 
     assert_refused("after 2026-05-04T12:00:00Z will be lost")
+    assert_refused("cannot reach this machine.*run twice")
+    assert_refused("no pushed images")
     for address in ("192.0.2.1", "192.0.2.3"):
         board.running = {f"https://{address}:6443"}
         assert_refused(f"is running at https://{address}", "--yes")
