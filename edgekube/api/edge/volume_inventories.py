@@ -88,6 +88,8 @@ class VolumeInventoryStatus(_Value, frozen=True, kw_only=True):
     """Whether the node has more entries than it can report."""
     is_awaited: bool = False
     """Whether the server was restored since the node last reported."""
+    is_unknown: bool = False
+    """Whether that restore also lacked the replaced store, so that the node may have any volume's data."""
 
 
 class VolumeInventory(_Value, frozen=True, kw_only=True):

@@ -216,7 +216,8 @@ def _inventory_changes(snapshot: _Objects, replaced: _Objects, *, lost: set[Key]
             creation_timestamp=node.metadata.creation_timestamp if node else "",
             owner_references=owned_by(node.metadata) if node else (),
         )
-        inventory = VolumeInventory(
-            metadata=meta, status=VolumeInventoryStatus(data=tuple(data), is_awaited=True)
-        )
+        later = replaced.inventories.get(key)
+        is_unknown = key not in replaced.nodes or bool(later and later.status.is_unknown)
+        status = VolumeInventoryStatus(data=tuple(data), is_awaited=True, is_unknown=is_unknown)
+        inventory = VolumeInventory(metadata=meta, status=status)
         yield VOLUME_INVENTORIES, key, inventory if node or data else None

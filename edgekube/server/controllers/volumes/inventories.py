@@ -30,6 +30,8 @@ class DiskReports:
     """The data without a volume that the owner has selected for the claim."""
     awaited: frozenset[str] = frozenset()
     """The nodes that have not reported since the restore."""
+    unknown: frozenset[str] = frozenset()
+    """Those awaited nodes in service for which the server has lost all records since the snapshot."""
     truncated: frozenset[str] = frozenset()
     """The nodes that hold more data than they can report."""
     is_collecting: bool = False
@@ -71,9 +73,15 @@ class Inventories:
             forgotten=[each for each in unknown if each.data.is_forgotten],
             selected=next((each for each in unknown if (each.node, each.data.path) in selected), None),
             awaited=frozenset(awaited),
+            unknown=frozenset(filter(self._is_unknown, awaited)),
             truncated=frozenset(each.metadata.name for each in self._by_truncated.of(value=True)),
             is_collecting=any(map(self._may_be_reconnecting, awaited)),
         )
+
+    def _is_unknown(self, name: str) -> bool:
+        node = self._nodes.get(Key("", name))
+        inventory = self.informer.get(Key("", name))
+        return bool(inventory and inventory.status.is_unknown and node and not is_out_of_service(node))
 
     def _may_be_reconnecting(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))

@@ -51,7 +51,7 @@ def test_restore_awaits_each_node_and_records_the_holders_of_the_replaced_store(
     restore_snapshot(paths, OpenedSnapshot(tmp_path / "saved"), revoked=Admitted())
     found = by_resource(backup.read_all(paths.store).records)
     assert found["localvolumes"]["spec"]["review"] == {"nodes": ["c"], "epoch": 9}
-    assert found["volumeinventories"]["status"] == {"isAwaited": True}
+    assert found["volumeinventories"]["status"] == {"isAwaited": True, "isUnknown": True}
 
 
 def test_orders_and_reports_in_a_snapshot_no_longer_apply():
@@ -99,3 +99,11 @@ def test_retained_volume_stays_listed_and_nothing_of_it_is_pruned():
     saved = volume(retention={"since": TIME, "hours": 0}, discard={"epoch": 5, "locations": ["a:/1"]})
     spec = restored(saved)["localvolumes"]["spec"]
     assert (spec["retention"], "discard" in spec, "review" in spec) == ({"since": TIME}, False, True)
+
+
+def test_data_of_a_node_is_unknown_after_a_lost_store_even_if_the_restore_is_repeated():
+    saved = records([node("a")])
+    assert restored(node("a"), previous=[node("a")])["volumeinventories"]["status"] == {"isAwaited": True}
+    first = mark_restored(saved)
+    for found in (first, mark_restored(saved, previous=first)):
+        assert by_resource(found)["volumeinventories"]["status"] == {"isAwaited": True, "isUnknown": True}

@@ -35,7 +35,8 @@ def proof_instructions(node: str) -> str:
     """Explain how the owner confirms that the pods of an offline node have stopped."""
     return (
         f"Node {node} is not Ready, but its pods may still be running. If it is powered off, run `kubectl "
-        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube node remove {node}`."
+        f"taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute` or `edgekube node remove {node}`. "
+        "Keep it off until it can reach the server, or the app may run twice."
     )
 
 

@@ -6,6 +6,8 @@ data with the request UseData. A report never makes a node the primary.
 
 A *holder* is a node that the record, the replaced store, an inventory or one of the record's nodes names. A
 primary sends the copies itself, so even an outdated one names each node to which it can have failed over.
+Only the replaced store names a node on which the owner has recovered the volume without its primary. If that
+store is lost, every node that may run the pod is therefore a holder until it has reported.
 """
 
 from collections.abc import Iterable, Iterator
@@ -73,11 +75,21 @@ def _other_request(state: VolumeState, request: VolumeRequest, *, waiting: Plan)
     review = waiting.spec.review
     if review and not review.suggested_node and request.action in {"Restore", "Import", "StartEmpty"}:
         # No node has data to select, so this request is the owner's decision.
-        requested = plan_request(state, request)
+        requested = _refuse_second_writer(state, request) or plan_request(state, request)
         if requested.spec.epoch != state.spec.epoch:
             return Plan(spec=replace(requested.spec, review=None))
         return requested
     return refuse(state, request.id, message=f"{waiting.message} Run `edgekube volume use-data` first.")
+
+
+def _refuse_second_writer(state: VolumeState, request: VolumeRequest) -> Plan | None:
+    """Require the proof of a failover for each offline node that is known to have become the primary."""
+    for node, data in _held(state):
+        is_later_primary = node != state.primary and data.is_live and data.epoch >= state.spec.epoch
+        is_connected = state.is_online(node) and node not in state.disks.awaited
+        if is_later_primary and not (is_connected or state.is_written_off(node)):
+            return refuse(state, request.id, message=proof_instructions(node))
+    return None
 
 
 def _compare(state: VolumeState, review: VolumeReview) -> Plan:
@@ -130,6 +142,7 @@ def _unreachable(state: VolumeState, review: VolumeReview) -> set[str]:
     held = _held(state)
     listed = {each.node for each in held}
     holders = _named_nodes(state, review) | listed
+    holders.update(node for node in disks.unknown if not permission_refusal(state, node))
     own = _data_on(state.primary, held)
     if own and (set(own.peers) & state.nodes.keys()) - listed - disks.awaited:
         # A standby has no data, although the primary still names it. The volume may have moved on from there.
@@ -189,6 +202,8 @@ def _use_data(state: VolumeState, request: VolumeRequest) -> Plan:
     data = _data_on(target, _held(state))
     if data is None or not data.is_usable or target in state.disks.awaited:
         return refuse(state, request.id, message=f"Node {target} has not reported usable data of the volume.")
+    if refused := _refuse_second_writer(state, request):
+        return refused
     if target != state.primary:
         if refusal := permission_refusal(state, target) if state.is_online(target) else "is not Ready":
             return refuse(state, request.id, message=f"Node {target} {refusal}.")

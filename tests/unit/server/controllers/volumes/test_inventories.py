@@ -12,11 +12,12 @@ from edgekube.api.kinds.edgekube_v1 import VOLUME_INVENTORIES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import key_of
 from edgekube.server.controllers.volumes import local_path_provisioner
-from tests.support.controllers.local_volumes import CLAIM, node, storage_class
+from tests.support.controllers.local_volumes import CLAIM, WRITTEN_OFF, node, storage_class
 from tests.support.controllers.offline_context import offline_context, record_writes
 
 EARLIER = "/usb/pvc-0_shop_db"
 EMPTY = "/ssd/pvc-1_shop_db"
+UNKNOWN = {"status": {"isAwaited": True, "isUnknown": True}}
 FORGOTTEN = {"status": {"data": [{"path": EARLIER, "isForgotten": True}]}}
 
 
@@ -28,6 +29,9 @@ FORGOTTEN = {"status": {"data": [{"path": EARLIER, "isForgotten": True}]}}
         ({"status": {"data": [{"path": EARLIER}]}}, 0, [EMPTY], []),
         ({"status": {"isAwaited": True}}, 59, [], []),
         ({"status": {"isAwaited": True}}, 61, [EMPTY], ["EarlierDataUnknown"]),
+        (UNKNOWN, 999, [], ["ProvisioningFailed"]),
+        (UNKNOWN | {"metadata": {"name": "tainted"}}, 0, [EMPTY], ["EarlierDataUnknown"]),
+        (UNKNOWN | {"metadata": {"name": "removed"}}, 0, [EMPTY], ["EarlierDataUnknown"]),
     ],
 )
 async def test_claim_waits_for_the_reports_and_for_the_owner(
@@ -43,7 +47,7 @@ async def test_claim_waits_for_the_reports_and_for_the_owner(
         spec=replace(CLAIM.spec, volume_name="", storage_class_name="copied"),
     )
     objects = {
-        NODES: [node("a"), node("b", ready=False)],
+        NODES: [node("a"), node("b", ready=False), node("tainted", **WRITTEN_OFF)],
         STORAGE_CLASSES: [storage_class()],
         PERSISTENT_VOLUME_CLAIMS: [claim],
         VOLUME_INVENTORIES: [msgspec.convert({"metadata": {"name": "b"}} | inventory, VolumeInventory)],
@@ -53,6 +57,7 @@ async def test_claim_waits_for_the_reports_and_for_the_owner(
     context = offline_context(objects, tick=tick)
     provisioner = local_path_provisioner.LocalPathProvisioner(context)
     tick.return_value = seconds
-    await provisioner.reconcile(key_of(claim))
+    delay = await provisioner.reconcile(key_of(claim))
+    assert delay or inventory != UNKNOWN
     assert [call.args[0].spec.local.path for call in writer.create.mock_calls] == paths
     assert [call.args[1] for call in context.events.recorder().warning.mock_calls] == warnings

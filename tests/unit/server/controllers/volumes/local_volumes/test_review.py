@@ -12,6 +12,7 @@ from tests.support.controllers.local_volumes import (
     OFFLINE,
     WRITTEN_OFF,
     persistent_volume,
+    pod,
     roles_in,
     state,
     volume,
@@ -40,9 +41,16 @@ def planned(held, *, awaited="", disks=(), nodes=(), **spec):
 
 AGREEING = {"a": live(5, "b"), "b": copy(5)}
 LATER_CLAIM = Holding("c", HeldData(path="/ssd/pvc-2_shop_db", epoch=1, is_live=True))
+LOST_STORE = {"awaited": "c", "disks": {"unknown": frozenset("c")}}
 HISTORIES = {
     "unchanged": (AGREEING, {}, None),
     "another shop is offline": (AGREEING, {"awaited": "c"}, None),
+    "store is lost": (AGREEING, LOST_STORE, "Unreachable"),
+    "store is lost, but the pod may not run there": (
+        AGREEING,
+        LOST_STORE | {"nodes": {"pods": [pod(nodeSelector={"shop": "1"})]}},
+        None,
+    ),
     "nodes are reconnecting": (AGREEING, {"disks": {"is_collecting": True}}, ""),
     "deleted": ({}, {}, None),
     "restored in place": ({"a": live(9), "b": copy(9)}, {"review": {"epoch": 9}}, None),
@@ -98,3 +106,13 @@ def test_backup_is_restored_during_a_review_only_if_there_is_no_data_to_select()
     assert "use-data" in planned({"b": live(9)}, request=request).result.message
     spec = planned({}, awaited="b", request=request).spec
     assert (spec.review, spec.source.type) == (None, "Backup")
+
+
+@pytest.mark.parametrize(("action", "held"), [("UseData", AGREEING), ("Restore", {}), ("StartEmpty", {})])
+def test_override_needs_a_proof_that_a_later_primary_is_off(action, held):
+    options = {"request": {"id": "1", "action": action, "node": "a"}, "awaited": "bc"}
+    held = held | {"c": live(9)}
+    refused = planned(held, nodes={"c": OFFLINE}, **options)
+    assert "Node c is not Ready, but its pods may still be running" in refused.result.message
+    assert refused.spec.epoch == 5
+    assert planned(held, nodes={"c": WRITTEN_OFF}, **options).spec.epoch > 9
