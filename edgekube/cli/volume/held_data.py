@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement, primary_of
 from edgekube.api.edge.volume_inventories import Holding, describe_data, holdings, unclaimed_data
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.api.helpers.persistent_volumes import Claim, without_binding_annotations
@@ -32,6 +32,7 @@ from edgekube.cli.volume.requests import (
     list_volumes,
     send_request,
     wait_for_result,
+    with_siblings,
 )
 
 T = TypeVar("T", bound=Object)
@@ -119,11 +120,25 @@ def run_use_data(session: Session, options: argparse.Namespace) -> None:
     if volume is None:
         _use_without_volume(session, options, holding=found[0])
         return
-    confirm(
-        options, "\n".join(filter(None, (_table(found), escape_controls(volume.status.message), WARNING)))
-    )
+    splits = (_split_warning(each, options.node) for each in with_siblings(session, volume)[1:])
+    facts = (_table(found), escape_controls(volume.status.message), *splits, WARNING)
+    confirm(options, "\n".join(filter(None, facts)))
     request_id = send_request(session, volume, action="UseData", options=argparse.Namespace(to=options.node))
     print(escape_controls(wait_for_result(session, volume, request_id=request_id)))
+
+
+def _split_warning(sibling: LocalVolume, node: str) -> str:
+    """Return a warning if another volume of the same pod may use the data of another node, or else ""."""
+    fact = f"This claim shares a pod with {sibling.spec.claim_name}"
+    if sibling.spec.review is not None:
+        return f"{fact}. Select {node} for that claim too."
+    primary = primary_of(sibling)
+    if primary is None or primary.node == node:
+        return ""
+    return (
+        f"{fact}, which uses the data on {primary.node}. Unless you use {node} for that claim too, "
+        "the app gets data from different moments."
+    )
 
 
 def _use_without_volume(session: Session, options: argparse.Namespace, *, holding: Holding) -> None:

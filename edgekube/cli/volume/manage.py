@@ -132,7 +132,7 @@ def _notes(summary: VolumeSummary) -> Iterator[str]:
     for each in summary.problems:
         yield "\n  ".join(filter(None, (f"{claim} {each.summary}.", each.message, each.remedy, each.command)))
     for location in summary.set_aside:
-        yield f"{claim} has older data that was set aside in {location}"
+        yield f"{claim} has other data that was set aside in {location}"
 
 
 def list_summaries(session: Session, namespace: str = "") -> list[VolumeSummary]:

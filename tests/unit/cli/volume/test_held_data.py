@@ -15,6 +15,26 @@ def test_owner_is_warned_about_the_loss_and_about_a_second_writer(monkeypatch, v
     inventory = {"metadata": {"name": "a"}, "status": {"data": [{"path": "/ssd/pvc-1_shop_db"}]}}
     session = Mock(namespace="shop", get=lambda path: {"items": [inventory] if "inventories" in path else []})
     monkeypatch.setattr(held_data, "list_volumes", lambda _: volumes)
+    monkeypatch.setattr(held_data, "with_siblings", lambda *_: volumes)
     with pytest.raises(UsageError, match=r"without the changes.*runs twice"):
         held_data.run_use_data(session, argparse.Namespace(claim="db", node="a", yes=False))
     assert not session.patch.called
+
+
+@pytest.mark.parametrize(
+    ("sibling", "warning"),
+    [
+        ({"review": {}}, "shares a pod with logs. Select a for that claim too"),
+        ({"roles": {"a": "Retired", "b": "Primary"}}, "logs, which uses the data on b.*different moments"),
+        ({}, r"^(?!.*shares a pod)"),
+    ],
+)
+def test_owner_is_warned_before_splitting_the_volumes_of_a_pod(monkeypatch, sibling, warning):
+    inventory = {"metadata": {"name": "a"}, "status": {"data": [{"path": "/ssd/pvc-1_shop_db"}]}}
+    session = Mock(namespace="shop", get=lambda _path: {"items": [inventory]})
+    monkeypatch.setattr(held_data, "list_volumes", lambda _: [volume()])
+    monkeypatch.setattr(
+        held_data, "with_siblings", lambda *_: [volume(), volume(claimName="logs", **sibling)]
+    )
+    with pytest.raises(UsageError, match=f"(?s){warning}"):
+        held_data.run_use_data(session, argparse.Namespace(claim="db", node="a", yes=False))

@@ -182,7 +182,8 @@ def _age_refusal(state: VolumeState, target: str) -> str:
     age -= max(0, offline - lease)
     if age <= limit:
         return ""
-    return f"{subject} was {_minutes(age)} old when the node was lost, and the limit is {limit} seconds"
+    verb = "was" if target in confirmed else "may have been up to"
+    return f"{subject} {verb} {_minutes(age)} old when the node was lost, and the limit is {limit} seconds"
 
 
 def promote(state: VolumeState, transition: VolumeTransition) -> Plan:

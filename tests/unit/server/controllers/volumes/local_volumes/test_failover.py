@@ -45,7 +45,7 @@ def aged(seconds):
         "not confirmed since a restart": (
             {"copy": {"isCurrent": True}},
             {"copy_ages": lambda _: {}},
-            "10 minutes old",
+            "may have been up to 10 minutes old",
         ),
         "clock was set back": (
             {"copy": {"time": "2030-01-01T00:00:00Z"}},
