@@ -31,7 +31,7 @@ class DiskReports:
     awaited: frozenset[str] = frozenset()
     """The nodes that have not reported since the restore."""
     unknown: frozenset[str] = frozenset()
-    """Those awaited nodes in service for which the server has lost all records since the snapshot."""
+    """The existing, awaited nodes for which the server has lost all records since the snapshot."""
     truncated: frozenset[str] = frozenset()
     """The nodes that hold more data than they can report."""
     is_collecting: bool = False
@@ -81,7 +81,7 @@ class Inventories:
     def _is_unknown(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))
         inventory = self.informer.get(Key("", name))
-        return bool(inventory and inventory.status.is_unknown and node and not is_out_of_service(node))
+        return bool(inventory and inventory.status.is_unknown and node)
 
     def _may_be_reconnecting(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))

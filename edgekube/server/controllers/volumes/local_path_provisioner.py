@@ -15,7 +15,6 @@ from edgekube.api.edge.volume_settings import PARAMETERS, PATH_PARAMETERS, PROVI
 from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY, Claim, Volume
-from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
@@ -40,8 +39,6 @@ Only such a volume starts with an empty directory. Any other volume must already
 RESTORE_FROM = "edgekube.io/restore-from"
 """With this annotation, a new PersistentVolume starts with a backup instead. Its value is VOLUME/ID."""
 DEFAULT_PATH = "/var/lib/edgekube/storage"
-UNKNOWN_RECHECK_SECONDS = 30.0
-"""The interval at which a claim that waits for an offline node checks for that node's taint."""
 RECHECK_SECONDS = 2.0
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
@@ -115,8 +112,7 @@ def earlier_data_refusal(disks: DiskReports, node: str) -> str:
     if holder := min(disks.unknown, default=""):
         return (
             f"node {holder} may have earlier data of this claim, and has not reported since the server was "
-            f"restored. To start empty, turn it off and run `kubectl taint node {holder} "
-            f"{OUT_OF_SERVICE}=nodeshutdown:NoExecute`"
+            f"restored. Bring it back. If it is lost, start empty with `edgekube node remove {holder}`"
         )
     return (
         f"node {node} has not reported its data since the server was restored"
@@ -200,9 +196,6 @@ class LocalPathProvisioner:
             if disks.is_collecting:
                 return RECHECK_SECONDS
             await self._provision(key, disks)
-            claim = self.claims.get(key)
-            if disks.unknown and claim and _needs_local_path_volume(claim):
-                return UNKNOWN_RECHECK_SECONDS
         return None
 
     async def _provision(self, key: Key, disks: DiskReports) -> None:

@@ -30,7 +30,7 @@ FORGOTTEN = {"status": {"data": [{"path": EARLIER, "isForgotten": True}]}}
         ({"status": {"isAwaited": True}}, 59, [], []),
         ({"status": {"isAwaited": True}}, 61, [EMPTY], ["EarlierDataUnknown"]),
         (UNKNOWN, 999, [], ["ProvisioningFailed"]),
-        (UNKNOWN | {"metadata": {"name": "tainted"}}, 0, [EMPTY], ["EarlierDataUnknown"]),
+        (UNKNOWN | {"metadata": {"name": "tainted"}}, 0, [], ["ProvisioningFailed"]),
         (UNKNOWN | {"metadata": {"name": "removed"}}, 0, [EMPTY], ["EarlierDataUnknown"]),
     ],
 )
@@ -57,7 +57,6 @@ async def test_claim_waits_for_the_reports_and_for_the_owner(
     context = offline_context(objects, tick=tick)
     provisioner = local_path_provisioner.LocalPathProvisioner(context)
     tick.return_value = seconds
-    delay = await provisioner.reconcile(key_of(claim))
-    assert delay or inventory != UNKNOWN
+    await provisioner.reconcile(key_of(claim))
     assert [call.args[0].spec.local.path for call in writer.create.mock_calls] == paths
     assert [call.args[1] for call in context.events.recorder().warning.mock_calls] == warnings
