@@ -41,6 +41,7 @@ def volume_features(
             VolumeTask(name="back-up", role="Primary", run=backups.take, is_needed=_has_backup_request),
         ),
         sources={"Standby": copies.promote, "Backup": backups.restore},
+        measure_backup=backups.measure,
         images=lambda: snapshots.snapshotter.images,
         request_promise=copies.request_promise,
     )
@@ -74,6 +75,9 @@ class _Backups:
 
     async def take(self, handle: "VolumeHandle") -> None:
         await self._service.follow_requests(handle)
+
+    async def measure(self, handle: "VolumeHandle") -> int:
+        return await self._service.measure(handle)
 
     async def restore(self, handle: "VolumeHandle", scratch: Path) -> Path:
         return await self._service.restore(handle, scratch)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from functools import partial
+from unittest.mock import AsyncMock
 
 import msgspec
 
@@ -32,7 +33,13 @@ class VolumeNode:
         self.handles = {}
         self.images = FakeDiskImages(folder / "images")
         tasks = tuple(VolumeTask(name=role, role=role, run=self._task) for role in ("Primary", "Standby"))
-        features = VolumeFeatures(tasks=tasks, sources={"Backup": self._restore}, images=lambda: self.images)
+        self.measure_backup = AsyncMock(return_value=0)
+        features = VolumeFeatures(
+            measure_backup=self.measure_backup,
+            tasks=tasks,
+            sources={"Backup": self._restore},
+            images=lambda: self.images,
+        )
         hooks = KubeletHooks(is_in_sync=lambda: self.is_in_sync, volume_features=lambda *_: features)
         self.harness = KubeletHarness(folder / "agent", hooks=hooks)
         reference = {"name": "web", "namespace": "default", "uid": "c1"}

@@ -126,6 +126,8 @@ class VolumeFeatures:
     tasks: tuple[VolumeTask, ...] = ()
     sources: Mapping[str, PrepareData] = field(default_factory=dict)
     """The functions for the source types Standby and Backup."""
+    measure_backup: Callable[[VolumeHandle], Coroutine[Any, Any, int]] | None = None
+    """Returns the bytes that the source Backup will write, or 0 if they are unknown."""
     images: Callable[[], DiskImages] | None = None
     """Returns the implementation of disk images. Without it, all volumes are plain directories."""
     request_promise: PromiseRequester | None = None

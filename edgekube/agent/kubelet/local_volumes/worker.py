@@ -230,6 +230,8 @@ class VolumeWorker:
         """Perform a step. A change to the disk is never canceled, because its thread would continue."""
         handle = self.handle
         disk = handle.disk
+        if step is Step.INSTALL:
+            await self._require_room_for_backup()
         await self._stop_users()
         if self._interrupted.is_set():
             return
@@ -255,6 +257,18 @@ class VolumeWorker:
             case Step.DELETE:
                 await handle.on_disk(disk.delete)
                 log.info("deleted this node's data of the volume %s", handle.volume.metadata.name)
+
+    async def _require_room_for_backup(self) -> None:
+        """Refuse a restore that cannot fit, while the pods still run."""
+        handle = self.handle
+        source = handle.volume.spec.source
+        if source is None or source.type != "Backup" or self._features.measure_backup is None:
+            return
+        size_bytes, _ = await run_until_event(self._interrupted, self._features.measure_backup(handle))
+        if size_bytes:
+            await handle.on_disk(handle.disk.create_private_dir)
+            await handle.on_disk(handle.disk.remove_scratch)
+            await space.require_space(handle.private_dir, size_bytes)
 
     async def _mount(self) -> None:
         try:

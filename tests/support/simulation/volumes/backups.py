@@ -127,6 +127,9 @@ class _Restic:
         self._directory = directory
         self._data = b""
 
+    async def size_of(self, _backup):
+        return 0
+
     async def run(self, command, backup, *_options):
         await host.transfer_delay()
         with _request(self._node) as backups:

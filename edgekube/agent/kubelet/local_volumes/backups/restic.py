@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import os
+import re
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -22,6 +24,7 @@ from edgekube.agent.kubelet.local_volumes.sandbox import (
 from edgekube.api.edge.backups import PACK_SIZE_MIB
 from edgekube.lib.aio import cancel_and_wait, open_in_thread, race, run_until_event
 from edgekube.lib.debian_packages import install_command
+from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
@@ -56,7 +59,14 @@ class Restic:
             "GOGC": "20",
         }
 
-    async def run(self, *arguments: str) -> str:
+    async def size_of(self, backup: str) -> int:
+        """Return the total size of a snapshot's files. Raise BackupError if that fails."""
+        with closing_descriptor(os.memfd_create("stats")) as output:
+            await self.run("stats", backup, "--no-lock", "--json", stdout=output)
+            found = re.search(rb'"total_size":(\d+)', os.pread(output, 1024, 0))
+        return int(found[1]) if found else 0
+
+    async def run(self, *arguments: str, stdout: int = subprocess.DEVNULL) -> str:
         """Run a restic command. If the task is canceled, kill restic.
 
         Returns:
@@ -66,7 +76,7 @@ class Restic:
             BackupError: The command has failed.
         """
         self.relay.error = ""
-        process = await self._start(arguments)
+        process = await self._start(arguments, stdout)
         try:
             kill_first_without_memory(process.pid)
             reading = run_until_event(self.relay.has_failed, first_errors(process))
@@ -90,13 +100,13 @@ class Restic:
             raise BackupError(f"restic was killed by signal {-code}. Check that the node has enough memory")
         raise ResticFailed(f"restic {arguments[0]} failed: {errors}")
 
-    async def _start(self, arguments: tuple[str, ...]) -> asyncio.subprocess.Process:
+    async def _start(self, arguments: tuple[str, ...], stdout: int) -> asyncio.subprocess.Process:
         try:
             return await asyncio.create_subprocess_exec(
                 *(*drop_privileges(), "restic", *arguments, "--quiet"),
                 *(f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2"),
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
+                stdout=stdout,
                 stderr=subprocess.PIPE,
                 env=self._environment,
                 preexec_fn=self._sandbox.entry(),

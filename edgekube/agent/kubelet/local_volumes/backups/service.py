@@ -90,11 +90,18 @@ class BackupService:
 
     async def restore(self, handle: VolumeHandle, scratch: Path) -> Path:
         """Implement PrepareData for the source Backup. A restore does not wait for the data budget."""
+        async with self._restore_lock:
+            return await transfer.restore(await self._open_source(handle), scratch)
+
+    async def measure(self, handle: VolumeHandle) -> int:
+        """Return the bytes that `restore` will write, or 0 if they are unknown."""
+        async with self._restore_lock:
+            return await transfer.restored_bytes(await self._open_source(handle))
+
+    async def _open_source(self, handle: VolumeHandle) -> Repository:
         source = handle.volume.spec.source
         volume = (source and source.volume) or handle.volume.metadata.name
-        async with self._restore_lock:
-            repository = await self._open_repository(volume, purpose=OPEN_FOR_RESTORE)
-            return await transfer.restore(repository, scratch)
+        return await self._open_repository(volume, purpose=OPEN_FOR_RESTORE)
 
     async def _pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -8,6 +8,7 @@ volume's root directory, and an empty volume has a backup too.
 """
 
 import asyncio
+import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -52,6 +53,14 @@ async def back_up(
 def server_time(repository: Repository) -> int:
     """Return the server's Unix time."""
     return int(time.monotonic() + repository.clock_offset)
+
+
+async def restored_bytes(repository: Repository) -> int:
+    """Return the size of the selected snapshot with its holes filled, or 0 if restic cannot read it."""
+    with tempfile.TemporaryDirectory() as empty, suppress(ResticFailed):  # The restore explains a failure.
+        async with open_restic(repository, Path(empty), is_writable=False) as restic:
+            return await restic.size_of(repository.access.backup)
+    return 0
 
 
 async def restore(repository: Repository, scratch: Path) -> Path:

@@ -34,8 +34,9 @@ def has_space(disk: Path, more_bytes: int = 0) -> bool:
 async def require_space(disk: Path, more_bytes: int = 0) -> None:
     """Raise DiskFull unless `has_space` is true."""
     if not await asyncio.to_thread(has_space, disk, more_bytes):
+        amount = f"{more_bytes / 1e6:.0f} MB" if more_bytes >= 10**6 else "the new data"
         raise DiskFull(
-            f"the disk is too full. It needs room for the new data in {disk}, and {RESERVED_PERCENT}% of its "
+            f"the disk is too full. It needs room for {amount} in {disk}, and {RESERVED_PERCENT}% of its "
             "space and inodes must stay free. Free some space on that node"
         )
 

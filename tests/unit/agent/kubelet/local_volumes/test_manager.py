@@ -396,6 +396,21 @@ async def test_pod_is_initialized_again_for_new_data(node, source, runs):
     assert node.directory.stat().st_mode & stat.S_ISGID
 
 
+async def test_restore_that_cannot_fit_does_not_stop_the_pod(node, monkeypatch):
+    await start_with_data(node)
+    record_disk_operations(monkeypatch)
+    simulate_free_space(monkeypatch)
+    containers = node.running()
+    node.measure_backup.return_value = 901 * 10**6
+    await node.assign(epoch=2, source="Backup")
+    assert "room for 901 MB" in node.report["message"]
+    await node.assign(epoch=3, source="Existing", source_epoch=1)
+    assert node.running() == containers
+    node.measure_backup.return_value = 900 * 10**6
+    await node.assign(epoch=4, source="Backup")
+    assert node.file.read_text() == "restored"
+
+
 async def test_restore_stops_before_it_fills_the_disk(node, monkeypatch):
     await start_with_data(node)
     record_disk_operations(monkeypatch)

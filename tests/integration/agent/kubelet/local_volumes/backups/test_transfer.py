@@ -84,6 +84,14 @@ async def test_change_of_a_plain_directory_leaves_no_backup(storage, volume, mon
     assert storage.snapshots() == []
 
 
+async def test_size_of_a_restore_includes_holes_and_counts_linked_files_once(storage, volume):
+    (volume / "sparse").touch()
+    os.truncate(volume / "sparse", 5_000_000)
+    (volume / "link").hardlink_to(volume / "sparse")
+    backup = await back_up(storage.repository(), volume)
+    assert await transfer.restored_bytes(storage.repository(backup)) == 5_000_000
+
+
 async def test_damaged_parent_does_not_prevent_a_backup(storage, volume, scratch):
     (volume / "file").write_text("text")
     parent = await back_up(storage.repository(), volume)
