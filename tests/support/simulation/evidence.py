@@ -78,6 +78,8 @@ def _may_be_leftover(world, app, run, part):
 
 def was_lost_before(app, node, part):
     """Return whether a node is still offline from a rollout before the last one. It joins no wave."""
+    if calm_since(node) < now():
+        return False
     earlier = [run for run in app.runs if run.node == node.name and part not in run.version]
     left_at, returned_at = node.last_disconnection
     # The server does not know yet that a node has just returned.
@@ -190,7 +192,7 @@ def has_failed_since(world, app, since):
             app.has("volume")
             and run.was_stopped
             and since < max(run.ended_at, node.last_fault(*OUTAGES))
-            and run.ended_at < node.last_fault("full-disk") + REACTION_SECONDS
+            and run.ended_on_full_disk
         )
         # A crashed container remains a failure until the next one starts, and an outage delays its report.
         replaced_at = next((each.started_at for each in app.runs if each.previous is run), now())
@@ -209,8 +211,15 @@ def ongoing_failure(app, node):
     return run
 
 
-def has_lost_its_settings(world, app, run):
-    """Return whether the owner has deleted a run's ConfigMap or Secret, which an offline node still had."""
+def has_renamed_settings(app):
+    return len({(each.config_name, each.secret_name) for each in app.releases}) > 1
+
+
+def may_have_lost_its_settings(world, app, run):
+    """Return whether the owner may have deleted a run's ConfigMap or Secret."""
+    if has_renamed_settings(app) and run.started_at <= app.attempt_at:
+        return True
+    # An offline node can start a pod after the deletion.
     existing = (app.release.config_name, app.release.secret_name)
     pods = (pod for pod in world.server.pods(app.name) if pod.metadata.uid == run.pod_uid)
     return any(_setting_names(pod.spec) != existing for pod in pods)
@@ -244,10 +253,14 @@ def is_up_to_date(world, app):
     return all(run.version in app.desired_versions(run.node) for run in running)
 
 
-def is_reported(world, app):
-    """Return whether the list of problems names an app, or a node that really has a fault."""
-    subjects = [each.subject.name for each in world.server.problems()]
+def is_reported(world, app, *, kind=None):
+    """Return whether the list of problems names an app, or a node that really has a fault.
+
+    With a `kind`, only the app's objects of that kind count.
+    """
+    subjects = [each.subject for each in world.server.problems()]
     return any(
-        app.name in name or (name in world.nodes and calm_since(world.nodes[name]) > now())
-        for name in subjects
+        (app.name in each.name and kind in {None, each.kind})
+        or (each.name in world.nodes and calm_since(world.nodes[each.name]) > now())
+        for each in subjects
     )

@@ -352,7 +352,8 @@ def failure_is_undone(world, app):
             failed_at = next(
                 (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), bound_at
             )
-        if not any(each.is_running and each.node == node.name for each in app.runs):
+        is_running = any(each.is_running and each.node == node.name for each in app.runs)
+        if node.last_fault("restore") > 0 and not is_running:
             # After a restore of the server, no version may start until the volume's data is confirmed.
             failed_at = max(failed_at, confirmed_at)
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
@@ -475,9 +476,7 @@ def boot_restores_the_pods(world, app):
         has_started = any(run.node == node.name and run.started_at > node.booted_at for run in app.runs)
         for run in () if has_started else node.before_power_cut:
             # Without a policy, the owner's change may have removed something that the pod needs.
-            is_protected = app.policy or (
-                app.attempt_at < run.started_at and not evidence.has_lost_its_settings(world, app, run)
-            )
+            is_protected = app.policy or not evidence.may_have_lost_its_settings(world, app, run)
             # A pod that is only seconds old may not have reached the disk.
             if is_protected and run.seconds_worked(now()) > 5 and run.pod_uid in app.bound_pods(node.name):
                 yield f"{node.name} ran {run.version} before its power cut, and has not started it again."

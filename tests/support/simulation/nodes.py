@@ -16,7 +16,7 @@ from edgekube.config.paths import AgentPaths
 from edgekube.testing.board import STATS
 from tests.support.simulated_cluster import Board
 from tests.support.simulation.determinism import now
-from tests.support.simulation.evidence import LASTING_OUTAGES
+from tests.support.simulation.evidence import LASTING_OUTAGES, REACTION_SECONDS
 from tests.support.simulation.images import NetworkImages
 from tests.support.simulation.versions import DISCONNECTING, Behavior, Effect, Part, Run, Version
 
@@ -196,6 +196,7 @@ class Node(Board):
         finally:
             run.ended_at = now()
             run.ended_in_outage = self.last_fault(*LASTING_OUTAGES) == now()
+            run.ended_on_full_disk = self.last_fault("full-disk") > now() - REACTION_SECONDS
             del self.containers_of[run]
         return 1
 

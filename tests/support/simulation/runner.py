@@ -173,9 +173,8 @@ def _has_failed_to_go_back(app, run):
 
 
 def _needs_owner(world, app):
-    is_renamed = len({(each.config_name, each.secret_name) for each in app.releases}) > 1
     reasons = {each.reason for each in world.server.problems() if each.subject.name == app.name}
-    if is_renamed and app.policy is None and "UpdateBlockedByPod" in reasons:
+    if evidence.has_renamed_settings(app) and app.policy is None and "UpdateBlockedByPod" in reasons:
         # As in Kubernetes, a StatefulSet without a policy waits for a pod whose settings were deleted.
         return True
     return evidence.has_bad_release(world) or evidence.has_evicted(world) or _lacks_nodes(world, app)

@@ -100,6 +100,7 @@ class Run:
     """Whether the container exited because the agent stopped it."""
     ended_in_outage: bool = False
     """Whether an injected fault separated the node from the server when the container exited."""
+    ended_on_full_disk: bool = False
 
     @property
     def is_running(self):

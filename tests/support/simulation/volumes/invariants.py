@@ -42,20 +42,26 @@ def suggested_data_is_the_newest(world, app, run):
         if lost and {each.action for each in decisions} == {"UseData"}:
             last = app.runs[app.runs.index(run) - 1]
             node = world.nodes[last.node]
-            is_known = (
-                node.last_fault("power", "link", "server-link", "flap", "app", "app-until-reboot")
-                < last.started_at
-            )
-            if is_known:
+            back_at = node.last_fault("power", "link", "server-link", "flap", "app", "app-until-reboot")
+            has_reported = back_at + evidence.RECONNECT_SECONDS < decisions[0].at and lost <= claim.kept
+            if back_at < last.started_at or has_reported:
                 yield f"The suggested data of {claim.name} lacks {len(lost)} rows that {node.name} has."
 
 
 def _failovers(app, run):
     """Yield the lost rows and the announcements of each volume that only failovers have changed."""
     for _, _, lost, decisions in app.ledger.openings[run]:
-        failovers = [each for each in decisions if each.action == "Failover"]
-        if lost and failovers and all(each.rows is None and each.action != "UseData" for each in decisions):
-            yield lost, failovers
+        failovers = []
+        unexplained = lost
+        for each in decisions:
+            if each.action == "Failover":
+                failovers.append(each)
+            elif each.action == "UseData":
+                # The owner has given up the other rows, but a later failover can lose more.
+                failovers = []
+                unexplained = lost & each.selected
+        if unexplained and failovers and all(each.rows is None for each in decisions):
+            yield unexplained, failovers
 
 
 @invariant(When.CONTAINER_STARTED)
@@ -173,7 +179,12 @@ def missing_copy_is_reported(world, app, claim, disks):
     is_missing = (
         not claim.decisions and claim.rows and _count_copies(app, claim, disks=disks) < app.storage.copies
     )
-    is_hidden = is_missing and claim.volume and world.server.is_up and not evidence.is_reported(world, app)
+    is_hidden = (
+        is_missing
+        and claim.volume
+        and world.server.is_up
+        and not evidence.is_reported(world, app, kind="Volume")
+    )
     if world.duration(("unprotected", claim.name), is_hidden) > REPORT_SECONDS:
         yield f"{claim.name} has lacked a recent copy for two minutes without a problem."
 
@@ -218,7 +229,7 @@ def primary_boots_without_the_server(world, app):
 def request_ends_or_is_reported(world, app):
     for claim in app.ledger.claims:
         request = claim.volume and (claim.volume.spec.request or claim.volume.spec.transition)
-        is_hidden = request and world.server.is_up and not evidence.is_reported(world, app)
+        is_hidden = request and world.server.is_up and not evidence.is_reported(world, app, kind="Volume")
         if world.duration(("request", claim.name), is_hidden) > REPORT_SECONDS:
             yield f"The action {request.action} of {claim.name} has lasted two minutes without a problem."
 

@@ -33,6 +33,8 @@ class Decision:
     """Whether the command has warned that the volumes of the pod return to different moments."""
     rows: frozenset[int] | None = None
     """The rows that the owner expects afterward, if the action determines them."""
+    selected: frozenset[int] = frozenset()
+    """The rows that are certain to be in the data that the owner has selected."""
 
 
 class Opening(NamedTuple):
@@ -101,6 +103,12 @@ class Claim:
         self.decisions = [each for each in self.decisions if each.ended_at > now()]
         return opening
 
+    def forget_decisions(self, run):
+        """Drop the finished decisions whose result a run uses. They must not excuse a later loss."""
+        self.decisions = [
+            each for each in self.decisions if each.ended_at > now() or each.at > run.started_at
+        ]
+
 
 class Ledger:
     """The data of one app. Each row is written to all of its volumes at one moment."""
@@ -130,6 +138,8 @@ class Ledger:
             is_idle = period and now() // period % 2
             if run.is_serving and not is_idle and run.pod_uid not in FROZEN_SINCE:
                 self._write(folders)
+                for claim in folders:
+                    claim.forget_decisions(run)
             await asyncio.sleep(WRITE_SECONDS)
 
     def _write(self, folders):

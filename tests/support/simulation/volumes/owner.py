@@ -150,6 +150,8 @@ async def request(world, claim, *, action, together=(), **fields):
             decision.rows = backups.rows(volume.metadata.name, backup)
         sent = VolumeRequest(action=action, **{"id": str(uuid.uuid4()), **fields})
         world.record(f"OWNER requests {action} for {claim.name} {sent.node}")
+        if action == "UseData" and (held := claim.stored_on(world.nodes[sent.node])):
+            decision.selected = frozenset.intersection(*held.values())
         if action != "Move":
             claim.decisions.append(decision)
         patch = {"spec": {"request": msgspec.to_builtins(sent)}}

@@ -194,8 +194,11 @@ async def replace_disk(world, step):
 
     def erase():
         with on_nodes(world, [node.name], "blank-disk"):
-            for claim in world.claims.values():
-                claim.kept.difference_update(*claim.stored_on(node).values())
+            for app in world.apps.values():
+                runs_elsewhere = any(run.node != node.name for run in app.working())
+                for claim in app.ledger.claims:
+                    in_use = claim.kept & claim.rows if runs_elsewhere else set()
+                    claim.kept = claim.kept.difference(*claim.stored_on(node).values()) | in_use
             shutil.rmtree(node.storage, ignore_errors=True)
 
     await cut_power(world, node.name, step.seconds, while_off=erase)
