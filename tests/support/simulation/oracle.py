@@ -90,7 +90,9 @@ class Oracle(logging.Handler):
             app.complete_at = now()
         # Directly after a release, the status still describes the previous one.
         is_current = now() - app.upgraded_at >= 5
-        if is_current and status.revision not in {"", app.completed_revision}:
+        # The same is true of a snapshot that was taken at that moment.
+        is_restored = any(node.last_fault("restore") > now() - 5 for node in self._world.nodes.values())
+        if is_current and not is_restored and status.revision not in {"", app.completed_revision}:
             self._revisions[app.name, status.revision] = (_running_release(app), app.workload.spec.template)
         if status.phase != "RolledBack":
             app.rolled_back = {key: each for key, each in app.rolled_back.items() if each != app.release}

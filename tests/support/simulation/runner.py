@@ -230,7 +230,9 @@ async def _wait_for_protection(world, oracle):
 async def _repair(world, app):
     lacks_nodes = _lacks_nodes(world, app)
     if lacks_nodes or not app.replicas:
-        await set_replicas(world, app, min(app.spec.replicas, len(world.hosts(app))))
+        # A restore may have removed an app that a step had started, and its data waits for a pod.
+        replicas = max(app.spec.replicas, 1 if app.runs else 0)
+        await set_replicas(world, app, min(replicas, len(world.hosts(app))))
     if app.policy and not app.working():
         # An outage is usually noticed during business hours.
         await set_window(world, app, minutes=3)
