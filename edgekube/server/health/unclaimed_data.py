@@ -1,7 +1,7 @@
 """Report the volume data that is on a node's disk, but that no volume uses."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.volume_inventories import Holding, describe_data, unclaimed_data
@@ -18,8 +18,14 @@ MAX_PROBLEMS_PER_NODE = 20
 """A node can invent entries, which must not bury other problems. `edgekube volume list` shows all of them."""
 
 
-def plan_problems(unclaimed: Iterable[Holding], volumes: Iterable[LocalVolume]) -> Iterator[Problem]:
-    """Yield one problem for each claim. `unclaimed` must have the newest data first."""
+def plan_problems(
+    unclaimed: Iterable[Holding], volumes: Iterable[LocalVolume], *, selected: Container[tuple[str, str]] = ()
+) -> Iterator[Problem]:
+    """Yield one problem for each claim. `unclaimed` must have the newest data first.
+
+    Args:
+        selected: The node and the path of the data that the owner has selected with `use-data`.
+    """
     specs = {each.metadata.name: each.spec for each in volumes}
     claims: set[Key] = set()
     counts = Counter[str]()
@@ -33,12 +39,13 @@ def plan_problems(unclaimed: Iterable[Holding], volumes: Iterable[LocalVolume]) 
         if spec:
             message += f" The volume has version {spec.epoch}."
         is_surplus = spec is not None and data.epoch < spec.epoch and data.copy_epoch <= spec.epoch
+        is_selected = spec is None and (node, data.path) in selected
         yield Problem(
             reason="DataUnclaimed",
             message=message,
             subject=Subject(kind="Volume", namespace=data.claim.namespace, name=data.claim.name),
             values={"node": node, "volume": data.volume},
-            variant="Surplus" if is_surplus else "",
+            variant="Surplus" if is_surplus else "Selected" if is_selected else "",
         )
 
 
@@ -49,7 +56,11 @@ def unclaimed_data_check(informers: Informers) -> Check:
     persistent = informers.of(PERSISTENT_VOLUMES)
     return Check(
         name="unclaimed-data",
-        find=lambda: plan_problems(unclaimed_data(inventories, volumes, persistent=persistent), volumes),
+        find=lambda: plan_problems(
+            unclaimed_data(inventories, volumes, persistent=persistent),
+            volumes,
+            selected={(each.metadata.name, path) for each in inventories for path in each.spec.selected},
+        ),
         inputs=(inventories, volumes, persistent),
         grace_seconds=GRACE_SECONDS,
     )

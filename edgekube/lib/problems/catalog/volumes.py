@@ -58,7 +58,10 @@ ENTRIES = {
         remedy=f"Delete the data with `{_PRUNE_UNCLAIMED}`, or make the claim use it:",
         command=_USE_DATA,
         docs="volumes.md#a-node-has-unclaimed-data",
-        variants={"Surplus": Fix("If you do not need this data, delete it:", _PRUNE_UNCLAIMED)},
+        variants={
+            "Surplus": Fix("If you do not need this data, delete it:", _PRUNE_UNCLAIMED),
+            "Selected": Fix("You have selected this data. Create the claim and start a pod that uses it."),
+        },
     ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",

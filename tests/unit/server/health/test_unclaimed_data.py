@@ -4,6 +4,7 @@ import pytest
 
 from edgekube.api.edge.volume_inventories import (
     HeldData,
+    Holding,
     VolumeInventory,
     VolumeInventoryStatus,
     unclaimed_data,
@@ -28,3 +29,10 @@ def test_data_is_listed_unless_a_volume_accounts_for_it(epoch, volumes, persiste
     inventory = VolumeInventory(metadata=meta_v1.ObjectMeta(name="c"), status=status)
     problems = plan_problems(unclaimed_data([inventory], volumes, persistent=persistent), volumes)
     assert [each.command for each in problems] == [f"edgekube {each} --node c" for each in commands]
+
+
+@pytest.mark.parametrize(("node", "remedy"), [("c", "Create the claim"), ("d", "make the claim use it")])
+def test_remedy_for_selected_data_is_the_next_step(node, remedy):
+    data = HeldData(path="/ssd/pvc-1_shop_db", epoch=1, is_live=True)
+    (problem,) = plan_problems([Holding("c", data)], [], selected={(node, data.path)})
+    assert remedy in problem.remedy
