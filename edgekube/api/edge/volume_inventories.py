@@ -150,7 +150,7 @@ def unclaimed_data(
 def describe_data(data: HeldData) -> str:
     """Return a phrase such as "a standby copy of version 7"."""
     if data.is_unreadable:
-        return "a disk that it cannot read"
+        return "missing or unreadable data" if data.is_forgotten else "a disk that it cannot read"
     if data.is_live:
         return f"the data of version {data.epoch}"
     if data.copy_epoch:

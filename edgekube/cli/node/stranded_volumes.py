@@ -1,10 +1,12 @@
 """Find the volumes whose data is left behind when boards are removed or replaced."""
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
+from edgekube.api.edge.volume_inventories import Holding, describe_data
 from edgekube.api.errors import Forbidden
 from edgekube.api.helpers.persistent_volumes import is_stored_on_node
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
@@ -12,6 +14,7 @@ from edgekube.api.types import core_v1
 from edgekube.cli.output import format_table
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
+from edgekube.cli.volume.held_data import list_unclaimed
 from edgekube.cli.volume.manage import describe_protection, list_summaries
 
 
@@ -28,9 +31,12 @@ class StrandedVolume(NamedTuple):
 
 def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolume]:
     """Return the volumes that depend on these nodes. Print a warning if the user may not list them."""
+    unclaimed = []
+    with suppress(Forbidden):
+        unclaimed = list_unclaimed(session)
     try:
         volumes = session.get("/api/v1/persistentvolumes")["items"]
-        nodes = session.get("/api/v1/nodes")["items"] if volumes else ()
+        nodes = session.get("/api/v1/nodes")["items"] if volumes or unclaimed else ()
         summaries = list_summaries(session)
     except Forbidden as error:
         warn(f"the volumes of the boards were not checked: {error}")
@@ -40,6 +46,7 @@ def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolu
         msgspec.convert(volumes, list[core_v1.PersistentVolume]),
         summaries,
         leaving={meta["name"]: meta.get("labels", {}) for meta in metas if meta["name"] in names},
+        unclaimed=unclaimed,
     )
 
 
@@ -48,13 +55,18 @@ def plan_stranded(
     summaries: Sequence[VolumeSummary],
     *,
     leaving: Mapping[str, Mapping[str, str]],
+    unclaimed: Sequence[Holding] = (),
 ) -> list[StrandedVolume]:
     """Return the volumes that depend on the nodes in `leaving`, which maps their names to their labels.
 
     A standby node counts only if the volume's own node is unavailable, because its copy may be the last one.
     """
     by_volume = {each.volume: each for each in summaries}
-    found = []
+    found = [
+        StrandedVolume(str(data.claim), node, "unknown since the server's restore", describe_data(data))
+        for node, data in unclaimed
+        if node in leaving and data.is_forgotten
+    ]
     for volume in volumes:
         summary = by_volume.get(volume.metadata.name)
         if summary:

@@ -142,6 +142,8 @@ def _split_warning(sibling: LocalVolume, node: str) -> str:
 
 
 def _use_without_volume(session: Session, options: argparse.Namespace, *, holding: Holding) -> None:
+    if holding.data.is_unreadable:
+        raise VolumeError(f"{holding.node} reports only {describe_data(holding.data)}")
     key = holding.data.claim
     claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=key.namespace)
     bound = next((each for each in claims if key_of(each) == key and each.spec.volume_name), None)

@@ -39,13 +39,17 @@ def plan_problems(
         if spec:
             message += f" The volume has version {spec.epoch}."
         is_surplus = spec is not None and data.epoch < spec.epoch and data.copy_epoch <= spec.epoch
-        is_selected = spec is None and (node, data.path) in selected
+        variant = "Surplus" if is_surplus else ""
+        if spec is None and data.is_unreadable:
+            variant = "Missing"
+        elif spec is None and (node, data.path) in selected:
+            variant = "Selected"
         yield Problem(
             reason="DataUnclaimed",
             message=message,
             subject=Subject(kind="Volume", namespace=data.claim.namespace, name=data.claim.name),
             values={"node": node, "volume": data.volume},
-            variant="Surplus" if is_surplus else "Selected" if is_selected else "",
+            variant=variant,
         )
 
 

@@ -60,6 +60,9 @@ ENTRIES = {
         docs="volumes.md#a-node-has-unclaimed-data",
         variants={
             "Surplus": Fix("If you do not need this data, delete it:", _PRUNE_UNCLAIMED),
+            "Missing": Fix(
+                "Mount its disk again. If the data is lost, continue without it:", _PRUNE_UNCLAIMED
+            ),
             "Selected": Fix("You have selected this data. Create the claim and start a pod that uses it."),
         },
     ),

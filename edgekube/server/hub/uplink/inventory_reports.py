@@ -43,7 +43,8 @@ def plan_inventory(
     """Return the inventory with the valid entries of a node's report.
 
     Only the first report after a restore or a join can add forgotten data, for which a claim waits. A node
-    that is stolen later therefore cannot delay any claim.
+    that is stolen later therefore cannot delay any claim. Such data stays listed if it disappears, so that
+    its claim does not start empty without the owner's decision.
 
     Args:
         has_volume: Returns whether a LocalVolume with this name exists.
@@ -59,10 +60,16 @@ def plan_inventory(
     selected = (
         path for path in stored.spec.selected if path in entries and not has_volume(entries[path].volume)
     )
+    # Without the replaced store, the stored entries are as old as the snapshot.
+    missing = (
+        HeldData(path=each.path, is_unreadable=True, is_forgotten=True)
+        for each in (() if stored.status.is_unknown else stored.status.data)
+        if each.is_forgotten and each.path not in entries and not has_volume(each.volume)
+    )
     return replace(
         stored,
         spec=VolumeInventorySpec(selected=tuple(selected)),
-        status=VolumeInventoryStatus(data=tuple(entries.values()), is_truncated=report.is_truncated),
+        status=VolumeInventoryStatus(data=(*entries.values(), *missing), is_truncated=report.is_truncated),
     )
 
 

@@ -97,6 +97,8 @@ async def _delete_data(world, claim, holding):
     order = deletion_order([holding])
     async with world.owner(f"deletes the unclaimed data of {claim.name} on {holding.node}"):
         claim.kept &= claim.rows
+        if holding.data.is_unreadable and not claim.volume:
+            claim.decisions.append(Decision(action="StartEmpty", at=now(), ended_at=now(), rows=frozenset()))
         volume = world.server.informers.of(LOCAL_VOLUMES).get(key_of(order))
         if volume is None:
             await world.server.client.create(LOCAL_VOLUMES, order)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.edge.volume_inventories import HeldData, Holding
 from edgekube.api.kinds.edgekube_v1 import VolumeCopy, VolumeSummary
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.cli.node.stranded_volumes import plan_stranded, stranded_table
@@ -30,3 +31,9 @@ def test_loss_counts_from_the_oldest_copy_that_a_failover_can_use(copies, backup
         metadata=meta, spec=core_v1.PersistentVolumeSpec(), status=core_v1.PersistentVolumeStatus()
     )
     assert loss in stranded_table(plan_stranded([volume], [summary], leaving={"a": {}, "leaving": {}}))
+
+
+def test_data_that_a_restore_has_forgotten_is_stranded_too():
+    data = HeldData(path="/ssd/pvc-1_shop_db", epoch=1, is_live=True, is_forgotten=True)
+    found = plan_stranded([], [], leaving={"a": {}}, unclaimed=[Holding("a", data), Holding("b", data)])
+    assert [(each.name, each.node) for each in found] == [("shop/db", "a")]

@@ -38,3 +38,12 @@ def test_owner_is_warned_before_splitting_the_volumes_of_a_pod(monkeypatch, sibl
     )
     with pytest.raises(UsageError, match=f"(?s){warning}"):
         held_data.run_use_data(session, argparse.Namespace(claim="db", node="a", yes=False))
+
+
+def test_missing_data_cannot_be_selected():
+    data = {"path": "/ssd/pvc-1_shop_db", "isUnreadable": True, "isForgotten": True}
+    inventory = {"metadata": {"name": "a"}, "status": {"data": [data]}}
+    session = Mock(namespace="shop", get=lambda path: {"items": [inventory] if "inventories" in path else []})
+    with pytest.raises(held_data.VolumeError, match="missing or unreadable"):
+        held_data.run_use_data(session, argparse.Namespace(claim="db", node="a", yes=True))
+    assert not session.patch.called

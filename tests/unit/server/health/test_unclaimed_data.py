@@ -36,3 +36,9 @@ def test_remedy_for_selected_data_is_the_next_step(node, remedy):
     data = HeldData(path="/ssd/pvc-1_shop_db", epoch=1, is_live=True)
     (problem,) = plan_problems([Holding("c", data)], [], selected={(node, data.path)})
     assert remedy in problem.remedy
+
+
+def test_missing_data_cannot_be_used():
+    data = HeldData(path="/ssd/pvc-1_shop_db", is_unreadable=True, is_forgotten=True)
+    (problem,) = plan_problems([Holding("c", data)], [])
+    assert problem.command.startswith("edgekube backup remove --prune pvc-1")

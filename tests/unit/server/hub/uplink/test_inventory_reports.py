@@ -34,3 +34,14 @@ def test_invalid_path_is_dropped(path):
 
 def test_number_of_entries_is_limited():
     assert len(reported(AWAITED, *(f"/v{each}_a_b" for each in range(300))).status.data) == 256
+
+
+def test_forgotten_data_that_disappears_is_listed_until_the_owner_deletes_it():
+    data = HeldData(path="/ssd/pvc-1_shop_db", epoch=3, is_live=True, is_forgotten=True)
+    present = VolumeInventoryStatus(data=(data,))
+    stored = VolumeInventory(metadata=meta_v1.ObjectMeta(name="a"), status=present)
+    for _ in range(2):
+        stored = plan_inventory(stored, VolumeInventoryStatus(), has_volume=lambda _: False)
+        assert stored.status.data == (HeldData(path=data.path, is_unreadable=True, is_forgotten=True),)
+    assert plan_inventory(stored, present, has_volume=lambda _: False).status == present
+    assert not plan_inventory(stored, VolumeInventoryStatus(), has_volume=lambda _: True).status.data
