@@ -183,7 +183,7 @@ def test_move_takes_both_volumes_without_loss_and_frees_the_old_disk(cluster, tm
 def test_running_pod_stops_once_for_its_conversion_and_only_with_consent(cluster, tmp_path):
     writer = Writer(cluster, tmp_path, name="plain", copies=1)
     stopped = f"{writer.old} stopped"
-    cluster.kubectl("annotate", "pvc", "-l", "app=plain", "edgekube.io/copies=2")
+    cluster.kubectl("annotate", "pvc", "first-plain-0", "edgekube.io/copies=2")
     writer.wait(
         lambda: "allow-conversion=true" in cluster.edgekube("status").stdout, "status has the command"
     )
