@@ -2,7 +2,8 @@
 
 `EventRecorder` never blocks and never fails, because events wait in a bounded queue. As in client-go's
 EventCorrelator, a repeated event increments `count`, and similar events are combined. Each source may write a
-burst of 25 events about one object, and then one every five minutes.
+burst of 25 events about one object, and then one every five minutes. Unlike in client-go, each reason of a
+warning has its own limit, so that repeated failures cannot hide the report of a data loss.
 """
 
 import asyncio
@@ -224,7 +225,8 @@ class EventBroadcaster:
         return replace(event, message=COMBINED)
 
     def _allowed(self, event: EventKey) -> bool:
-        owner = (event.about.uid or event.about.name, event.component)
+        reason = event.reason if event.type == WARNING else ""
+        owner = (event.about.uid or event.about.name, event.component, reason)
         return self._buckets.take(owner, self._clock())
 
 

@@ -107,6 +107,15 @@ async def test_event_recorder_drops_the_excess_of_a_burst_and_accepts_events_aga
     assert "Late" in {event.reason for event in await events(api_client, sink)}
 
 
+async def test_repeated_warning_does_not_displace_a_warning_with_another_reason(api_client, sink):
+    recorder = sink.recorder("volume-controller")
+    for number in range(BURST + 1):
+        recorder.warning(POD, "VolumeChangeFailed", f"text {number}")
+    recorder.warning(POD, "VolumeFailover", "text")
+    assert sink.dropped == 1
+    assert "VolumeFailover" in {event.reason for event in await events(api_client, sink)}
+
+
 class BarrierTransport:
     """A transport that blocks requests until `parties` of them are in flight."""
 
