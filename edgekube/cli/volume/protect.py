@@ -11,12 +11,10 @@ from edgekube.api.edge.volume_settings import (
     ALLOW_CONVERSION,
     ANNOTATIONS,
     annotation_mistakes,
-    parameter_mistakes,
 )
-from edgekube.api.errors import NotFound, ServiceUnavailable
+from edgekube.api.errors import ServiceUnavailable
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
-from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress, poll
@@ -118,10 +116,10 @@ def run_unprotect(session: Session, options: argparse.Namespace) -> None:
     volumes = with_siblings(session, volume_of(session, find_claim(session, options.claim)))
     names = ", ".join(map(claim_of, volumes))
     confirm(options, f"The standby copies of {names} will be deleted.")
+    annotations: dict[str, str | None] = dict.fromkeys((*ANNOTATIONS.values(), ALLOW_CONVERSION))
+    # Without its own value, a claim could keep the protection of its class, or the one that it had before.
+    annotations[ANNOTATIONS["copies"]] = "1"
     for volume in volumes:
-        annotations: dict[str, str | None] = dict.fromkeys((*ANNOTATIONS.values(), ALLOW_CONVERSION))
-        if not _defaults_to_one_copy(session, volume):
-            annotations[ANNOTATIONS["copies"]] = "1"
         _annotate(session, volume, annotations=annotations)
     print(f"The standby nodes delete their copies of {names}.")
 
@@ -132,19 +130,6 @@ def _claim_path(volume: LocalVolume) -> str:
 
 def _annotate(session: Session, volume: LocalVolume, *, annotations: Mapping[str, str | None]) -> None:
     session.patch(_claim_path(volume), {"metadata": {"annotations": annotations}})
-
-
-def _defaults_to_one_copy(session: Session, volume: LocalVolume) -> bool:
-    """Return whether the server deletes a volume's standby copies once its claim has no settings."""
-    claim = session.get(_claim_path(volume))
-    name = claim["spec"].get("storageClassName")
-    if not name or any(annotation_mistakes(claim["metadata"].get("annotations", {}))):
-        return False
-    try:
-        parameters = session.get(STORAGE_CLASSES.path("", name)).get("parameters", {})
-    except NotFound:
-        return False
-    return parameters.get("copies", "1") == "1" and not any(parameter_mistakes(parameters))
 
 
 def copy_obstacle(summary: VolumeSummary, count: int) -> str:
