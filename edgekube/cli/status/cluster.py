@@ -58,15 +58,15 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
 
 
 def read_recovery(session: Session) -> str:
-    """Return `describe_recovery`, followed by the images in use that would be lost with the server."""
+    """Return `describe_recovery`, followed by the pushed images that would be lost with the server."""
     copies = msgspec.convert(session.get(NODE_COPIES_PATH), NodeCopiesStatus)
     text = describe_recovery(copies)
     if not copies.holders:
         return text
+    # Images that are marked as unused count too, because that mark can be an hour out of date.
     images = [
         f"{each.metadata.namespace}/{each.spec.image}"
         for each in msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
-        if not each.status.unused_since
     ]
     if not images:
         return text

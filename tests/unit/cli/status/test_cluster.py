@@ -15,10 +15,10 @@ from edgekube.cli.status.cluster import read_recovery
         ("", "", ", but you must then push shop/till:1 again"),
         ("/usb", "", ", but you must then push shop/till:1 again, or mount /usb there"),
         ("sftp://me@nas/a", "", ""),
-        ("", "2026-01-01T00:00:00Z", ""),
+        ("", "2026-01-01T00:00:00Z", ", but you must then push shop/till:1 again"),
     ],
 )
-def test_recovery_names_the_needed_images_that_are_lost_with_the_server(url, unused_since, warning):
+def test_recovery_names_the_images_that_are_lost_with_the_server(url, unused_since, warning):
     image = {
         "metadata": {"namespace": "shop"},
         "spec": {"image": "till:1", "digest": ""},
