@@ -11,6 +11,7 @@ DOMAIN = "edgekube.io"
 SETTINGS: Mapping[str, tuple[str, ...]] = {
     "address-pool": ("Service",),
     "address-sharing-key": ("Service",),
+    "allow-conversion": ("PersistentVolumeClaim",),
     "balance": ("Service",),
     "connection": ("Node",),
     "copies": ("PersistentVolumeClaim",),
