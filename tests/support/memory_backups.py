@@ -93,11 +93,13 @@ class MemoryDestination(Rclone):
         self.files[f"{folder}/{digest(content)}"] = content
         return digest(content)
 
-    async def add_backup(self, content, name="pv"):
+    async def add_backup(self, content, name="pv", **details):
         """Store and record a snapshot, clear the log, and return the snapshot's ID."""
         target = self.repositories.of(name)
         snapshot = self.add(f"{target.path}/snapshots", content)
-        await target.add_record(Backup(id=snapshot, time=format_time(time.time())), request=snapshot)
+        await target.add_record(
+            Backup(id=snapshot, time=format_time(time.time()), **details), request=snapshot
+        )
         self.log.clear()
         return snapshot
 

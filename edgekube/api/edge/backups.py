@@ -36,6 +36,8 @@ CONFIGURATION_PATH = f"{BACKUPS_PATH}/configuration"
 """GET and PUT return a BackupConfiguration. PUT takes one, and tests it first."""
 SERVER_BACKUP_PATH = f"{BACKUPS_PATH}/server"
 """GET returns a new snapshot of the server. POST saves and uploads one, and returns a BackupList."""
+IMAGES_PATH = f"{BACKUPS_PATH}/images"
+"""GET returns the namespace and the digest of each backed-up image. Only the leader has this list."""
 KEY_PATH = f"{BACKUPS_PATH}/key"
 """GET returns the backup key as text."""
 DELETE_SNAPSHOTS_PATH = f"{BACKUPS_PATH}/delete-snapshots"
@@ -146,8 +148,6 @@ class BackupList(_Value, frozen=True, kw_only=True):
     items: tuple[Backup, ...] = ()
     size_bytes: int = 0
     """The space that all backups use at the destination."""
-    are_images_at_limit: bool = False
-    """Whether the pushed images have used up their share of the size limit."""
     error: str = ""
     """The reason why the list is incomplete."""
 

@@ -19,6 +19,7 @@ from edgekube.cli.confirmation import confirm
 from edgekube.cli.names import select
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
+from edgekube.cli.problem_list import read_problems
 from edgekube.cli.progress import Progress
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
@@ -231,7 +232,8 @@ def _find_backups(session: Session) -> list[Leftover]:
         for each in list_volumes(session)
         if each.status.backup and each.status.backup.size_limit
     }
-    if listed.are_images_at_limit:
+    problems, _ = read_problems(session, "")
+    if any(each.reason == "BackupsOverLimit" for each in problems.items):
         refused.add("")  # The server's older backups keep the images that were replaced or deleted.
     return [each for each in old_backups(listed.items) if each.volume in refused]
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.backups import (
     CONFIGURATION_PATH,
+    IMAGES_PATH,
     NODE_COPIES_PATH,
     BackupConfiguration,
     NodeCopiesStatus,
@@ -64,20 +65,21 @@ def read_recovery(session: Session) -> str:
     if not copies.holders:
         return text
     # Images that are marked as unused count too, because that mark can be an hour out of date.
-    images = [
-        f"{each.metadata.namespace}/{each.spec.image}"
-        for each in msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
-    ]
-    if not images:
+    pushed = msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
+    if not pushed:
         return text
     url = ""
-    with suppress(StatusError):  # The server reports invalid settings, and any failure to back up an image.
+    stored = set[tuple[str, str]]()
+    with suppress(StatusError):  # The server reports invalid settings.
         url = msgspec.convert(session.get(CONFIGURATION_PATH), BackupConfiguration).destination.url
-    if url and not url.startswith("/"):
+        stored = msgspec.convert(session.get(IMAGES_PATH), set[tuple[str, str]])
+    missing = [each for each in pushed if (each.metadata.namespace, each.spec.digest) not in stored]
+    lost = pushed if url.startswith("/") else missing
+    if not (images := [f"{each.metadata.namespace}/{each.spec.image}" for each in lost]):
         return text
     names = escape_controls(images[0]) if len(images) == 1 else f"{len(images)} images"
     text += f", {'but' if copies.is_key_exported else 'and'} you must then push {names} again"
-    return f"{text}, or mount {url} there" if url else text
+    return text if missing else f"{text}, or mount {url} there"
 
 
 def describe_recovery(copies: NodeCopiesStatus) -> str:

@@ -105,13 +105,13 @@ class Administration:
                 record = await repositories.back_up_server(self._snapshots)
                 self._schedule.retry()
                 limit = self._settings.current().max_size_bytes
-                refusal = await repositories.back_up_images(record.snapshot, self._images, limit=limit)
+                images = await repositories.back_up_images(record.snapshot, self._images, limit=limit)
                 backup = await repositories.server.describe(record)
         except BackupError:
             self._schedule.request_backup()
             raise
-        if refusal:
-            raise BackupError(refusal)
+        if images.refusal:
+            raise BackupError(images.refusal)
         return backup
 
     async def verify(self, request: Request) -> Verification:

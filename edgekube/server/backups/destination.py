@@ -20,7 +20,7 @@ from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.clock import format_time
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
-from edgekube.server.backups.images import ImageArchive, LocalImages
+from edgekube.server.backups.images import ImageArchive, ImageBackup, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
@@ -45,9 +45,10 @@ class Repositories:
         self._key = key
         self._restic_slot = asyncio.Lock()
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
+        self._known_namespaces: dict[Record, str] = {}
         self.server = self.of("")
         self.images = ImageArchive(files, key)
-        self.space = Space(files)
+        self.space = Space(files, self._namespaces)
 
     def of(self, volume: str) -> Repository:
         """Return the repository of a volume, or that of the server if `volume` is empty."""
@@ -76,6 +77,15 @@ class Repositories:
     async def records(self) -> list[Record]:
         """Return the backups of the server and of all volumes, including deleted ones."""
         return parse_records(await self.files.names(RECORDS))
+
+    async def _namespaces(self) -> dict[str, str]:
+        newest = {each.volume: each for each in await self.records() if each.volume}
+        known = self._known_namespaces
+        self._known_namespaces = {
+            each: known.get(each) or (await self.of(volume).describe(each)).claim_namespace
+            for volume, each in newest.items()
+        }
+        return {each.volume: namespace for each, namespace in self._known_namespaces.items()}
 
     async def backups(self) -> list[Backup]:
         """Return the details of all records. If none can be decrypted, check the key."""
@@ -146,14 +156,10 @@ class Repositories:
             await self.files.sync()
         return record
 
-    async def back_up_images(self, backup: str, images: LocalImages, *, limit: int) -> str:
-        """Upload the images of a backup of the server. Return a message if `limit` prevents that, or ""."""
-        allowance = max(0, (await self.space.measure_images()).allowance(limit))
-        if await self.images.store(backup, images, max_bytes=allowance):
-            return ""
-        return (
-            f"some pushed images have no backup, because the size limit leaves them {allowance / 1e6:.0f} MB"
-        )
+    async def back_up_images(self, backup: str, images: LocalImages, *, limit: int) -> ImageBackup:
+        """Upload the images of a backup of the server, as far as the size limit of all backups allows."""
+        usage = await self.space.measure_images()
+        return await self.images.store(backup, images, max_bytes=usage.allowance(limit))
 
     async def download_snapshot(self, backup: str) -> bytes:
         """Return the snapshot file in the backup of the server that has this full ID."""

@@ -223,7 +223,9 @@ class BackupGateway:
             if file in await repositories.earlier_files(name, folder, attempt=attempt):
                 raise Forbidden(f"backups are append-only, and {path} already exists")
             limit = self._destination.max_size_bytes
-            if not await repositories.space.reserve(name, size, attempt=attempt, limit=limit):
+            if not await repositories.space.reserve(
+                name, size, namespace=volume.spec.claim_namespace, attempt=attempt, limit=limit
+            ):
                 await self._refuse_for_size(volume)
             target = f"{repositories.of(name).path}/{path}"
             try:

@@ -15,8 +15,9 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
-from edgekube.server.backups.images import LocalImages
-from edgekube.server.backups.records import Record, seconds_until_due
+from edgekube.server.backups.images import ImageBackup, LocalImages
+from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
+from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import Settings
 from edgekube.server.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from edgekube.server.snapshots.archive import Snapshots
@@ -24,6 +25,7 @@ from edgekube.server.snapshots.archive import Snapshots
 FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
+EARLY_RETENTION_PERCENT = 10
 REACH_CHECK_SECONDS = 45.0
 CONNECT_SECONDS = 10.0
 DEFAULT_PORTS = {"sftp": 22, "http": 80, "https": 443}
@@ -54,6 +56,19 @@ async def is_reachable(url: str) -> bool:
     return True
 
 
+async def _has_large_surplus(repositories: Repositories, configuration: BackupConfiguration) -> bool:
+    """Return whether the server's backups are large, and the retention would delete most of them.
+
+    Any namespace can cause a backup each minute, which could fill the destination between verifications.
+    """
+    size = sum((await repositories.files.sizes("server")).values())
+    if size <= configuration.max_size_bytes * EARLY_RETENTION_PERCENT // 100:
+        return False
+    records = await repositories.server.records()
+    retention = await longest_retention(repositories.files, configuration.retention)
+    return len(records) > 2 * len(plan_retention(records, retention))
+
+
 class ServerSchedule:
     """Keeps the server's backups current, and reports a failure as a problem of the server."""
 
@@ -75,6 +90,8 @@ class ServerSchedule:
         self._is_outdated = False
         self.last_backup = 0
         """The Unix time of the newest backup, or 0 if it is unknown."""
+        self.stored_images = frozenset[tuple[str, str]]()
+        """The namespaces and digests of the images at the destination. It is empty after a failure."""
 
     def request_backup(self) -> None:
         """Upload a snapshot soon, because a recovery would need something that the last one lacks."""
@@ -96,13 +113,14 @@ class ServerSchedule:
                     async with self._destination.open() as repositories:
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
-                        refusal = ""
+                        images = ImageBackup()
                         for newest in (await repositories.server.records())[-1:]:
-                            refusal = await repositories.back_up_images(
+                            images = await repositories.back_up_images(
                                 newest.snapshot, self._images, limit=configuration.max_size_bytes
                             )
+                        self.stored_images = frozenset() if damage else images.stored
                         self._report(DAMAGED, damage)
-                        refusal = await self._size_refusal(repositories) or refusal
+                        refusal = await self._size_refusal(repositories) or images.refusal
                     self._problems.update(
                         OVER_LIMIT, [Problem(reason=OVER_LIMIT, message=refusal)] if refusal else ()
                     )
@@ -112,9 +130,11 @@ class ServerSchedule:
                     elif not self._is_outdated:
                         await self._wait_until_due(configuration.schedule, self.last_backup)
                 except (StatusError, StoreError) as error:
+                    self.stored_images = frozenset()
                     self._report(FAILED, str(error))
                     await wait_for_event(self._wake, backoff.next(FAILED))
         finally:
+            self.stored_images = frozenset()
             self.last_backup = 0
             self._report(FAILED, "")
             self._problems.update(OVER_LIMIT, ())
@@ -180,7 +200,10 @@ class ServerSchedule:
         """Verify and prune the server's backups if that is due. Return the damage, or ""."""
         files = repositories.files
         times = [int(name) for name in await files.names(VERIFIED) if name.isdecimal()]
-        if seconds_until_due(configuration.verify_schedule, last=max(times, default=None), now=time.time()):
+        wait = seconds_until_due(
+            configuration.verify_schedule, last=max(times, default=None), now=time.time()
+        )
+        if wait and not await _has_large_surplus(repositories, configuration):
             return ""
         if damage := await repositories.maintain_server(configuration.retention, self._images):
             return damage

@@ -148,6 +148,7 @@ class BackupService:
         handlers: dict[tuple[str, str], Handler] = {
             ("GET", backups.CONFIGURATION_PATH): self._show,
             ("PUT", backups.CONFIGURATION_PATH): self._configure,
+            ("GET", backups.IMAGES_PATH): self._list_images,
             ("GET", backups.KEY_PATH): self._show_key,
             ("GET", backups.BACKUPS_PATH): self._list,
             ("GET", backups.SERVER_BACKUP_PATH): lambda _: self._snapshots.take(),
@@ -179,6 +180,9 @@ class BackupService:
     async def _show(self, _request: Request) -> object:
         return self._settings.stored()
 
+    async def _list_images(self, _request: Request) -> object:
+        return sorted(self._components.server.stored_images) if self._components else []
+
     async def _configure(self, request: Request) -> object:
         return await self._load().administration.configure(request)
 
@@ -202,11 +206,8 @@ class BackupService:
             if self._settings.encoded():
                 async with self._load().destination.open() as repositories:
                     items += await repositories.backups()
-                    limit = self._settings.current().max_size_bytes
                     return backups.BackupList(
-                        items=tuple(items),
-                        size_bytes=await repositories.space.total_bytes(),
-                        are_images_at_limit=await repositories.space.are_images_at_limit(limit),
+                        items=tuple(items), size_bytes=await repositories.space.total_bytes()
                     )
         except BackupError as error:
             return backups.BackupList(items=tuple(items), error=str(error))

@@ -1,16 +1,18 @@
 """Measures the backups, and limits the space that one volume or the pushed images can take."""
 
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, replace
 
 from edgekube.server.backups.images import CHUNKS
 from edgekube.server.backups.rclone import Rclone
 from edgekube.server.backups.repository import FOLDERS
-from edgekube.server.images.replication import CHUNK_BYTES
 
 MAX_FILE_BYTES = 128 << 20
 SHARE_PERCENT = 80
 """One volume's share of the room that all other backups leave. The rest lets those backups continue."""
+RESERVED_PERCENT = 25
+"""The part of the limit that is reserved equally for each namespace, the images and one future namespace."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,16 +21,30 @@ class Usage:
 
     own_bytes: int
     other_bytes: int
+    namespace: str
+    """The volume's namespace. The pushed images count as the namespace `CHUNKS`."""
+    namespace_bytes: Mapping[str, int]
+    """The part of `other_bytes` that is known to belong to each namespace."""
 
     def allowance(self, limit: int) -> int:
         """Return the size to which the volume's backups may grow if all backups have this limit."""
-        return (limit - self.other_bytes) * SHARE_PERCENT // 100
+        others = [size for name, size in self.namespace_bytes.items() if name != self.namespace]
+        reserve = limit * RESERVED_PERCENT // 100 // (len(others) + 2)
+        available = limit - self.other_bytes - sum(max(0, reserve - size) for size in others)
+        # A namespace within its reserve may use that of the future one, but never those of existing ones.
+        own_reserve = max(0, reserve - self.namespace_bytes.get(self.namespace, 0))
+        return max(available - reserve, min(available, own_reserve)) * SHARE_PERCENT // 100
 
 
 class Space:
-    """Lists the destination once for each backup, and then counts the uploads through this server."""
+    """Lists the destination once for each backup, and then counts the uploads through this server.
 
-    def __init__(self, files: Rclone) -> None:
+    Args:
+        namespaces: Returns the namespace of each volume that has a backup, including deleted volumes.
+    """
+
+    def __init__(self, files: Rclone, namespaces: Callable[[], Awaitable[Mapping[str, str]]]) -> None:
+        self._namespaces = namespaces
         self._files = files
         self._uploaded = Counter[str]()
         self._measured: dict[str, tuple[str, Usage, Counter[str]]] = {}
@@ -37,30 +53,41 @@ class Space:
         """Return the space that all backups use."""
         return await self._size_of("server", "volumes", CHUNKS)
 
-    async def measure(self, volume: str) -> Usage:
+    async def measure(self, volume: str, namespace: str) -> Usage:
         """Return the present usage of a volume."""
         own = await self._size_of(*(f"volumes/{volume}/{folder}" for folder in FOLDERS))
-        return Usage(own_bytes=own, other_bytes=max(0, await self.total_bytes() - own))
+        return Usage(
+            own_bytes=own,
+            other_bytes=max(0, await self.total_bytes() - own),
+            namespace=namespace,
+            namespace_bytes={**await self._by_namespace(without=volume), CHUNKS: await self._size_of(CHUNKS)},
+        )
 
     async def measure_images(self) -> Usage:
         """Return the present usage of the pushed images, which together count as one volume."""
         return Usage(
-            own_bytes=await self._size_of(CHUNKS), other_bytes=await self._size_of("server", "volumes")
+            own_bytes=await self._size_of(CHUNKS),
+            other_bytes=await self._size_of("server", "volumes"),
+            namespace=CHUNKS,
+            namespace_bytes=await self._by_namespace(),
         )
 
-    async def are_images_at_limit(self, limit: int) -> bool:
-        """Return whether the stored images may leave no room for another chunk with its encryption."""
-        usage = await self.measure_images()
-        return usage.own_bytes > max(0, usage.allowance(limit) - 2 * CHUNK_BYTES)
+    async def _by_namespace(self, *, without: str = "") -> Counter[str]:
+        sizes = Counter[str]()
+        for volume, namespace in (await self._namespaces()).items():
+            if volume != without:
+                sizes[namespace] += await self._size_of(f"volumes/{volume}/data")
+        return sizes
 
-    async def reserve(self, volume: str, size: int, *, attempt: str, limit: int) -> bool:
+    async def reserve(self, volume: str, size: int, *, namespace: str, attempt: str, limit: int) -> bool:
         """Count an upload, or return False if it does not fit. `attempt` identifies the backup."""
         if volume not in self._measured or self._measured[volume][0] != attempt:
             earlier = self._uploaded.copy()
-            self._measured[volume] = (attempt, await self.measure(volume), earlier)
+            self._measured[volume] = (attempt, await self.measure(volume, namespace), earlier)
         _, measured, earlier = self._measured[volume]
         added = self._uploaded - earlier
-        usage = Usage(
+        usage = replace(
+            measured,
             own_bytes=measured.own_bytes + added[volume],
             other_bytes=measured.other_bytes + added.total() - added[volume],
         )

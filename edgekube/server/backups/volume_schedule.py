@@ -302,7 +302,7 @@ async def _backups_over_limit(
         return ()
     name = volume.metadata.name
     limit = configuration.max_size_bytes
-    usage = await repositories.space.measure(name)
+    usage = await repositories.space.measure(name, volume.spec.claim_namespace)
     if used_bytes_of(volume) > usage.allowance(limit) or await was_limit_raised(repositories.files, limit):
         return ()
     if usage.own_bytes + MAX_FILE_BYTES <= usage.allowance(limit):

@@ -126,6 +126,10 @@ class ImageRegistry:
             digests.setdefault(namespace, set()).update(current)
         return digests
 
+    def names(self) -> dict[tuple[str, str], str]:
+        """Return the name of each image, by the namespace and the digest of its newest push."""
+        return {(each.metadata.namespace, each.spec.digest): each.spec.image for each in self._images}
+
     async def read(self, chunk: Chunk) -> bytes:
         """Return a chunk of an image. Raise MissingContent unless its blob is intact."""
         return await read_chunk(self._storage, chunk)

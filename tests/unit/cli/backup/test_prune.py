@@ -63,7 +63,9 @@ def test_remedy_deletes_only_the_data_that_its_problem_names(monkeypatch, names,
 @pytest.mark.parametrize("is_at_limit", [False, True])
 def test_backups_of_the_server_are_pruned_if_their_images_are_at_the_limit(monkeypatch, is_at_limit):
     backups = tuple(Backup(id=each, time="") for each in ("old", "new"))
-    listed = BackupList(items=backups, are_images_at_limit=is_at_limit)
+    listed = BackupList(items=backups)
+    problems = Mock(items=[Mock(reason="BackupsOverLimit" if is_at_limit else "BackupFailed")])
+    monkeypatch.setattr(prune, "read_problems", lambda *_: (problems, ""))
     monkeypatch.setattr(prune, "read_configuration", lambda _: Mock(max_size_bytes=1))
     monkeypatch.setattr(prune.catalog, "list_backups", lambda _: listed)
     session = Mock(get=lambda _: {"items": []})

@@ -4,29 +4,32 @@ from unittest.mock import Mock
 
 import pytest
 
-from edgekube.api.edge.backups import CONFIGURATION_PATH, NODE_COPIES_PATH
+from edgekube.api.edge.backups import CONFIGURATION_PATH, IMAGES_PATH, NODE_COPIES_PATH
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.cli.status.cluster import read_recovery
 
 
 @pytest.mark.parametrize(
-    ("url", "unused_since", "warning"),
+    ("url", "stored", "unused_since", "warning"),
     [
-        ("", "", ", but you must then push shop/till:1 again"),
-        ("/usb", "", ", but you must then push shop/till:1 again, or mount /usb there"),
-        ("sftp://me@nas/a", "", ""),
-        ("", "2026-01-01T00:00:00Z", ", but you must then push shop/till:1 again"),
+        ("", "", "", ", but you must then push shop/till:1 again"),
+        ("/usb", "new", "", ", but you must then push shop/till:1 again, or mount /usb there"),
+        ("/usb", "old", "", ", but you must then push shop/till:1 again"),
+        ("sftp://me@nas/a", "old", "", ", but you must then push shop/till:1 again"),
+        ("sftp://me@nas/a", "new", "", ""),
+        ("", "", "2026-01-01T00:00:00Z", ", but you must then push shop/till:1 again"),
     ],
 )
-def test_recovery_names_the_images_that_are_lost_with_the_server(url, unused_since, warning):
+def test_recovery_names_the_images_that_are_lost_with_the_server(url, stored, unused_since, warning):
     image = {
         "metadata": {"namespace": "shop"},
-        "spec": {"image": "till:1", "digest": ""},
+        "spec": {"image": "till:1", "digest": "new"},
         "status": {"unusedSince": unused_since},
     }
     responses = {
         NODE_COPIES_PATH: {"holders": ["b"], "isCurrent": True, "isKeyExported": True},
         CONFIGURATION_PATH: {"destination": {"url": url}},
+        IMAGES_PATH: [["shop", stored], ["other", "new"]],
         PUSHED_IMAGES.path(): {"items": [image]},
     }
     assert read_recovery(Mock(get=responses.get)) == f"b can replace the server{warning}"

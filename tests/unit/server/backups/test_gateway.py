@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -238,8 +239,24 @@ async def test_upload_is_refused_when_the_destination_vanishes_during_a_backup(s
     assert not server.disk.files
 
 
+async def test_many_volumes_of_one_namespace_leave_room_for_other_namespaces(server):
+    disk = server.disk
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=200)
+    await disk.add_backup(b"s", "shop", claim_namespace="shop")
+    for name in map(str, range(30)):
+        server.live = volume(name, claimNamespace="big")
+        await disk.add_backup(b"", name, claim_namespace="big")
+        with suppress(Forbidden):
+            await server.send("POST", PACK, name=name)
+            disk.files[f"volumes/{name}/data/{name}"] = disk.files.pop(f"volumes/{name}/{PACK}")
+    assert server.patch.called
+    for name in ("new", "shop"):
+        server.live = volume(name, claimNamespace=name)
+        assert (await server.send("POST", PACK, name=name)).status == 200
+
+
 async def test_one_volume_cannot_take_all_the_room_that_other_backups_leave(server):
-    server.disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=119)
+    server.disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=141)
     server.disk.add("volumes/other/data", bytes(100))
     await server.send("POST", PACK)
     with pytest.raises(Forbidden, match="size limit"):

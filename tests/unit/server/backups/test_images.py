@@ -12,7 +12,7 @@ from edgekube.lib.problems import Problems
 from edgekube.server.backups.images import CHUNKS
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.images.replication import Chunk, read_chunk
-from edgekube.server.images.storage import ImageStorage
+from edgekube.server.images.storage import ImageStorage, MissingContent
 from tests.support.memory_backups import CONFIGURATION, KEY, ONLY_THE_LAST, MemoryDestination
 from tests.support.stored_images import StoredImage
 from tests.support.tasks import running
@@ -32,7 +32,7 @@ def image(tmp_path):
 def local(tmp_path, image):
     with contextlib.closing(ImageStorage(tmp_path)) as storage:
         needed = AsyncMock(return_value={"shop": {image.digests["index"]}})
-        yield Mock(needed=needed, read=partial(read_chunk, storage))
+        yield Mock(needed=needed, names=dict, read=partial(read_chunk, storage))
 
 
 async def back_up(disk, local, content=b"first"):
@@ -94,12 +94,48 @@ async def test_images_stay_within_their_share_of_the_limit_until_there_is_room(
     )
     async with running(schedule.run()):
         await asyncio.sleep(3700)
-        disk.files[f"{CHUNKS}/{min(await disk.names(CHUNKS))}"] = b"damaged"
-        assert not await disk.repositories.images.verify(local)
+        disk.files[f"{CHUNKS}/unknown"] = b"damaged"
+        assert await disk.repositories.images.verify(local)
+        del disk.files[f"{CHUNKS}/unknown"]
         assert sum((await disk.sizes(CHUNKS)).values()) <= 0.8 * room
         assert ["pushed images" in each.message for each in problems.current] == [True]
-        assert await disk.repositories.space.are_images_at_limit(limit)
+        assert not schedule.stored_images
         limit = 10**9
         await asyncio.sleep(3700)
         assert (len(await disk.names(CHUNKS)), list(problems.current)) == (4, [])
-        assert not await disk.repositories.space.are_images_at_limit(limit)
+        assert schedule.stored_images == {("shop", image.digests["index"])}
+        disk.files.clear()
+        await asyncio.sleep(3700)
+        assert not schedule.stored_images
+
+
+@pytest.mark.parametrize("state", ["current", "deleted", "only-copy"])
+async def test_namespace_over_its_fair_part_gives_way_as_far_as_needed(disk, tmp_path, state):
+    images = [StoredImage(tmp_path, seed) for seed in "123"]
+    contents = {each.digests[part]: file.read_bytes() for each in images for part, file in each.files.items()}
+    digests = sorted(each.digests["index"] for each in images)
+    needed = {"big": set(digests)}
+    names = {("big", digests[0]): "a:1", ("big", digests[1]): "b:1", ("big", digests[2]): "c:1"}
+
+    async def read(chunk):
+        if state != "current" and chunk.namespace == "big" and "shop" in needed:
+            raise MissingContent(chunk.digest)
+        return contents[chunk.digest]
+
+    local = Mock(needed=AsyncMock(return_value=needed), names=lambda: names, read=read)
+    before = set(await back_up(disk, local))
+    store = partial(disk.repositories.images.store, local=local, max_bytes=1)
+    await store("lower-limit")
+    assert before <= disk.files.keys()
+    needed["shop"] = {digests[0]}
+    names["shop", digests[0]] = "till:1"
+    if state == "deleted":
+        del needed["big"]
+    result = await store("second")
+    after = {each for each in disk.files if each.startswith(CHUNKS)}
+    assert (len(after), len(after - before)) == (12, 0 if state == "only-copy" else 4)
+    assert (("shop", digests[0]) in result.stored) == (state != "only-copy")
+    omitted = {"current": "big/c:1", "deleted": "", "only-copy": "shop/till:1"}[state]
+    assert result.refusal.rpartition(": ")[2] == omitted
+    disk.log.clear()
+    assert (await store("second"), disk.log) == (result, ["sync"])

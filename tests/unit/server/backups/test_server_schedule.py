@@ -182,6 +182,20 @@ async def test_backups_over_their_size_limit_are_reported_and_kept(disk):
 
 
 @pytest.mark.looptime
+@pytest.mark.parametrize(("size", "count"), [(1, 4), (200, 1)])
+async def test_frequent_backups_are_pruned_before_they_fill_the_destination(disk, size, count):
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1000)
+    schedule = schedule_for(disk, Problems())
+    async with running(schedule.run()):
+        await asyncio.sleep(60)
+        for content in (b"a", b"b", b"c"):
+            await disk.add_backup(content * size, "")
+        schedule.retry()
+        await asyncio.sleep(60)
+    assert len(await disk.repositories.records()) == count
+
+
+@pytest.mark.looptime
 async def test_scheduled_backups_pause_at_the_size_limit_and_then_resume(disk):
     await disk.add_backup(b"earlier", "")
     disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1000)
