@@ -66,6 +66,7 @@ class DiskState:
     """Whether the volume's directory or its disk image exists."""
     has_image: bool = False
     has_new_image: bool = False
+    has_failed_conversion: bool = False
     needs_mount: bool = False
     """Whether the directory does not show the disk image, or the image has become read-only."""
     has_private_dir: bool = False
@@ -105,6 +106,8 @@ class VolumeDisk:
         self.private_dir = private_dir_of(directory)
         self.image = image_of(directory)
         self.new_image = self.private_dir / "new-image"
+        self.failed_conversion = self.private_dir / "failed-conversion"
+        """An empty file that exists after the pods were stopped in vain, until the consent is withdrawn."""
         self._scratch = self.private_dir / "incoming"
         self._set_aside = self.private_dir / "set-aside"
         self._store = CopyStore(self.private_dir)
@@ -133,6 +136,7 @@ class VolumeDisk:
             has_directory=has_directory,
             has_image=has_image,
             has_new_image=self.new_image.exists(),
+            has_failed_conversion=self.failed_conversion.exists(),
             needs_mount=has_image and not self._is_attached(),
             has_private_dir=self.private_dir.is_dir(),
             was_copied=inodes != recorded,

@@ -97,11 +97,12 @@ class NodeVolume:
     @property
     def needs_consent(self) -> bool:
         """Whether a conversion would stop or delay an app, and the owner has not allowed that."""
-        return (
-            self.needs_conversion
-            and self._users.has_permanent_pod(self.volume)
-            and not any(each.volume.spec.allows_conversion for each in (self, *self.siblings()))
-        )
+        return self.needs_conversion and self._users.has_permanent_pod(self.volume) and not self.has_consent
+
+    @property
+    def has_consent(self) -> bool:
+        """Whether the owner has allowed a conversion to stop the pods."""
+        return any(each.volume.spec.allows_conversion for each in (self, *self.siblings()))
 
     def siblings(self) -> list["NodeVolume"]:
         """Return the volumes that are connected to this one through pods."""

@@ -192,9 +192,18 @@ class VolumeWorker:
         await self._set_aside.reconcile(state)
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()
+        await self._clean_up_conversion(state)
+
+    async def _clean_up_conversion(self, state: DiskState) -> None:
+        handle = self.handle
         if state.has_new_image and self._outcome.is_active and "conversion" not in self._tasks:
             with suppress(VolumeError):
                 await handle.on_disk(handle.disk.remove_new_image)
+        if state.has_failed_conversion and not handle.has_consent:
+            with suppress(VolumeError):
+                await handle.on_disk(handle.disk.failed_conversion.unlink)
+        if self._conversion and not handle.has_consent:
+            self._conversion.forget_failure()
 
     async def _discard_copies(self) -> None:
         """Delete the copies on a primary. A failure must not make its data count as missing."""

@@ -28,7 +28,7 @@ ENTRIES = {
     ),
     "DiskImageFailed": Entry(
         summary="has no working disk image for its copies and backups",
-        remedy="Fix the cause on that node, which keeps retrying.",
+        remedy="Fix the cause on that node. It retries unless that would stop a pod again.",
         docs="volumes.md#a-volume-has-no-working-disk-image",
     ),
     "ConversionWaiting": Entry(

@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.local_volumes.standby import directories
 from edgekube.agent.kubelet.local_volumes.standby.protocol import MAX_ERROR_LENGTH
 from edgekube.agent.kubelet.local_volumes.standby.scan import Scan
 from edgekube.agent.kubelet.local_volumes.standby.space import DiskFull
+from edgekube.api.edge.volume_settings import ALLOW_CONVERSION
 from edgekube.lib.aio import finish_in_thread
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
@@ -27,8 +28,10 @@ from edgekube.lib.filesystem.mounts import is_mounted
 
 POLL_SECONDS = 2.0
 UNREPORTED_WAIT_SECONDS = 60.0
-RETRY_AFTER_STOP_SECONDS = 6 * 3600.0
-"""The delay after an attempt for which the pods were stopped in vain."""
+CONSENT_USED = (
+    f"a retry needs a new consent, so first remove the annotation {ALLOW_CONVERSION} from the pod's claims. "
+    "The conversion failed after the pod had stopped"
+)
 
 
 class Conversion:
@@ -46,6 +49,7 @@ class Conversion:
         self._backoff = Backoff[None](first=15.0, limit=1800.0)
         self._retry_at = 0.0
         self._contents: Scan | None = None
+        self._final_error = ""
         self._has_copied = False
 
     @property
@@ -59,6 +63,7 @@ class Conversion:
         for sibling in self._group():
             sibling.request_check()  # The consent for this volume also applies to it.
         try:
+            await self._wait_for_new_consent()
             while True:
                 await asyncio.sleep(self._retry_at - asyncio.get_running_loop().time())
                 self._handle.needs_first_pass = True
@@ -79,8 +84,26 @@ class Conversion:
             await self._handle.verify()
             await finish_in_thread(disk.finish_conversion)
         except (EdgekubeError, OSError) as error:
-            await self._fail(error, RETRY_AFTER_STOP_SECONDS)
+            await self._fail(error, self._backoff.next(None))
+            if self._handle.has_consent:
+                self._final_error = f"{CONSENT_USED}: {error}"
+                with contextlib.suppress(OSError):  # The failure then counts until the agent restarts.
+                    await finish_in_thread(disk.failed_conversion.touch)
         self._contents = None
+
+    def forget_failure(self) -> None:
+        """Let the next consent stop the pods again."""
+        self._final_error = ""
+
+    async def _wait_for_new_consent(self) -> None:
+        """Wait while the present consent is one with which the pods were already stopped in vain."""
+        handle = self._handle
+        has_failed = await finish_in_thread(handle.disk.failed_conversion.exists)
+        if has_failed or self._final_error:
+            handle.needs_first_pass = False
+            while handle.has_consent:
+                handle.report(disk_image_error=(self._final_error or CONSENT_USED)[:MAX_ERROR_LENGTH])
+                await asyncio.sleep(UNREPORTED_WAIT_SECONDS)
 
     async def _run_first_pass(self) -> None:
         try:

@@ -54,8 +54,29 @@ async def test_pod_stops_only_for_the_final_pass(node):
 async def test_failure_is_reported_and_does_not_keep_stopping_the_pod(node, fails, stops):
     node.fails = fails
     await protect(node, 200)
-    assert (node.report["diskImageError"], node.passes.count((True, False))) == ("no space", stops)
+    assert (node.report["diskImageError"].split(": ")[-1], node.passes.count((True, False))) == (
+        "no space",
+        stops,
+    )
     assert (bool(node.running()), node.file.read_text()) == (True, "last write")
+
+
+async def test_failed_final_pass_is_repeated_only_after_a_new_consent(node):
+    node.fails = "final"
+    await protect(node, 60)
+    node.fails = ""
+    # This replaces the worker, as a restart of the agent does.
+    volumes = node.harness.cache.local_volumes
+    volume = next(iter(volumes))
+    volumes.set(replace(volume, metadata=replace(volume.metadata, uid="other")))
+    await asyncio.sleep(100)
+    assert (len(node.passes), bool(node.running())) == (2, True)
+    assert "allow-conversion" in node.report["diskImageError"]
+    await node.assign(isProtected=True)
+    assert node.report["needsConsent"]
+    await node.assign(isProtected=True, allowsConversion=True)
+    await asyncio.sleep(60)
+    assert (node.report["hasSnapshots"], node.report.get("diskImageError")) == (True, None)
 
 
 async def test_withdrawn_protection_leaves_no_image(node):
