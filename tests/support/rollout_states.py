@@ -153,12 +153,12 @@ def workload(pods, *, new_spec=None, new_annotations=None, **fields):
         "revision": "new",
         "revisions": {"older": 1, "old": 2, "new": 3},
         "max_unavailable": 1,
+        "template_of": lambda revision: core_v1.PodTemplateSpec(spec=new_pod(revision).spec),
     }
     return Workload(
         generation=1,
         pods=pods,
         revision_of=lambda each: each.metadata.labels[REVISION_LABEL],
-        template_of=lambda revision: core_v1.PodTemplateSpec(spec=new_pod(revision).spec),
         new_pod=new_pod,
         **defaults | fields,
     )

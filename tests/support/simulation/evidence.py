@@ -112,11 +112,9 @@ def was_canceled(app, run):
     return any(run.started_at - 5 < at < ended_at < at + REACTION_SECONDS for at in times)
 
 
-def is_given_up(app, node, run):
-    """Return whether the owner has continued without a lost node, by a pin or with another image."""
-    has_new_image = run.version.image not in {each.image for each in app.desired_versions()}
-    is_superseded = has_new_image and node.reachable_at < app.upgraded_at
-    return not node.is_reachable and (node.name in app.pins or is_superseded)
+def is_given_up(app, node):
+    """Return whether the owner has continued without a lost node by pinning it."""
+    return not node.is_reachable and node.name in app.pins
 
 
 def has_surplus_pod(world, app, node):

@@ -197,7 +197,7 @@ def complete_respects_the_failure_budget(world, app, part):
         is_new = app.moved_at > 0 and not any(
             each.pod_uid in pods and each.started_at < now() - CHECK_SECONDS for each in app.runs
         )
-        if run and run.culprit == part and pods and not (is_new or evidence.is_given_up(app, node, run)):
+        if run and run.culprit == part and pods and not (is_new or evidence.is_given_up(app, node)):
             # A node that has passed its soak can fail unnoticed while it is offline.
             is_visible = max(run.failed_at, calm_since(node)) < now() - REACTION_SECONDS
             if is_visible or not part.behavior.after:
@@ -357,7 +357,9 @@ def failure_is_undone(world, app):
             # After a restore of the server, no version may start until the volume's data is confirmed.
             failed_at = max(failed_at, confirmed_at)
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
-        needed = world.hosts(app) if evidence.has_surplus_pod(world, app, node) else [node]
+        used = {each.node for each in app.runs} | {pod.spec.node_name for pod in world.server.pods(app.name)}
+        others = [each for each in world.hosts(app) if each.name in used]
+        needed = others if evidence.has_surplus_pod(world, app, node) else [node]
         if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 

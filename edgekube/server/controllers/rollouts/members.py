@@ -39,6 +39,7 @@ from edgekube.server.controllers.rollouts.workload import (
     container_causes,
     has_images,
     images_of,
+    keeps_changed_setting,
     lacks_node,
     waiting_reasons,
     without_successors,
@@ -213,7 +214,7 @@ def _member(
         or bool(trials)
         or any(replica.revision == status.revision for replica in replicas)
         or (absence is not None and is_testing and _had_switched(before, status.revision))
-        or (is_offline and is_testing and _has_left_with_images(workload, before, status=status))
+        or (is_offline and is_testing and _has_left_with_change(workload, before, status=status))
         or (is_offline and is_testing and _has_equal_trial(workload, replicas))
     )
     doubt = None
@@ -316,14 +317,17 @@ def _had_switched(before: NodeProgress, revision: str) -> bool:
     )
 
 
-def _has_left_with_images(workload: Workload, before: NodeProgress, *, status: StagedRolloutStatus) -> bool:
-    """Return whether a node was just online with an unfinished revision that has the current images."""
+def _has_left_with_change(workload: Workload, before: NodeProgress, *, status: StagedRolloutStatus) -> bool:
+    """Return whether a node was just online with an unfinished revision whose change is still current."""
     revision = before.revision
     return (
         before.state in {"Downloading", "Waiting", "Reverting"}
         and is_newer(status, revision, than=status.stable_revision)
         and revision not in {before.fallback_revision, *status.withdrawn_revisions}
-        and has_images(workload, revision, images=images_of(workload, revision))
+        and (
+            has_images(workload, revision, images=images_of(workload, revision))
+            or keeps_changed_setting(workload, revision, stable=status.stable_revision, node=before.name)
+        )
     )
 
 

@@ -23,6 +23,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Workload,
     has_images,
     images_of,
+    keeps_changed_setting,
     lacks_node,
     policy_name,
 )
@@ -215,7 +216,10 @@ def _after_edit(
     )
     if has_result and workload.is_same_on(node.name, old.revision, workload.revision):
         return replace(node, wave="", carried_over=True)
-    if keeps_images and node.reason == LOST.reason:
+    if node.reason == LOST.reason and (
+        keeps_images
+        or keeps_changed_setting(workload, old.revision, stable=old.stable_revision, node=node.name)
+    ):
         return replace(_restarted(node, old), state="Offline", reason=LOST.reason, carried_over=True)
     return _restarted(node, old)
 

@@ -4,11 +4,12 @@ The functions in this module do no I/O.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
@@ -86,6 +87,8 @@ class Workload:
     """The number of pods that may be replaced at the same time."""
     is_same_on: Callable[[str, str, str], bool] = lambda _node, first, second: first == second
     """Takes a node name and two revisions, and returns whether the node would run exactly the same."""
+    values_on: Callable[[str, str], Mapping[str, object]] = lambda _node, _revision: {}
+    """Takes a node name and a revision, and returns what it reads from ConfigMaps and Secrets, by key."""
     pushes_of: Callable[[str], Mapping[str, str]] = lambda _revision: {}
     """Returns the digests of a revision's pushed images, by image name."""
     pins_of: Callable[[str, str], tuple[ImagePin, ...]] = lambda _revision, _node: ()
@@ -161,6 +164,33 @@ def has_images(workload: Workload, revision: str, *, images: tuple[str, ...]) ->
         and images == images_of(workload, workload.revision)
         and workload.pushes_of(revision) == workload.pushes_of(workload.revision)
     )
+
+
+def keeps_changed_setting(workload: Workload, revision: str, *, stable: str, node: str) -> bool:
+    """Return whether the current revision has a setting in which `revision` differs from `stable` on a node.
+
+    A setting is a key of a ConfigMap or a Secret, or a field of the pod's spec.
+    """
+    if not {revision, stable} <= workload.revisions.keys():
+        return False
+    before, changed, current = (
+        dict(_leaves(to_builtins(workload.template_of(each).spec))) | dict(workload.values_on(node, each))
+        for each in (stable, revision, workload.revision)
+    )
+    return any(before.get(key) != changed.get(key) == current.get(key) for key in {*before, *changed})
+
+
+def _leaves(tree: object, path: str = "") -> Iterator[tuple[str, object]]:
+    """Yield the path and the value of each field in a spec, apart from the images."""
+    if isinstance(tree, dict):
+        for key in tree.keys() - {"image"}:
+            yield from _leaves(tree[key], f"{path}/{key}")
+    elif isinstance(tree, list | tuple):
+        for index, item in enumerate(tree):
+            name = item.get("name", index) if isinstance(item, dict) else index
+            yield from _leaves(item, f"{path}/{name}")
+    else:
+        yield path, tree
 
 
 def without_successors(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:

@@ -122,6 +122,7 @@ class RevisionContents:
             new_pod=lambda revision, node: self.pod(workload.new_pod(revision, node)),
             template_of=lambda revision: stamped(workload.template_of(revision), {}),
             is_same_on=is_same_on,
+            values_on=self._values_on,
             pushes_of=lambda revision: pushes_in(self.of(revision), self._template(revision).spec),
             missing_config=self.missing,
         )
@@ -206,6 +207,16 @@ class RevisionContents:
             whole = merged(layers) if len(layers) == len(ids) else None
             self._values[source, ids] = None if whole is None else values_of(whole)
         return self._values[source, ids]
+
+    def _values_on(self, node: str, revision: str) -> dict[str, list[object]]:
+        """Return the values of each used key. The sources are left out, because Helm charts rename them."""
+        config = self._config(revision, node)
+        found: dict[str, list[object]] = {}
+        for use in self._uses_of(revision):
+            values = self._read(use.source, config) or {}
+            for key in use.keys or values:
+                found.setdefault(key, []).append(values.get(key))
+        return found
 
     def _changed(self, revision: str, old: PodConfig, *, new: PodConfig) -> Iterator[str]:
         """Yield the sources in which a key differs that the revision uses."""

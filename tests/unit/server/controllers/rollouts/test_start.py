@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import asdict
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
-from edgekube.api.types import meta_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import CANARY, OFFLINE, TIME, actions, observe, pod, stored, successor
 from tests.support.tables import cases
@@ -88,6 +88,44 @@ def test_lost_node_keeps_its_place_in_the_budget_until_the_images_change(image, 
         result = planned([pod("a", "older"), pod("b")], status, nodes={"a": OFFLINE})
         assert actions(result) == expected
         status = asdict(result.status)
+
+
+def with_values(**by_revision):
+    return {"values_on": lambda _node, revision: by_revision[revision]}
+
+
+def with_env(**by_revision):
+    def template_of(revision):
+        env = tuple(core_v1.EnvVar(name=name, value=value) for name, value in by_revision[revision].items())
+        container = core_v1.Container(name="main", image=f"app:{revision}", env=env)
+        return core_v1.PodTemplateSpec(spec=core_v1.PodSpec(containers=(container,)))
+
+    return {"template_of": template_of}
+
+
+@pytest.mark.parametrize("describe", [with_values, with_env])
+@pytest.mark.parametrize("entry", [("Offline", "OfflineAfterSwitch"), ("Downloading", "")])
+@cases(
+    "older, new, expected",
+    {
+        "kept": ({"route": "bad"}, {"route": "bad"}, {}),
+        "kept beside another change": ({"route": "bad"}, {"color": "red", "route": "bad"}, {}),
+        "still removed": ({}, {}, {}),
+        "corrected": ({"route": "bad"}, {"route": "better"}, {"b": "DOWNLOAD"}),
+        "never changed": ({"route": "good"}, {"route": "good"}, {"b": "DOWNLOAD"}),
+    },
+)
+def test_new_image_does_not_release_a_setting_that_may_have_lost_a_node(
+    describe, entry, older, new, expected
+):
+    state, reason = entry
+    status = stored("a", state, reason=reason, revision="older")
+    status["revision"] = "older" if reason else "new"
+    fleet = {"nodes": {"a": OFFLINE}, "revisions": {"old": 1, "older": 2, "new": 3}}
+    settings = describe(old={"route": "good"}, older=older, new=new)
+    assert (
+        actions(plan(observe([pod("a", "older"), pod("b")], status=status, **fleet, **settings))) == expected
+    )
 
 
 @cases(

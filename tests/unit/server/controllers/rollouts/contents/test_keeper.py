@@ -403,3 +403,14 @@ async def test_bad_override_is_undone_although_the_pod_was_being_replaced(cluste
     board.reconnect()
     await shops.reach("RolledBack", 120)
     await shops.run("true", name="RUN")
+
+
+async def test_config_map_that_may_have_lost_a_node_reaches_no_other_with_a_new_image(cluster):
+    shops = await start(cluster)
+    await shops.edit(COLOR="black")
+    await shops.run("black", "red")
+    await shops.disconnect(["pi000"])
+    await shops.reach("Blocked", 60)
+    await shops.update(image=GOOD)
+    await asyncio.sleep(20)
+    assert (shops.status.reason, shops.values()[1]) == ("NodeLost", "red")
