@@ -8,6 +8,7 @@ the status. An administrator changes only `spec.request`, `spec.backupRequest`, 
 All times have RFC 3339 format and refer to the server's clock.
 """
 
+from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
@@ -54,6 +55,17 @@ class VolumePlacement(_Value, frozen=True, kw_only=True):
     """
 
 
+class RestoredSibling(_Value, frozen=True, kw_only=True):
+    """Another volume of the same pods that the same command restores."""
+
+    volume: str
+    """The name of the volume."""
+    backup: str
+    """The ID of the backup that it receives."""
+    epoch: int
+    """The lowest epoch in which it can receive that backup. Data from an earlier one was not restored."""
+
+
 class VolumeSource(_Value, frozen=True, kw_only=True):
     """The origin of the data with which the primary node starts an epoch."""
 
@@ -75,6 +87,10 @@ class VolumeSource(_Value, frozen=True, kw_only=True):
     """
     promoted_on: str = ""
     """The target of the promotion that the source Existing reverts. It may have set its copy aside."""
+    siblings: tuple[RestoredSibling, ...] = ()
+    """The volumes that are restored together with the source Backup. The node stores them with the data."""
+    skips_restore: bool = False
+    """Whether the owner has selected the source Existing instead of `status.nodes.missedBackup`."""
 
 
 class VolumeRequest(_Value, frozen=True, kw_only=True):
@@ -90,6 +106,8 @@ class VolumeRequest(_Value, frozen=True, kw_only=True):
     """The ID of the backup to restore. If it is empty, the newest backup is restored."""
     volume: str = ""
     """The volume that the backup was taken from, if it is another volume."""
+    siblings: tuple[RestoredSibling, ...] = ()
+    """The other volumes that must be restored before pods use this backup."""
     discard_standby: bool = False
     """Whether a restore or an empty start may replace a standby copy of data that the primary has lost."""
 
@@ -120,6 +138,10 @@ class VolumeReview(_Value, frozen=True, kw_only=True):
     """The primary and the standbys in the store that the restore has replaced, if that was readable."""
     epoch: int = 0
     """The epoch in that store."""
+    is_store_lost: bool = False
+    """Whether that store was unavailable, so that only the disks can show a later failover."""
+    former_server: str = ""
+    """The node whose data the owner has given up by confirming a takeover."""
     finding: Literal["", "Unreachable", "Conflict"] = ""
     """The reason why the review cannot end by itself. `status.message` has the details."""
     suggested_node: str = ""
@@ -269,6 +291,8 @@ class VolumeNodeStatus(_Value, frozen=True, kw_only=True):
     """The reason why the node cannot create or maintain the disk image of a protected volume."""
     is_damaged: bool = False
     """Whether the node's disk image has a block that is unreadable or has a wrong checksum."""
+    missed_backup: str = ""
+    """The backup that this primary lacks, although another volume of its pods was restored to that moment."""
     has_copy: bool = False
     """Whether the node has a complete standby copy. The copy can be from an earlier epoch."""
     handover: str = ""
@@ -409,6 +433,31 @@ def recorded_claims(volume: LocalVolume) -> set[str]:
     lists the workload's remaining claims.
     """
     return {name for user in volume.status.users for name in user.claims}
+
+
+def restored_siblings(
+    volume: LocalVolume, selected: Iterable[tuple[LocalVolume, str]]
+) -> tuple[RestoredSibling, ...]:
+    """Return the siblings for a volume's request, given each volume of a command and the ID of its backup."""
+    claims = {(volume.spec.claim_namespace, name) for name in recorded_claims(volume)}
+    siblings = []
+    for other, backup in selected:
+        name = other.metadata.name
+        spec = other.spec
+        shares_pod = name in volume.status.siblings or (spec.claim_namespace, spec.claim_name) in claims
+        if shares_pod and name != volume.metadata.name:
+            # A repeated command joins a restore that is in progress.
+            has_begun = spec.transition and spec.request and spec.request.backup == backup
+            epoch = spec.epoch if has_begun else max(spec.epoch + 1, int(other.metadata.resource_version))
+            siblings.append(RestoredSibling(volume=name, backup=backup, epoch=epoch))
+    return tuple(siblings)
+
+
+def missed_backup_of(volume: LocalVolume) -> str:
+    """Return the backup that would complete an interrupted restore of a pod's volumes, or ""."""
+    primary = primary_of(volume)
+    report = report_of(volume, primary.node) if primary else None
+    return report.missed_backup if report else ""
 
 
 def outlives_claim(spec: LocalVolumeSpec) -> bool:

@@ -4,7 +4,6 @@ import argparse
 import re
 import sys
 import time
-import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +16,7 @@ from edgekube.api.edge.backups import (
     existed_at,
     moment_warnings,
 )
-from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.local_volumes import LocalVolume, restored_siblings
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, short_id, source_of
 from edgekube.cli.backup.deleted import restore_deleted
@@ -40,7 +39,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The volume's pods stop while the node downloads the backup. The node then sets the present data aside,
         so it needs space for both. If the restore fails, the pods continue with the present data.
-        If it fails for only one of the restored volumes of a pod, the pod waits while the node retries.
+        If it fails for only one of the restored volumes of a pod, the pod waits until you restore that one.
 
         If the data is lost but a standby node has a copy of it, the restore requires `--discard-standby`.
         That copy is usually newer than the backup, so consider `edgekube volume use-standby` first.
@@ -264,16 +263,21 @@ def _restore(
 ) -> list[str]:
     """Restore volumes, and return a message for each failure.
 
-    All requests are sent first, so that a pod with two volumes does not start between their restores.
+    Each request names the pod's other volumes, so that the pod does not start between their restores.
     """
     deadline = deadline_after(options.timeout)
     failures = []
     sent = []
-    shared_id = str(uuid.uuid4())
+    backup_ids = [(volume, backup.id) for volume, backup in selected]
     for volume, backup in selected:
         try:
             request_id = requests.send_request(
-                session, volume, action="Restore", options=options, backup=backup, shared_id=shared_id
+                session,
+                volume,
+                action="Restore",
+                options=options,
+                backup=backup,
+                siblings=restored_siblings(volume, backup_ids),
             )
             sent.append((volume, request_id))
         except VolumeError as error:

@@ -7,7 +7,13 @@ from typing import TypeVar
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement, primary_of
+from edgekube.api.edge.local_volumes import (
+    LocalVolume,
+    LocalVolumeSpec,
+    VolumePlacement,
+    missed_backup_of,
+    primary_of,
+)
 from edgekube.api.edge.volume_inventories import Holding, describe_data, holdings, unclaimed_data
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.api.helpers.persistent_volumes import Claim, without_binding_annotations
@@ -121,7 +127,11 @@ def run_use_data(session: Session, options: argparse.Namespace) -> None:
         _use_without_volume(session, options, holding=found[0])
         return
     splits = (_split_warning(each, options.node) for each in with_siblings(session, volume)[1:])
-    facts = (_table(found), escape_controls(volume.status.message), *splits, WARNING)
+    missed = (
+        missed_backup_of(volume)
+        and "Another volume of the pod was restored, so the app gets data from different moments."
+    )
+    facts = (_table(found), escape_controls(volume.status.message), *splits, missed, WARNING)
     confirm(options, "\n".join(filter(None, facts)))
     request_id = send_request(session, volume, action="UseData", options=argparse.Namespace(to=options.node))
     print(escape_controls(wait_for_result(session, volume, request_id=request_id)))

@@ -21,6 +21,7 @@ from edgekube.cli.volume.requests import (
     add_request_options,
     find_claim,
     send_request,
+    sibling_warning,
     volume_of,
     wait_for_result,
     with_siblings,
@@ -187,7 +188,7 @@ def _perform(session: Session, options: argparse.Namespace, *, action: Action, w
             for each in list_summaries(session, volume.spec.claim_namespace)
             if any(each.volume == other.metadata.name for other in affected)
         )
-        confirm(options, facts + warning)
+        confirm(options, facts + warning + (sibling_warning(volume) if action == "StartEmpty" else ""))
     request_id = send_request(session, volume, action=action, options=options)
     message = wait_for_result(session, volume, request_id=request_id, timeout_seconds=options.timeout)
     print(escape_controls(message))

@@ -9,7 +9,13 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from edgekube.api.edge.backups import Backup
-from edgekube.api.edge.local_volumes import LocalVolume, RequestResult, VolumeRequest, recorded_claims
+from edgekube.api.edge.local_volumes import (
+    LocalVolume,
+    RequestResult,
+    RestoredSibling,
+    VolumeRequest,
+    recorded_claims,
+)
 from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
@@ -139,6 +145,12 @@ def with_siblings(session: Session, volume: LocalVolume) -> list[LocalVolume]:
     return group
 
 
+def sibling_warning(volume: LocalVolume) -> str:
+    """Return a further line for the confirmation of an action that replaces only this volume, or ""."""
+    others = ", ".join(sorted(recorded_claims(volume) - {volume.spec.claim_name}))
+    return others and f"\nThe pod starts again with the present data of its other claims: {others}."
+
+
 def provision(session: Session, claim: Claim, *, node: str | None, preferred: str = "") -> LocalVolume:
     """Return the LocalVolume of a claim. If it is not bound, first select `node`, `preferred` or any node."""
     if claim.volume:
@@ -173,22 +185,22 @@ def send_request(
     action: Action,
     options: argparse.Namespace,
     backup: Backup | None = None,
-    shared_id: str = "",
+    siblings: tuple[RestoredSibling, ...] = (),
 ) -> str:
     """Request an action with the values of `--to` and `--discard-standby`, and return the request's ID.
 
     If the same action is already in progress, return its ID, so that an interrupted command can be repeated.
-    The server restores the volumes of a pod together if their requests have the same `shared_id`.
 
     Raises:
         VolumeError: Another action is in progress, or the data was replaced since `volume` was read.
     """
     request = VolumeRequest(
-        id=shared_id or str(uuid.uuid4()),
+        id=str(uuid.uuid4()),
         action=action,
         node=options.to or "",
         backup=backup.id if backup else "",
         volume=backup.volume if backup and backup.volume != volume.metadata.name else "",
+        siblings=siblings,
         discard_standby=getattr(options, "discard_standby", False),
     )
     name = volume.metadata.name
@@ -199,7 +211,9 @@ def send_request(
                 f"{claim_of(volume)} was deleted. To restore it, run: edgekube backup restore {name}"
             )
         if pending := current.spec.request:
-            if action != "Import" and pending == msgspec.structs.replace(request, id=pending.id):
+            if action != "Import" and pending == msgspec.structs.replace(
+                request, id=pending.id, siblings=pending.siblings
+            ):
                 return pending.id
             raise VolumeError(
                 f"the action {pending.action} is still in progress for {claim_of(volume)}. "

@@ -91,7 +91,7 @@ def run_import(session: Session, options: argparse.Namespace) -> None:
             f"The pods of {claim} will stop, and {options.path} will replace its data and standby copies."
         )
         if claim.volume:
-            confirm(options, warning)
+            confirm(options, warning + requests.sibling_warning(requests.volume_of(session, claim)))
         volume = requests.provision(session, claim, node=options.to)
         request = requests.send_request(session, volume, action="Import", options=options)
         with Progress(f"Uploading the files of {claim}") as progress:

@@ -4,6 +4,7 @@
 in this module do no I/O.
 """
 
+import re
 from collections.abc import Container, Iterator, Mapping, Sequence
 
 import msgspec
@@ -23,6 +24,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeBackupStatus,
     VolumeNodeStatus,
     has_promoted_copy,
+    missed_backup_of,
     primary_of,
     report_of,
 )
@@ -93,11 +95,11 @@ def plan_summary(
         ),
     )
     lacks_taint = primary.node not in out_of_service
-    if problem := _review_problem(volume, summary, lacks_taint=lacks_taint):
+    if problem := _review_problem(volume, summary, online=online, lacks_taint=lacks_taint):
         return msgspec.structs.replace(summary, problems=(problem,))
     messages = dict(_data_problems(volume, summary, report=report))
     messages.update(_disk_image_problems(volume, online))
-    if summary.status == "Ready":
+    if summary.status == "Ready" and not any(map(missed_backup_of, (volume, *siblings))):
         messages.update(
             _copy_problems(
                 volume,
@@ -115,31 +117,41 @@ def plan_summary(
     if volume.status.backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
         messages.update(_backup_problems(volume.status.backup, report, schedule=schedule, now=now))
-    recovery = _recovery(
-        volume, summary, reports=[each for each in volume.status.nodes if each.node in online]
-    )
+    recovery = _recovery(volume, summary, online=online)
     needs_taint = lacks_taint and any(online[each.node] for each in summary.copies)
     problems = (
-        _describe(kind, summary, recovery=recovery, message=messages[kind], needs_taint=needs_taint)
+        _describe(
+            kind,
+            summary,
+            recovery=recovery,
+            message=messages[kind],
+            needs_taint=needs_taint,
+            missed_backup=report.missed_backup,
+        )
         for kind in ENTRIES
         if kind in messages
     )
     return msgspec.structs.replace(summary, problems=tuple(problems))
 
 
-def _review_problem(volume: LocalVolume, summary: VolumeSummary, *, lacks_taint: bool) -> Problem | None:
+def _review_problem(
+    volume: LocalVolume, summary: VolumeSummary, *, online: Mapping[str, bool], lacks_taint: bool
+) -> Problem | None:
     """Return the decision that the owner must make after a restore of the server, if there is one."""
     review = volume.spec.review
     if review is None or not review.finding or (summary.status == "Offline" and not review.suggested_node):
         return None
     reason = "DataConflict" if review.finding == "Conflict" else "DataUnconfirmed"
-    is_primary_missing = summary.status == "Offline" and review.finding == "Unreachable" and lacks_taint
+    is_primary_missing = summary.status == "Offline" and lacks_taint
+    variant = "" if review.suggested_node else "NoData"
+    if not (is_primary_missing or online.get(review.suggested_node, True)):
+        variant = "NodeOffline"
     return Problem(
         reason="FailoverWaiting" if is_primary_missing else reason,
         message=printable(volume.status.message, 2 * MAX_MESSAGE),
         subject=Subject(kind="Volume", namespace=summary.metadata.namespace, name=summary.metadata.name),
         values={"node": summary.node if is_primary_missing else review.suggested_node},
-        variant="" if review.suggested_node else "NoData",
+        variant=variant,
     )
 
 
@@ -220,6 +232,11 @@ def _data_problems(
             )
     elif report.state == "Pending" and report.message:
         yield "DataNotPrepared", f"{node} reports: {report.message}"
+    elif report.missed_backup and not volume.spec.request:
+        yield (
+            "RestoreIncomplete",
+            "Its pods, copies and backups wait, because the volumes are from different moments.",
+        )
 
 
 def _copy_problems(
@@ -309,12 +326,24 @@ def _backup_problems(
 
 
 def _describe(
-    reason: str, summary: VolumeSummary, *, recovery: tuple[str, str], message: str, needs_taint: bool
+    reason: str,
+    summary: VolumeSummary,
+    *,
+    recovery: tuple[str, str],
+    message: str,
+    needs_taint: bool,
+    missed_backup: str,
 ) -> Problem:
     meta = summary.metadata
     values = {"node": summary.node}
     if reason == "BackupTooLarge":
         values["volume"] = summary.volume
+    if reason == "RestoreIncomplete":
+        # The owner pastes this command into a shell, and a node can report any text.
+        values["backup"] = missed_backup if re.fullmatch(r"[0-9a-f]{1,64}", missed_backup) else "ID"
+    can_run_command = {"FailoverWaiting": needs_taint, "BackupFailed": summary.status == "Ready"}.get(
+        reason, True
+    )
     if reason in {"DataMissing", "DataStranded"}:
         advice, command = recovery
         values |= {
@@ -327,26 +356,28 @@ def _describe(
         message=printable(message.strip(), 2 * MAX_MESSAGE),
         subject=Subject(kind="Volume", namespace=meta.namespace, name=meta.name),
         values=values,
-        variant="OtherCause" if reason == "FailoverWaiting" and not needs_taint else "",
+        variant="" if can_run_command else "OtherCause",
         caused_by=(Subject.node(summary.node),) if reason == "VolumeOffline" else (),
     )
 
 
-def _recovery(
-    volume: LocalVolume, summary: VolumeSummary, *, reports: Sequence[VolumeNodeStatus]
-) -> tuple[str, str]:
+def _recovery(volume: LocalVolume, summary: VolumeSummary, *, online: Mapping[str, bool]) -> tuple[str, str]:
     """Return the advice and the command that recover the newest data of a lost volume."""
-    if any(not each.time or each.time >= summary.backup_time for each in summary.copies):
-        return "Otherwise, use the standby copy:", "edgekube volume use-standby {claim}"
-    has_copy = any(each.has_copy or has_promoted_copy(volume, each.node) for each in reports)
-    if summary.backup_time and (summary.copies or not has_copy):
+    if newer := [each.node for each in summary.copies if not each.time or each.time >= summary.backup_time]:
+        return _use_copy(newer, online, advice="Otherwise, use the standby copy:")
+    reports = [each for each in volume.status.nodes if each.node in online]
+    holders = {each.node for each in reports if each.has_copy or has_promoted_copy(volume, each.node)}
+    # The server refuses to replace the copy of a node that reports an error, which may be a missing disk.
+    holders.update(each.node for each in reports if each.message and each.node in summary.standby_nodes)
+    if summary.backup_time and (summary.copies or not holders):
         flag = " --discard-standby" if summary.copies else ""
         return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
-    inspected = {each.node for each in reports if not each.message}
-    if has_copy or not inspected.issuperset(summary.standby_nodes):
-        return (
-            "Otherwise, try the standby node, which may have an older copy:",
-            "edgekube volume use-standby {claim}",
+    holders.update(set(summary.standby_nodes) - {each.node for each in reports})
+    if holders:
+        # While a standby is offline, the server does not select the older copy of a retired node.
+        nodes = holders.intersection(summary.standby_nodes) or holders
+        return _use_copy(
+            sorted(nodes), online, advice="Otherwise, try the standby node, which may have an older copy:"
         )
     advice = "No standby copy and no backup is known."
     if holder := next(
@@ -354,3 +385,12 @@ def _recovery(
     ):
         advice += f" To try the data that {holder} has set aside, run `use-standby` with `--to {holder}`."
     return f"{advice} To continue without the data, run:", "edgekube volume start-empty {claim}"
+
+
+def _use_copy(nodes: Sequence[str], online: Mapping[str, bool], *, advice: str) -> tuple[str, str]:
+    if any(online[node] for node in nodes):
+        return advice, "edgekube volume use-standby {claim}"
+    return (
+        f"Otherwise, bring {nodes[0]} back to use its standby copy. If it is lost too, remove that node.",
+        "",
+    )

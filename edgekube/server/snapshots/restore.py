@@ -296,12 +296,14 @@ def restore_snapshot(
         files[paths.member.name] = member
     if succession:
         files[server_files.SUCCESSION] = succession
-    journal = _Journal(state=_marked_state(paths, snapshot.state), files=files, revoked=revoked)
+    former_server = snapshot.origin.node if succession and snapshot.origin else ""
+    state = _marked_state(paths, snapshot.state, former_server=former_server)
+    journal = _Journal(state=state, files=files, revoked=revoked)
     write_checked(paths.root / PLANNED_JOURNAL, msgspec.msgpack.encode(journal))
     complete_restore(paths)
 
 
-def _marked_state(paths: ServerPaths, state: Path) -> bytes:
+def _marked_state(paths: ServerPaths, state: Path, *, former_server: str) -> bytes:
     """Return the content of a store file after `mark_restored`."""
     previous: Sequence[Record] = ()
     with suppress(StoreError):
@@ -309,16 +311,16 @@ def _marked_state(paths: ServerPaths, state: Path) -> bytes:
             previous = backup.read_all(paths.store).records
     marked = paths.root / "restore.db.marked"
     try:
-        write_marked(state, marked, previous=previous)
+        write_marked(state, marked, previous=previous, former_server=former_server)
         return backup.serialize(marked)
     finally:
         marked.unlink(missing_ok=True)
 
 
-def write_marked(source: Path, target: Path, *, previous: Sequence[Record]) -> None:
+def write_marked(source: Path, target: Path, *, previous: Sequence[Record], former_server: str = "") -> None:
     """Copy a store file, and apply `mark_restored` to its records. Raise StoreError on failure."""
     page = backup.read_all(source)
-    records = mark_restored(page.records, previous=previous)
+    records = mark_restored(page.records, previous=previous, former_server=former_server)
     backup.write_new(target, records, max([page.revision, *(each.revision for each in records)]))
 
 

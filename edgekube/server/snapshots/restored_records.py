@@ -83,18 +83,21 @@ def _decoded(records: Iterable[Record], resource: Resource[T]) -> dict[Key, T]:
     return found
 
 
-def mark_restored(records: Sequence[Record], *, previous: Sequence[Record] = ()) -> list[Record]:
+def mark_restored(
+    records: Sequence[Record], *, previous: Sequence[Record] = (), former_server: str = ""
+) -> list[Record]:
     """Return the records that a restore writes, in key order. Changed ones get the next higher revisions.
 
     Args:
         previous: The records of the same cluster that the restore replaces, if they are readable.
+        former_server: The node of the server from which this machine takes over, or "".
     """
     snapshot = _Objects(records)
     replaced = _Objects(previous)
     lost = {key for key in snapshot.volumes if snapshot.is_deleted(key) and not replaced.is_deleted(key)}
     changes = (
         *_node_changes(snapshot, replaced),
-        *_volume_changes(snapshot, replaced, lost=lost),
+        *_volume_changes(snapshot, replaced, lost=lost, former_server=former_server),
         *_inventory_changes(snapshot, replaced, lost=lost),
     )
     result = {record.key: record for record in records}
@@ -132,7 +135,9 @@ def _node_changes(snapshot: _Objects, replaced: _Objects) -> Iterator[_Change]:
             yield core.NODES, key, replace(node, spec=replace(node.spec, taints=taints))
 
 
-def _volume_changes(snapshot: _Objects, replaced: _Objects, *, lost: set[Key]) -> Iterator[_Change]:
+def _volume_changes(
+    snapshot: _Objects, replaced: _Objects, *, lost: set[Key], former_server: str
+) -> Iterator[_Change]:
     for key, persistent in snapshot.persistent.items():
         if snapshot.is_losing_claim(persistent) and not replaced.is_deleted(key):
             spec = replace(persistent.spec, persistent_volume_reclaim_policy="Retain")
@@ -143,7 +148,8 @@ def _volume_changes(snapshot: _Objects, replaced: _Objects, *, lost: set[Key]) -
         elif snapshot.is_deleted(key):
             yield LOCAL_VOLUMES, key, replaced.volumes[key]
         else:
-            yield LOCAL_VOLUMES, key, _under_review(volume, _review(volume, replaced))
+            review = replace(_review(volume, replaced), former_server=former_server)
+            yield LOCAL_VOLUMES, key, _under_review(volume, review)
 
 
 def _review(volume: LocalVolume, replaced: _Objects) -> VolumeReview:
@@ -157,6 +163,7 @@ def _review(volume: LocalVolume, replaced: _Objects) -> VolumeReview:
     return VolumeReview(
         nodes=tuple(sorted({node for each in reviews for node in each.nodes})),
         epoch=max((each.epoch for each in reviews), default=0),
+        is_store_lost=not replaced.nodes or any(each.is_store_lost for each in reviews),
     )
 
 

@@ -328,7 +328,7 @@ async def restore_server(world, step):
 
 
 @asynccontextmanager
-async def restored_afterward(world):
+async def restored_afterward(world, *, is_store_lost=False):
     """Take a snapshot, and restore it after a block. The owner accepts the loss of the newer releases."""
     server = world.server
     async with world.owner("takes a snapshot of the server"):
@@ -354,7 +354,7 @@ async def restored_afterward(world):
                 app.paused_at = math.inf
                 app.window_closed = (math.inf, max(app.window_closed[1], opens_at[app.name]))
             # Half of the restores are on a new card, which lacks the replaced store.
-            previous = (await server.store.list("")).records if int(now()) % 2 else ()
+            previous = (await server.store.list("")).records if int(now()) % 2 and not is_store_lost else ()
             marked = mark_restored(snapshot.records, previous=previous)
             jump = int(now()) * 10**9
             records = [msgspec.structs.replace(each, revision=each.revision + jump) for each in marked]

@@ -23,7 +23,7 @@ import msgspec
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, DiskImageError, DiskImages
 from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
 from edgekube.agent.kubelet.volumes.base import image_of, private_dir_of
-from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS
+from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS, RestoredSibling
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import (
@@ -40,11 +40,21 @@ FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
 """The ioctl that returns the generation of an inode (linux/fs.h)."""
 
 
+class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The event that gave a volume its data. A new epoch that keeps the data also keeps its origin."""
+
+    epoch: int = 0
+    """The epoch in which the data was installed, or that of the standby copy from which it was taken."""
+    siblings: tuple[RestoredSibling, ...] = ()
+    """The volumes that must be restored too, if the data is from a backup."""
+
+
 class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The content of the identity file. Paths are relative to the private directory."""
 
     volume: str
     epoch: int
+    origin: Origin | None = None
     inodes: tuple[str, str] = ("", "")
     """The inodes of the volume's directory and of the private directory. A copy changes both."""
     has_image: bool = False
@@ -89,6 +99,11 @@ class DiskState:
     def epoch(self) -> int:
         """The epoch in the identity, or 0 without an identity."""
         return self.identity.epoch if self.identity else 0
+
+    @property
+    def origin(self) -> Origin | None:
+        """The origin of the data, or None without an identity."""
+        return (self.identity.origin or Origin()) if self.identity else None
 
     def holds(self, epoch: int) -> bool:
         """Return whether the volume's directory has the data of this epoch or a later one."""
@@ -165,13 +180,19 @@ class VolumeDisk:
                 private_folder(parent)
         sync_folder(parent)
 
-    def adopt(self, epoch: int) -> None:
-        """Record that the volume's directory holds the data of an epoch."""
+    def adopt(self, epoch: int, origin: Origin | None = None) -> None:
+        """Record that the volume's directory holds the data of an epoch. By default, it keeps its origin."""
         # An abandoned restore may have filled the disk.
         self.remove_scratch()
         self.create_private_dir()
         self._identity_file().save(
-            Identity(volume=self._name, epoch=epoch, inodes=self._inodes(), has_image=self.image.exists())
+            Identity(
+                volume=self._name,
+                epoch=epoch,
+                origin=origin or self._origin(),
+                inodes=self._inodes(),
+                has_image=self.image.exists(),
+            )
         )
 
     def mount(self) -> None:
@@ -209,7 +230,7 @@ class VolumeDisk:
         _move(self.new_image, self.image)
         _move(self.directory, self._scratch)
 
-    def begin_install(self, data: Path, epoch: int) -> None:
+    def begin_install(self, data: Path, epoch: int, *, origin: Origin | None = None) -> None:
         """Record that the result of a `PrepareData` function is the complete data of a new epoch."""
         if not data.is_relative_to(self.private_dir):
             self._images.fill(self._images.mount(self.new_image) / DATA, data)
@@ -221,7 +242,9 @@ class VolumeDisk:
             sync_folder(data.parent)
         incoming = str(data.relative_to(self.private_dir))
         file = self._identity_file()
-        file.save(Identity(volume=self._name, epoch=epoch, incoming=incoming, previous=file.load()))
+        file.save(
+            Identity(volume=self._name, epoch=epoch, origin=origin, incoming=incoming, previous=file.load())
+        )
 
     def cancel_install(self, identity: Identity) -> None:
         """Undo `begin_install`."""
@@ -255,7 +278,9 @@ class VolumeDisk:
         else:
             target = self._next_set_aside()
         moved_to = str(target.relative_to(self.private_dir))
-        identity = Identity(volume=self._name, epoch=epoch, inodes=self._inodes(), moved_to=moved_to)
+        identity = Identity(
+            volume=self._name, epoch=epoch, origin=self._origin(), inodes=self._inodes(), moved_to=moved_to
+        )
         self._identity_file().save(identity)
         _move(self._data(), target)
 
@@ -304,6 +329,10 @@ class VolumeDisk:
 
     def _identity_file(self) -> StateFile[Identity]:
         return StateFile(self.private_dir / "identity/volume", Identity, is_mirrored=True)
+
+    def _origin(self) -> Origin | None:
+        identity = self._identity_file().load()
+        return identity.origin if identity else None
 
     def _inodes(self) -> tuple[str, str]:
         return _inode(self._data()), _inode(self.private_dir)

@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
+from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin, VolumeDisk
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
-from edgekube.agent.kubelet.local_volumes.plan import needs_conversion
+from edgekube.agent.kubelet.local_volumes.plan import missed_restores, needs_conversion
 from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers
 from edgekube.agent.kubelet.volumes.base import DISK_TIMEOUT_SECONDS, VolumeError, on_disk
@@ -18,6 +18,7 @@ from edgekube.api.edge.copy_evidence import copy_id
 from edgekube.api.edge.local_volumes import (
     BackupAttempt,
     LocalVolume,
+    RestoredSibling,
     StandbyCopy,
     VolumeNodeStatus,
     VolumePlacement,
@@ -58,6 +59,8 @@ class NodeVolume:
         """While an import waits, this takes the client's stream, and an event to set after its use."""
         self.needs_first_pass = True
         """Whether the first pass of a conversion has neither succeeded nor failed yet."""
+        self.origin: Origin | None = None
+        """The origin of a primary's data at the last inspection."""
         self._users = users
         self._send = send
         self._confirm_copy = confirm_copy
@@ -113,6 +116,22 @@ class NodeVolume:
             group.extend([each for each in pods if each not in group and shared & pods[each]])
         return group[1:]
 
+    def missed_restores(self) -> list[RestoredSibling]:
+        """Return the restores without which this volume and its siblings are from different moments."""
+        origins = {
+            each.volume.metadata.name: each.origin
+            for each in self._neighbors()
+            if each.origin and not each.volume.spec.retention
+        }
+        return missed_restores(self.volume.metadata.name, origins)
+
+    def _set_origin(self, origin: Origin | None) -> None:
+        if self.placement.role == "Primary" and origin != self.origin:
+            self.origin = origin
+            for each in self._neighbors():
+                if each is not self and each.status.state == "Ready":
+                    each.request_check()
+
     def is_neighbor_promoted_on(self, node: str) -> bool:
         """Compare namespaces, because a volume that has left this node may no longer have pods."""
         return any(
@@ -166,7 +185,9 @@ class NodeVolume:
 
     async def inspect(self) -> DiskState:
         """Return the state of the volume's directories. Raise VolumeError if they cannot be read."""
-        return await self.on_disk(self.disk.inspect, timeout_seconds=DISK_TIMEOUT_SECONDS)
+        state = await self.on_disk(self.disk.inspect, timeout_seconds=DISK_TIMEOUT_SECONDS)
+        self._set_origin(state.origin)
+        return state
 
     async def verify(self) -> None:
         """Raise VolumeError unless the volume's directory holds the data of the current epoch."""

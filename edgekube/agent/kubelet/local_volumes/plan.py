@@ -1,12 +1,13 @@
 """Decides what a node must do with its data of a volume. The functions in this module do no I/O."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Literal
 
-from edgekube.agent.kubelet.local_volumes.disk import DiskState
+from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin
 from edgekube.agent.kubelet.volumes.base import unmounted_message
-from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, RestoredSibling, VolumePlacement
 
 MIN_SIZE_CHANGE_BYTES = 1 << 20
 
@@ -103,6 +104,32 @@ def _loss_reason(disk: DiskState) -> str:
     if disk.identity is not None:
         return "holds an outdated version of the data"
     return f"exists, but its identity file is {'damaged' if disk.is_identity_damaged else 'missing'}"
+
+
+def new_origin(spec: LocalVolumeSpec, disk: DiskState) -> Origin:
+    """Return the origin of the data that `spec.source` installs."""
+    if spec.source and spec.source.type == "Standby":
+        return Origin(epoch=disk.copy_epoch)
+    return Origin(epoch=spec.epoch, siblings=spec.source.siblings if spec.source else ())
+
+
+def missed_restores(name: str, origins: Mapping[str, Origin]) -> list[RestoredSibling]:
+    """Return the restores for which a volume must wait, newest first. They can include its own.
+
+    The result depends only on the disks, so it does not matter why a request did not complete.
+
+    Args:
+        origins: The origin of each volume whose primary is this node, by the volume's name.
+    """
+    missed = (
+        each
+        for restored, origin in origins.items()
+        for each in origin.siblings
+        if name in {restored, each.volume}
+        and each.volume in origins
+        and origins[each.volume].epoch < each.epoch
+    )
+    return sorted(missed, key=lambda each: -each.epoch)
 
 
 def needs_conversion(spec: LocalVolumeSpec, *, has_image: bool) -> bool:

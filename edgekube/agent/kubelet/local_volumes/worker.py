@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
-from edgekube.agent.kubelet.local_volumes.disk import DiskState
+from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.offline_start import Boot, OfflineStart
 from edgekube.agent.kubelet.local_volumes.plan import (
     Outcome,
     Step,
     has_obsolete_copies,
+    new_origin,
     plan,
     refusal,
     size_to_report,
@@ -117,6 +118,8 @@ class VolumeWorker:
             return unconfirmed
         if volume.spec.handover:
             return "the volume is moving to another node"
+        if self._outcome.is_active and self.handle.missed_restores():
+            return "only some of the pod's volumes were restored. If this lasts, run `edgekube volume list`"
         return refusal(volume, Outcome("Pending") if self._superseded.is_set() else self._outcome)
 
     async def run(self) -> None:
@@ -227,8 +230,10 @@ class VolumeWorker:
         """Write the identity, and return False if that failed. A full disk must not stop the pods."""
         handle = self.handle
         epoch = handle.volume.spec.epoch
+        source = handle.volume.spec.source
+        origin = Origin(epoch=epoch) if source and source.skips_restore else None
         try:
-            await handle.on_disk(partial(handle.disk.adopt, max(epoch, state.epoch)))
+            await handle.on_disk(partial(handle.disk.adopt, max(epoch, state.epoch), origin))
         except VolumeError as error:
             outcome = Outcome("Ready" if state.holds(epoch) else "Pending", str(error), is_active=True)
             self._set_outcome(outcome, state)
@@ -250,7 +255,7 @@ class VolumeWorker:
             case Step.CONVERT if self._conversion:
                 await run_until_event(self._interrupted, self._conversion.finish())
             case Step.INSTALL:
-                await self._install()
+                await self._install(new_origin(handle.volume.spec, state))
             case Step.FINISH_INSTALL if state.identity:
                 await handle.on_disk(partial(disk.finish_install, state.identity))
             case Step.CANCEL_INSTALL if state.identity:
@@ -292,7 +297,7 @@ class VolumeWorker:
         if had_users:
             self.handle.notify()
 
-    async def _install(self) -> None:
+    async def _install(self, origin: Origin) -> None:
         handle = self.handle
         spec = handle.volume.spec
         needs_image = spec.is_protected and not (spec.source and spec.source.type == "Standby")
@@ -307,7 +312,7 @@ class VolumeWorker:
         if data is None or self._interrupted.is_set():
             await handle.on_disk(handle.disk.remove_scratch)
         else:
-            await handle.on_disk(partial(handle.disk.begin_install, data, handle.volume.spec.epoch))
+            await handle.on_disk(partial(handle.disk.begin_install, data, spec.epoch, origin=origin))
 
     async def _apply_fs_groups(self, data: Path) -> None:
         """Apply the fsGroup of the stopped pods, which do that themselves only before their first start."""
@@ -341,7 +346,9 @@ class VolumeWorker:
         handle = self.handle
         if outcome.message and outcome.message != self._outcome.message:
             log.warning("volume %s: %s", handle.volume.metadata.name, outcome.message)
-        fields: dict[str, object] = {"promise": self._promise}
+        missed = handle.missed_restores() if outcome.is_active else ()
+        backups = (each.backup for each in missed if each.volume == handle.volume.metadata.name)
+        fields: dict[str, object] = {"promise": self._promise, "missed_backup": next(backups, "")}
         # While a standby is active, its feature reports the state.
         if outcome != self._outcome or not outcome.is_active:
             fields |= {"state": outcome.state, "message": outcome.message}
@@ -360,7 +367,8 @@ class VolumeWorker:
         needed: dict[str, Loop] = {}
         if self._outcome.is_active and self._offline_start.is_needed:
             needed["offline-start"] = self._offline_start.run
-        if self._outcome.is_active and not self._offline_start.refusal():
+        # Copies and backups must not preserve volumes that are from different moments.
+        if self._outcome.is_active and not (self._offline_start.refusal() or handle.missed_restores()):
             for task in self._features.tasks:
                 if task.role == handle.placement.role and task.is_needed(handle.volume):
                     needed[task.name] = partial(task.run, handle)

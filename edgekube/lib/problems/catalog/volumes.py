@@ -7,6 +7,7 @@ from edgekube.lib.problems.entry import (
 
 _USE_DATA = "edgekube volume use-data {name} -n {namespace} --node {node}"
 _PRUNE_UNCLAIMED = "edgekube backup remove --prune {volume} --only unclaimed --node {node}"
+_NODE_OFFLINE = Fix("Bring {node} back, which has reported the newest data. If it is lost, remove that node.")
 
 ENTRIES = {
     "DataMissing": Entry(
@@ -42,6 +43,7 @@ ENTRIES = {
         remedy="Select the data with which its pods continue. If you trust {node}, which reports the newest:",
         command=_USE_DATA,
         docs="volumes.md#a-volume-waits-after-a-restore-of-the-server",
+        variants={"NodeOffline": _NODE_OFFLINE},
     ),
     "DataUnconfirmed": Entry(
         summary="waits for a node that may have newer data",
@@ -49,7 +51,10 @@ ENTRIES = {
         command=_USE_DATA,
         docs="volumes.md#a-volume-waits-after-a-restore-of-the-server",
         variants={
-            "NoData": Fix("Bring that node or its disk back. If it is lost, restore a backup or start empty.")
+            "NodeOffline": _NODE_OFFLINE,
+            "NoData": Fix(
+                "Bring that node or its disk back. If it is lost, restore a backup or start empty."
+            ),
         },
     ),
     "DataUnclaimed": Entry(
@@ -65,6 +70,12 @@ ENTRIES = {
             ),
             "Selected": Fix("You have selected this data. Create the claim and start a pod that uses it."),
         },
+    ),
+    "RestoreIncomplete": Entry(
+        summary="was not restored together with the other volumes of its pod",
+        remedy=f"Accept data from different moments with `{_USE_DATA}`, or complete the restore:",
+        command="edgekube backup restore {name} -n {namespace} --backup {backup}",
+        docs="volumes.md#only-some-volumes-of-a-pod-were-restored",
     ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",
@@ -124,6 +135,7 @@ ENTRIES = {
         remedy="Check that the backup destination is reachable and has free space, and try again:",
         command="edgekube backup add {name} -n {namespace}",
         docs="volumes.md#a-backup-fails-or-is-overdue",
+        variants={"OtherCause": Fix("Backups resume when the volume's node and its data are available.")},
     ),
     "BackupTooLarge": Entry(
         summary="gets no backups because of the size limit",

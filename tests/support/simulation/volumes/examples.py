@@ -36,7 +36,7 @@ def _example(*kinds, at=10, seconds=5, nodes=("n0",), traits=(), **storage):
             for index, kind in enumerate(kinds)
         ),
         patience_seconds=120 if app.storage.is_fenced else 20,
-        has_backups="restore_volumes" in kinds,
+        has_backups=bool({"restore_volumes", "restore_first_volume_only"}.intersection(kinds)),
     )
 
 
@@ -49,6 +49,9 @@ EXAMPLES = {
     "current-copy-becomes-old": _example("primary_dies_with_old_copy", at=170, idle_seconds=100),
     "failover-of-two-volumes": _example("primary_dies", at=30, volumes=2),
     "backup-of-two-volumes": _example("restore_volumes", at=190, volumes=2, copies=1),
+    "interrupted-restore": _example("restore_first_volume_only", at=190, volumes=2),
+    "newer-data-is-wiped": _example("lose_all_records_of_failover"),
+    "newer-data-is-removed": _example("lose_all_records_of_failover", nodes=("n0", "n1")),
     "boot-without-server": _example("boot_without_server"),
     "confined-app-without-pod": _example("scale_to_zero", seconds=60, traits=("avoids-first-node",)),
 }

@@ -6,7 +6,7 @@ import uuid
 
 import msgspec
 
-from edgekube.api.edge.local_volumes import VolumeRequest, placement_of
+from edgekube.api.edge.local_volumes import VolumeRequest, placement_of, restored_siblings
 from edgekube.api.edge.volume_inventories import holdings
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import Key, key_of
@@ -66,6 +66,7 @@ async def _run(world, command):
                 world.claims[options.claim],
                 action=ACTIONS[name],
                 node=options.to,
+                backup=options.backup,
                 discard_standby=options.discard_standby,
             )
 
@@ -114,6 +115,7 @@ def _parse(arguments):
     parser.add_argument("claim")
     parser.add_argument("-n")
     parser.add_argument("--to", default="")
+    parser.add_argument("--backup", default="")
     parser.add_argument("--discard-standby", action="store_true")
     return parser.parse_args(arguments)
 
@@ -136,7 +138,7 @@ async def _take_out_of_service(world, node):
 
 
 async def request(world, claim, *, action, together=(), **fields):
-    """Request an action as the CLI does, and wait for its end. `together` has all claims of the command."""
+    """Request an action as the CLI does, and wait for its end. `together` has all volumes of the command."""
     decision = Decision(action=action, at=now(), rows=frozenset() if action == "StartEmpty" else None)
     async with world.server.lock:
         volume = claim.volume
@@ -144,11 +146,18 @@ async def request(world, claim, *, action, together=(), **fields):
             return
         if action == "Restore":
             backups = world.server.backups
-            volumes = [each.volume for each in together or [claim] if each.volume]
-            selected, decision.was_warned = await backups.select(volumes)
+            volumes = together or [volume]
+            if fields.get("backup"):
+                selected = {volume.metadata.name: fields["backup"]}
+            else:
+                selected, decision.was_warned = await backups.select(volumes)
             if not (backup := selected.get(volume.metadata.name)):
                 return
             fields["backup"] = backup
+            pairs = [
+                (each, selected[each.metadata.name]) for each in volumes if each.metadata.name in selected
+            ]
+            fields["siblings"] = restored_siblings(volume, pairs)
             decision.rows = backups.rows(volume.metadata.name, backup)
         sent = VolumeRequest(action=action, **{"id": str(uuid.uuid4()), **fields})
         world.record(f"OWNER requests {action} for {claim.name} {sent.node}")

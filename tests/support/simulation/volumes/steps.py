@@ -11,6 +11,7 @@ from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import WRITE_BACK_SECONDS, cut_power, on_nodes, stop_server
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.volumes import owner
+from tests.support.simulation.volumes.ledger import Decision
 
 VOLUME_STEPS = StepKinds()
 MAIN_APP = "db"
@@ -39,7 +40,8 @@ def _other(world, step):
 async def _request(world, claims, **fields):
     """Request an action. The step ends even if the action must wait for a node that stays offline."""
     fields["id"] = str(uuid.uuid4())
-    requests = [world.start_task(owner.request(world, each, together=claims, **fields)) for each in claims]
+    volumes = [each.volume for each in claims if each.volume]
+    requests = [world.start_task(owner.request(world, each, together=volumes, **fields)) for each in claims]
     await asyncio.wait(requests, timeout=REQUEST_SECONDS)
 
 
@@ -202,3 +204,24 @@ async def replace_disk(world, step):
             shutil.rmtree(node.storage, ignore_errors=True)
 
     await cut_power(world, node.name, step.seconds, while_off=erase)
+
+
+# Only the examples use the following steps.
+
+
+@VOLUME_STEPS.add(weight=0)
+async def restore_first_volume_only(world, _step):
+    """Interrupt the command after it has sent its first request."""
+    first, second = _claims(world)
+    # The owner has decided to restore both, so the checks must not accept volumes from different moments.
+    second.decisions.append(Decision(action="Restore", at=now(), ended_at=now(), rows=frozenset()))
+    await owner.request(world, first, action="Restore", together=[first.volume, second.volume])
+
+
+@VOLUME_STEPS.add(weight=0)
+async def lose_all_records_of_failover(world, step):
+    """Lose the server's store and the new primary's data before the old primary returns."""
+    async with asyncio.TaskGroup() as group, actions.restored_afterward(world, is_store_lost=True):
+        group.create_task(cut_power(world, _writer(world), FAILOVER_SECONDS + 30))
+        await asyncio.sleep(FAILOVER_SECONDS)
+        await (replace_disk if len(step.nodes) % 2 else remove_primary)(world, step)

@@ -198,3 +198,39 @@ def test_volume_that_is_not_converted_is_named_as_the_cause_of_missing_copies(fi
     assert [each.reason for each in plan_summary(plain, ONLINE, now=NOW).problems] == [reason]
     (problem,) = summarize(**state, options={"siblings": [plain]}).problems
     assert (problem.reason, "photos" in problem.message) == ("CopyBlocked", True)
+
+
+@pytest.mark.parametrize("primary", [{}, {"barn": True}])
+@pytest.mark.parametrize(
+    "state",
+    [
+        {"copy": CURRENT},
+        INCOMPLETE | {"standby": {"hasCopy": True}},
+        INCOMPLETE | {"standby": {"message": "no disk is mounted"}, "backup": {"time": OLD}},
+    ],
+)
+def test_standby_is_suggested_only_while_it_is_online(primary, state):
+    (problem,) = summarize(primary | {"shed": False}, state="Missing", **state).problems
+    assert (problem.command, "bring shed back" in problem.remedy) == ("", True)
+    (problem,) = summarize(primary | {"shed": True}, state="Missing", **state).problems
+    assert "use-standby" in problem.command
+
+
+@pytest.mark.parametrize(("offline", "command"), [("barn", "kubectl taint"), ("shed", "")])
+def test_selection_of_data_is_not_suggested_while_it_would_be_refused(offline, command):
+    tree = local_volume(copy={})
+    tree["spec"]["review"] = REVIEW | {"finding": "Conflict"}
+    (problem,) = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE | {offline: False}, now=NOW).problems
+    assert problem.command.split()[:2] == command.split()
+
+
+@pytest.mark.parametrize("is_online", [True, False])
+def test_another_backup_is_suggested_only_if_the_data_is_available(is_online):
+    problem = summarize({"barn": is_online}, backup={"error": "refused"}).problems[0]
+    assert (problem.reason, bool(problem.command)) == ("BackupFailed", is_online)
+
+
+@pytest.mark.parametrize(("backup", "argument"), [("ab12", "ab12"), ("1; reboot", "ID")])
+def test_volume_that_has_missed_a_restore_names_its_backup(backup, argument):
+    (problem,) = summarize(missedBackup=backup).problems
+    assert problem.command == f"edgekube backup restore db -n default --backup {argument}"

@@ -1,6 +1,7 @@
 """Tests that a restored store contains no order that could destroy newer data."""
 
 import json
+from unittest.mock import Mock
 
 import msgspec
 from msgspec.structs import replace
@@ -107,3 +108,12 @@ def test_data_of_a_node_is_unknown_after_a_lost_store_even_if_the_restore_is_rep
     first = mark_restored(saved)
     for found in (first, mark_restored(saved, previous=first)):
         assert by_resource(found)["volumeinventories"]["status"] == {"isAwaited": True, "isUnknown": True}
+
+
+def test_takeover_records_the_lost_store_and_the_node_that_the_owner_has_given_up(tmp_path):
+    paths = ServerPaths(tmp_path)
+    backup.write_new(tmp_path / "saved", records([*BOUND, node("a"), volume()]), 1)
+    snapshot = OpenedSnapshot(tmp_path / "saved", origin=Mock(node="b"))
+    restore_snapshot(paths, snapshot, revoked=Admitted(), succession=b"{}")
+    found = by_resource(backup.read_all(paths.store).records)
+    assert found["localvolumes"]["spec"]["review"] == {"isStoreLost": True, "formerServer": "b"}

@@ -225,6 +225,7 @@ class LocalVolumeReconciler:
             self._next_pods.admitted(key), placement, templates=templates
         )
         group = self._group_of(key_of(claim)) if claim else set()
+        siblings = list(filter(None, map(self._volumes.get, sorted(self._keys_of_claims(group) - {key}))))
         primary = nodes.get(primary_name(volume))
         count = (volume.spec.retention, volume.status.retained_hours)
         return VolumeState(
@@ -236,7 +237,13 @@ class LocalVolumeReconciler:
             claim=claim,
             storage_class=self._classes.get(Key("", storage_class_name(persistent))) if persistent else None,
             pods=pods,
-            siblings=list(filter(None, map(self._volumes.get, sorted(self._keys_of_claims(group) - {key})))),
+            siblings=siblings,
+            sibling_data=[
+                data
+                for each in siblings
+                if volume.spec.review
+                for data in self._inventories.about(each.metadata.name, _claim_key(each)).held
+            ],
             sibling_claims=[]
             if volume.spec.is_ephemeral
             else list(filter(None, map(self._claims.get, group))),

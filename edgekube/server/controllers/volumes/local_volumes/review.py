@@ -7,7 +7,8 @@ data with the request UseData. A report never makes a node the primary.
 A *holder* is a node that the record, the replaced store, an inventory or one of the record's nodes names. A
 primary sends the copies itself, so even an outdated one names each node to which it can have failed over.
 Only the replaced store names a node on which the owner has recovered the volume without its primary. If that
-store is lost, every node that may run the pod is therefore a holder until it has reported.
+store is lost, every node that may run the pod is therefore a holder until it has reported. A standby
+that has lost its data too cannot show that it never took over, so the owner must then confirm the record.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,13 +25,19 @@ from edgekube.api.edge.local_volumes import (
     VolumeReview,
     VolumeSource,
     VolumeTransition,
+    missed_backup_of,
     placement_of,
 )
 from edgekube.api.edge.volume_inventories import HeldData, Holding, describe_data
 from edgekube.server.controllers.volumes.inventories import DiskReports
 from edgekube.server.controllers.volumes.local_volumes.failover import proof_instructions
 from edgekube.server.controllers.volumes.local_volumes.fencing import have_pods_stopped
-from edgekube.server.controllers.volumes.local_volumes.state import Plan, VolumeState, standby_names
+from edgekube.server.controllers.volumes.local_volumes.state import (
+    Plan,
+    VolumeState,
+    primary_name,
+    standby_names,
+)
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     has_ended,
     plan_request,
@@ -98,6 +105,10 @@ def _compare(state: VolumeState, review: VolumeReview) -> Plan:
     held = [each for each in _held(state) if not _is_given_up(state, each.node)]
     unreachable = sorted(_unreachable(state, review))
     conflicts = list(_conflicts(state, review, held=held))
+    departed = _departed_siblings(state, held)
+    conflicts += (
+        f"{node} has taken over the claim {claim} of the same pod." for node, claim in departed.items()
+    )
     if not (unreachable or conflicts):
         return Plan(spec=_confirmed_spec(state, review, held=held))
     facts = [f"The restored record has version {state.spec.epoch} on {state.primary}."]
@@ -105,7 +116,7 @@ def _compare(state: VolumeState, review: VolumeReview) -> Plan:
         facts.append(f"The data on {', '.join(unreachable[:MAX_NAMED_NODES])} is unknown.")
     reachable = (
         each.node
-        for each in (*state.disks.forgotten, *held)
+        for each in (*state.disks.forgotten, *sorted(held, key=lambda each: each.node not in departed))
         if each.node not in unreachable and each.data.is_usable
     )
     review = replace(
@@ -167,6 +178,31 @@ def _conflicts(state: VolumeState, review: VolumeReview, *, held: list[Holding])
         state.spec.epoch, *(each.data.newest_epoch for each in held)
     ):
         yield f"Before the restore, the volume had version {review.epoch}, which no node reports."
+    if review.is_store_lost and own and own.is_live:
+        for node in sorted(set(own.peers) - {review.former_server} - _unreachable(state, review)):
+            if _data_on(node, held) is None:
+                yield f"The volume may have failed over to {node}, whose changes would be lost."
+
+
+def _departed_siblings(state: VolumeState, held: list[Holding]) -> dict[str, str]:
+    """Return the claims whose move or failover this volume has yet to follow, by their new node.
+
+    If the volume continued on its primary, it would replace the copy that matches their data.
+    """
+    own = _data_on(state.primary, held)
+    if own is None or not own.is_live or state.spec.transition or state.spec.is_ephemeral:
+        return {}
+    copies = {each.node for each in held if each.data.copy_epoch >= own.epoch} - {state.primary}
+    departed = {}
+    for sibling in state.lasting_siblings:
+        later = (
+            node
+            for node, data in state.sibling_data
+            if data.volume == sibling.metadata.name and data.is_live and data.epoch >= sibling.spec.epoch
+        )
+        if (node := next(later, primary_name(sibling))) in copies:
+            departed[node] = sibling.spec.claim_name
+    return departed
 
 
 def _may_be_newer(state: VolumeState, other: Holding, *, own: HeldData | None) -> bool:
@@ -214,13 +250,17 @@ def _use_data(state: VolumeState, request: VolumeRequest) -> Plan:
     # A Retired node keeps its data. It becomes a standby again only when the new primary is healthy.
     others = (replace(each, role="Retired") for each in state.spec.placements if each.node != target)
     is_copy = not data.is_live and data.copy_epoch >= data.epoch
+    # The command warns about a missed restore only if the primary has reported it.
+    existing = VolumeSource(
+        type="Existing", epoch=data.epoch, skips_restore=bool(missed_backup_of(state.volume))
+    )
     spec = replace(
         state.spec,
         review=None,
         handover="",
         epoch=state.next_epoch,
         placements=(VolumePlacement(node=target, path=data.path, role="Primary"), *others),
-        source=VolumeSource(type="Standby") if is_copy else VolumeSource(type="Existing", epoch=data.epoch),
+        source=VolumeSource(type="Standby") if is_copy else existing,
         # A failure must not return to the recorded primary, whose data the owner has rejected.
         transition=VolumeTransition(
             id=request.id,

@@ -17,6 +17,7 @@ from edgekube.api.edge.local_volumes import (
     primary_of,
     report_of,
 )
+from edgekube.api.edge.volume_inventories import Holding
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.persistent_volumes import Claim, Volume
 from edgekube.api.types import core_v1, storage_v1
@@ -47,6 +48,8 @@ class VolumeState:
     """Such pods that admission does not accept at the moment. They lack the fields that it would add."""
     siblings: Sequence[LocalVolume] = ()
     """The volumes that must be on the same node, because pods use them together."""
+    sibling_data: Sequence[Holding] = ()
+    """The data of those volumes on the nodes' disks, newest first for each. Only a review needs it."""
     sibling_claims: Sequence[Claim] = ()
     copy_ages: CopyAges = field(default=no_confirmations)
     free_disk_bytes: Callable[[str], int | None] = field(default=lambda _node: None)

@@ -22,6 +22,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeRole,
     VolumeSource,
     VolumeTransition,
+    missed_backup_of,
     report_of,
 )
 from edgekube.api.types import core_v1
@@ -93,8 +94,6 @@ def plan_transition(state: VolumeState, transition: VolumeTransition) -> Plan:
     if not has_switched:
         return _plan_copy(state, transition)
     text = f"Waiting for {target} to prepare the data."
-    if (error := step_error(state.volume)) and _is_restored_with_sibling(state, transition):
-        text += f" It keeps retrying, so that all volumes of the pod are restored together: {error}"
     message = "" if state.is_online(target) else f"{text} That node is not Ready."
     if message and state.is_written_off(target) and not transition.is_requested:
         message += f" To use another copy, run `{state.use_standby_command}`, or restore a backup."
@@ -179,6 +178,8 @@ def _copy_failure(state: VolumeState, transition: VolumeTransition) -> str:
             return f"node {node} became unavailable"
     if not state.is_primary_healthy:
         return "its data is missing"
+    if any(map(missed_backup_of, (state.volume, *state.siblings))):
+        return "the pod's volumes are from different moments, because only some were restored"
     for sibling in (each for each in state.siblings if primary_name(each) == state.primary):
         other = sibling.spec.transition
         if _recorded_failure(sibling, transition) or (other and other.to_node != transition.to_node):
@@ -192,23 +193,11 @@ def _target_failure(state: VolumeState, transition: VolumeTransition) -> str:
         return "that node has booted without the server, and may have newer data"
     if state.is_online(target):
         is_retried = transition.action in {"Move", "Failover"} and state.error_seconds < COPY_ERROR_SECONDS
-        return "" if is_retried or _is_restored_with_sibling(state, transition) else step_error(state.volume)
+        return "" if is_retried else step_error(state.volume)
     # The target may have the only good data. The transition waits for it, unless there is an alternative.
     has_old_data = transition.action in {"Move", "Failover"} and state.is_online(transition.from_node)
     is_given_up = state.is_written_off(target) and state.spec.request is not None
     return f"node {target} became unavailable" if has_old_data or is_given_up else ""
-
-
-def _is_restored_with_sibling(state: VolumeState, transition: VolumeTransition) -> bool:
-    """Return whether the same command has restored another volume of the pods, or is still restoring it.
-
-    If this volume returned to its previous data, the pods would start in a state that has never existed.
-    """
-    for sibling in state.lasting_siblings if transition.action == "Restore" else ():
-        ids = {each.id for each in (sibling.spec.request, sibling.status.result) if each}
-        if transition.id in ids and not (_recorded_failure(sibling, transition) or step_error(sibling)):
-            return True
-    return False
 
 
 def _revert(state: VolumeState, transition: VolumeTransition, *, message: str) -> Plan:

@@ -66,7 +66,9 @@ def _replace_data(state: VolumeState, request: VolumeRequest, *, transition: Vol
     if request.action == "UseStandby":
         return _use_standby(state, transition, is_target_named=bool(request.node))
     source = {
-        "Restore": VolumeSource(type="Backup", backup=request.backup, volume=request.volume),
+        "Restore": VolumeSource(
+            type="Backup", backup=request.backup, volume=request.volume, siblings=request.siblings
+        ),
         "Import": VolumeSource(type="Import", request=request.id),
     }.get(request.action, VolumeSource(type="Empty"))
     return Plan(spec=switch(state, transition, source=source))

@@ -16,6 +16,7 @@ from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import (
     LocalVolume,
     LocalVolumeSpec,
+    RestoredSibling,
     StandbyCopy,
     VolumeDiscard,
     VolumePlacement,
@@ -35,17 +36,19 @@ RESTORE = {"epoch": 3, "source": VolumeSource(type="Backup")}
 class Node:
     """A node whose disk holds the data of epoch 2. Its pods stop while `may_stop` is set."""
 
-    def __init__(self, folder, role="Primary", **spec):
-        placement = VolumePlacement(node="a", path=str(folder / "ssd/pv"), role=role)
+    def __init__(self, folder, role="Primary", *, name="pv", neighbors=tuple, **spec):
+        placement = VolumePlacement(node="a", path=str(folder / "ssd" / name), role=role)
         self.volume = LocalVolume(
-            metadata=meta_v1.ObjectMeta(name="pv"),
+            metadata=meta_v1.ObjectMeta(name=name),
             spec=LocalVolumeSpec(placements=(placement,), **{"epoch": 2} | spec),
         )
         self.may_stop = asyncio.Event()
         self.may_stop.set()
         self.is_copying = False
         self.users = Mock(stop=lambda _volume: self.may_stop.wait(), fs_groups=lambda _volume: ())
-        self.handle = NodeVolume(self.volume, placement, users=self.users, send=Mock(), confirm_copy=Mock())
+        self.handle = NodeVolume(
+            self.volume, placement, users=self.users, send=Mock(), confirm_copy=Mock(), neighbors=neighbors
+        )
         self.file = self.handle.directory / "rows"
         self.file.parent.mkdir(parents=True)
         self.file.touch()
@@ -288,3 +291,33 @@ async def test_data_is_not_adopted_for_an_epoch_that_ends_during_the_inspection(
     async with running(node.worker.run()):
         await asyncio.sleep(1)
     assert node.handle.disk.inspect().epoch == 2
+
+
+@pytest.mark.parametrize(
+    ("second", "is_usable"),
+    [
+        pytest.param({}, False, id="request is lost or refused"),
+        pytest.param({"epoch": 4, "source": VolumeSource(type="Existing")}, False, id="request is reverted"),
+        pytest.param(RESTORE, True, id="restored"),
+        pytest.param(
+            {"epoch": 4, "source": VolumeSource(type="Existing", skips_restore=True)},
+            True,
+            id="owner accepts",
+        ),
+    ],
+)
+async def test_volumes_of_one_restore_are_used_and_copied_only_together(tmp_path, second, is_usable):
+    def neighbors():
+        return [data.handle, log.handle]
+
+    source = VolumeSource(type="Backup", siblings=(RestoredSibling(volume="log", backup="ab12", epoch=3),))
+    data = Node(tmp_path, neighbors=neighbors, epoch=3, source=source)
+    log = Node(tmp_path, name="log", neighbors=neighbors, **second)
+    async with running(data.worker.run()), running(log.worker.run()):
+        await asyncio.sleep(1)
+        for node in (data, log):
+            assert node.is_copying is is_usable
+            assert node.worker.refusal()[:9] == ("" if is_usable else "only some")
+        assert log.handle.status.missed_backup == ("" if is_usable else "ab12")
+    data.handle.disk.set_aside(3, is_handed_over=False)
+    assert data.handle.disk.inspect().origin.siblings == source.siblings

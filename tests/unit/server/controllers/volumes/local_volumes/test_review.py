@@ -42,7 +42,25 @@ def planned(held, *, awaited="", disks=(), nodes=(), **spec):
 AGREEING = {"a": live(5, "b"), "b": copy(5)}
 LATER_CLAIM = Holding("c", HeldData(path="/ssd/pvc-2_shop_db", epoch=1, is_live=True))
 LOST_STORE = {"awaited": "c", "disks": {"unknown": frozenset("c")}}
+NO_RECORD = {"review": {"isStoreLost": True}}
+STANDBY_GONE = {"awaited": "b", "nodes": {"b": WRITTEN_OFF}}
+PROMOTED_SIBLING = {"siblings": [volume()], "sibling_data": [Holding("b", live(9))]}
 HISTORIES = {
+    "store is lost, and all have reported": (AGREEING, NO_RECORD, None),
+    "standby is wiped": ({"a": live(5, "b")}, {}, None),
+    "store is lost and standby is wiped": ({"a": live(5, "b")}, NO_RECORD, "Conflict"),
+    "store and standby are lost": (AGREEING, NO_RECORD | STANDBY_GONE, "Conflict"),
+    "takeover from the standby": (
+        AGREEING,
+        STANDBY_GONE | {"review": {"isStoreLost": True, "formerServer": "b"}},
+        None,
+    ),
+    "only the sibling has failed over": (AGREEING, {"nodes": PROMOTED_SIBLING}, "Conflict"),
+    "owner has rejected that failover": (
+        AGREEING,
+        {"nodes": PROMOTED_SIBLING | {"siblings": [volume(epoch=10)]}},
+        None,
+    ),
     "unchanged": (AGREEING, {}, None),
     "another shop is offline": (AGREEING, {"awaited": "c"}, None),
     "store is lost": (AGREEING, LOST_STORE, "Unreachable"),
@@ -116,3 +134,15 @@ def test_override_needs_a_proof_that_a_later_primary_is_off(action, held):
     assert "Node c is not Ready, but its pods may still be running" in refused.result.message
     assert refused.spec.epoch == 5
     assert planned(held, nodes={"c": WRITTEN_OFF}, **options).spec.epoch > 9
+
+
+def test_copy_that_matches_a_promoted_sibling_is_suggested():
+    assert planned(AGREEING, nodes=PROMOTED_SIBLING).spec.review.suggested_node == "b"
+
+
+@pytest.mark.parametrize("backup", ["", "ab12"])
+def test_selection_skips_only_a_restore_that_was_reported_as_missed(backup):
+    spec = planned(
+        AGREEING, review=None, request=USE_B | {"node": "a"}, reports={"a": {"missedBackup": backup}}
+    ).spec
+    assert spec.source.skips_restore is bool(backup)

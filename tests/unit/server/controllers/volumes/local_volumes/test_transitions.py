@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import RequestResult, VolumeSource, VolumeTransition
+from edgekube.api.edge.local_volumes import VolumeSource, VolumeTransition
 from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time
 from edgekube.server.controllers.volumes.local_volumes.transitions import (
     plan_transition,
@@ -57,6 +57,7 @@ def test_target_takes_over_only_after_the_final_copy_of_all_volumes(changes, rol
     {
         "primary is offline": ({}, {"a": OFFLINE}, "node a became unavailable"),
         "data is missing": ({"reports": {"a": {"state": "Missing"}}}, {}, "data is missing"),
+        "restore is incomplete": ({"reports": {"a": {"missedBackup": "1"}}}, {}, "different moments"),
         "other volume moves elsewhere": (
             {},
             {"siblings": [volume(transition=replace(MOVE, to_node="c"))]},
@@ -131,33 +132,3 @@ def test_older_data_is_suggested_only_if_the_target_will_not_return(target, is_s
 
 def test_move_does_not_count_as_a_restore_when_a_backup_is_selected():
     assert step(SWITCHED | {"source": None}).spec.restored_at == ""
-
-
-RESTORE = VolumeTransition(id="both", action="Restore", from_node="a", to_node="a", is_requested=True)
-RESTORING = {
-    "transition": RESTORE,
-    "request": {"id": "both", "action": "Restore"},
-    "source": {"type": "Backup"},
-}
-FAILING = RESTORING | {"reports": {"a": {"state": "Pending", "message": "no space"}}}
-
-
-@cases(
-    "own, other, result, expected",
-    {
-        "other is running": (FAILING, RESTORING, ("earlier", "Failed"), "Running"),
-        "other has succeeded": (FAILING, {}, ("both", "Succeeded"), "Running"),
-        "other fails too": (FAILING, FAILING, ("both", "Running"), "Failed"),
-        "other has failed": (FAILING, {"request": RESTORING["request"]}, ("both", "Failed"), "Failed"),
-        "other was restored separately": (FAILING, {}, ("earlier", "Succeeded"), "Failed"),
-        "owner cancels": (FAILING | {"request": None}, {}, ("both", "Succeeded"), "Failed"),
-    },
-)
-def test_failing_restore_is_retried_if_another_volume_of_the_pod_gets_its_backup(
-    own, other, result, expected
-):
-    sibling = volume(**other)
-    status = replace(sibling.status, result=RequestResult(id=result[0], state=result[1], message="text"))
-    planned = plan_transition(state(volume(**own), siblings=[replace(sibling, status=status)]), RESTORE)
-    assert planned.result.state == expected
-    assert planned.spec.source.type == ("Backup" if expected == "Running" else "Existing")
