@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-from edgekube.agent.kubelet.local_volumes.standby.space import DiskFull
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskFull, DiskReserve
 from edgekube.lib.aio import Signal, race, wait_for_event
 
 T = TypeVar("T")
@@ -53,15 +53,14 @@ class SpaceGuard:
     """
 
     def __init__(self, directory: Path, node: str, *, eviction_bytes: Callable[[int], int]) -> None:
+        self.reserve = DiskReserve(directory, eviction_bytes)
         self.early_copies = 0
         """Increases when the next copy must not wait for its interval."""
         self.paused_until: dict[str, float] = {}
         """The time on the event loop's clock at which a standby may get a full copy, by snapshot prefix."""
         self.abandoned_backup = ""
         """The backup request whose snapshot was deleted."""
-        self._directory = directory
         self._node = node
-        self._eviction_bytes = eviction_bytes
         self._disk_bytes = 0
         self._watchers = 0
         self._cleanup_until = -math.inf
@@ -72,7 +71,7 @@ class SpaceGuard:
 
     def request_release(self) -> bool:
         """Have the disk measured now. Return whether the volume may still prevent an eviction."""
-        if self._disk_bytes and not self._eviction_bytes(self._disk_bytes):
+        if self._disk_bytes and not self.reserve.eviction_bytes(self._disk_bytes):
             return False
         self._requested.set()
         return self._watchers > 0 or asyncio.get_running_loop().time() < self._cleanup_until
@@ -90,12 +89,12 @@ class SpaceGuard:
         """Return the disk's free space. A failed disk has no limit, and its users report the failure."""
         self._requested.clear()
         try:
-            info = await asyncio.to_thread(os.statvfs, self._directory)
+            info = await asyncio.to_thread(os.statvfs, self.reserve.directory)
         except OSError:
             return FreeSpace(free_bytes=0, limit_bytes=0)
         self._disk_bytes = info.f_blocks * info.f_frsize
         minimum = min(self._disk_bytes * MIN_FREE_PERCENT // 100, MIN_FREE_BYTES)
-        limit_bytes = max(minimum, self._eviction_bytes(self._disk_bytes))
+        limit_bytes = max(minimum, self.reserve.eviction_bytes(self._disk_bytes))
         return FreeSpace(free_bytes=info.f_bavail * info.f_frsize, limit_bytes=limit_bytes)
 
     async def wait(self, last: FreeSpace) -> None:

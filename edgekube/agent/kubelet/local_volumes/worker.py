@@ -282,7 +282,7 @@ class VolumeWorker:
         if size_bytes:
             await handle.on_disk(handle.disk.create_private_dir)
             await handle.on_disk(handle.disk.remove_scratch)
-            await space.require_space(handle.private_dir, size_bytes)
+            await handle.space.reserve.require(size_bytes)
 
     async def _mount(self) -> None:
         try:
@@ -339,7 +339,7 @@ class VolumeWorker:
     async def _download(self, prepare: Callable[[NodeVolume, Path], Awaitable[Path]], scratch: Path) -> Path:
         write = partial(space.while_syncing, scratch, partial(prepare, self.handle, scratch))
         return await self.handle.space.unless_short(
-            partial(space.within_space, self.handle.private_dir, write, expected_bytes=0)
+            partial(self.handle.space.reserve.keep_during, write, expected_bytes=0)
         )
 
     def _set_outcome(self, outcome: Outcome, state: DiskState | None = None) -> None:
@@ -412,8 +412,8 @@ class VolumeWorker:
                 measured = await threads.run(
                     "size", partial(disk_usage, handle.directory), timeout_seconds=None
                 )
-                fits = partial(space.has_space, handle.directory, measured.size)
-                has_room = handle.has_snapshots or await threads.run("size", fits, timeout_seconds=None)
+                check = partial(handle.space.reserve.refusal, measured.size)
+                has_room = handle.has_snapshots or not await threads.run("size", check, timeout_seconds=None)
                 handle.report(
                     used_bytes=size_to_report(handle.status.used_bytes, measured.size),
                     lacks_room_for_image=not has_room,

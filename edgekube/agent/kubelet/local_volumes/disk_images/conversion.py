@@ -119,7 +119,7 @@ class Conversion:
 
         async def copy() -> Scan | None:
             contents = await directories.copy_locally(
-                handle.directory, data, disk=handle.private_dir, base=base, is_final=is_final
+                handle.directory, data, reserve=handle.space.reserve, base=base, is_final=is_final
             )
             await asyncio.to_thread(sync_file_system, data)
             return contents

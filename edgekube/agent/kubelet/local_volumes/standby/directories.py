@@ -14,7 +14,7 @@ from typing import NoReturn
 from edgekube.agent.kubelet.local_volumes.standby import rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, CopyError, Pass, Stored
 from edgekube.agent.kubelet.local_volumes.standby.scan import Scan, invalidate, scan
-from edgekube.agent.kubelet.local_volumes.standby.space import within_space
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskReserve
 from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.changes import entries, has_changed
 
@@ -49,12 +49,12 @@ async def send_pass(
     return stored.id, base if outcome.code == rsync.PARTIAL_TRANSFER else contents
 
 
-async def receive_pass(channel: Channel, request: Pass, *, directory: Path, disk: Path) -> bool:
-    """Update a directory that takes its space from `disk`, and return whether rsync has succeeded."""
+async def receive_pass(channel: Channel, request: Pass, *, directory: Path, reserve: DiskReserve) -> bool:
+    """Update a directory, and return whether rsync has succeeded."""
     rsync.require_rsync("standby")
     size_bytes = await finish_in_thread(partial(invalidate, directory, request))
     receive = partial(rsync.receive, channel, directory)
-    outcome = await within_space(disk, receive, expected_bytes=request.size_bytes - size_bytes)
+    outcome = await reserve.keep_during(receive, expected_bytes=request.size_bytes - size_bytes)
     await channel.send(Stored(await asyncio.to_thread(id_of, directory)))
     return outcome.code == 0
 
@@ -65,13 +65,13 @@ def id_of(directory: Path) -> str:
 
 
 async def copy_locally(
-    source: Path, target: Path, *, disk: Path, base: Scan | None = None, is_final: bool = False
+    source: Path, target: Path, *, reserve: DiskReserve, base: Scan | None = None, is_final: bool = False
 ) -> Scan | None:
     """Run both ends of a pass on this node, and return the contents of `target` for the next pass."""
 
     async def receive(channel: Channel) -> NoReturn:
         while True:
-            await receive_pass(channel, await channel.receive(Pass), directory=target, disk=disk)
+            await receive_pass(channel, await channel.receive(Pass), directory=target, reserve=reserve)
 
     with contextlib.ExitStack() as cleanup:
         channels = []

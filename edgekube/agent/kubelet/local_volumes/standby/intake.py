@@ -27,12 +27,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Stored,
     snapshot_prefix,
 )
-from edgekube.agent.kubelet.local_volumes.standby.space import (
-    DiskFull,
-    WritePacer,
-    require_space,
-    within_space,
-)
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskFull, WritePacer
 from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
 from edgekube.api.edge.local_volumes import primary_of
 from edgekube.lib.aio import finish_in_thread
@@ -86,7 +81,7 @@ class Intake:
         siblings = find_siblings(request.siblings)
         try:
             receive = partial(self._receive_snapshot, channel, request)
-            copy = await within_space(self._handle.private_dir, receive, expected_bytes=request.size_bytes)
+            copy = await self._handle.space.reserve.keep_during(receive, expected_bytes=request.size_bytes)
         except Exception as error:
             self._failed_updates += isinstance(error, DiskImageError)
             with contextlib.suppress(DiskImageError, OSError):
@@ -172,7 +167,7 @@ class Intake:
             while data := (await channel.receive(Data)).data:
                 yield data
                 if await pacer.count(len(data)):
-                    await require_space(self._handle.private_dir)
+                    await self._handle.space.reserve.require()
 
         await self._images.receive(root / SNAPSHOTS / request.id, stream())
         await asyncio.to_thread(sync_file_system, root)
@@ -193,7 +188,7 @@ class Intake:
         try:
             while isinstance(request := await channel.receive(Pass, Commit), Pass):
                 is_complete = await directories.receive_pass(
-                    channel, request, directory=store.partial, disk=store.folder
+                    channel, request, directory=store.partial, reserve=self._handle.space.reserve
                 )
         except DiskFull:
             await finish_in_thread(partial(remove_path, store.partial))

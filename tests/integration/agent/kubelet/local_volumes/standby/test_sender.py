@@ -12,6 +12,7 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby.directories import copy_locally
 from edgekube.agent.kubelet.local_volumes.standby.protocol import CopyError
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskReserve
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from tests.support.kubelet.disk_images import real_images
 from tests.support.kubelet.standby import Handle, describe, overwrite
@@ -189,7 +190,8 @@ async def test_local_copy_for_a_conversion_is_exact(tmp_path):
     (source / "file").write_text("one")
     with real_images(tmp_path / "mounts") as images:
         data = images.create(tmp_path / "image") / "data"
-        base = await copy_locally(source, data, disk=data)
+        reserve = DiskReserve(data, lambda _size: 0)
+        base = await copy_locally(source, data, reserve=reserve)
         overwrite(source / "file", b"two")
-        await copy_locally(source, data, disk=data, base=base, is_final=True)
+        await copy_locally(source, data, reserve=reserve, base=base, is_final=True)
         assert describe(data) == describe(source)

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.standby import directories, receiver, rsync, space
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Begin,
@@ -195,7 +196,7 @@ async def test_unauthenticated_connection_is_counted_and_has_a_time_limit():
 
 async def test_free_space_is_checked_for_as_long_as_a_pass_runs(standby, monkeypatch):
     monkeypatch.setattr(space, "SPACE_CHECK_SECONDS", 0)
-    monkeypatch.setattr(space, "has_space", Mock(side_effect=[True] * 3 + [False]))
+    monkeypatch.setattr(space.DiskReserve, "refusal", Mock(side_effect=[""] * 3 + ["the disk is too full"]))
 
     async def run_forever(_channel, _directory):
         await asyncio.Event().wait()
@@ -217,3 +218,12 @@ def test_copy_can_depend_only_on_volumes_of_the_same_primary(standby, name):
     assert volume._private_dirs(["own"]) == [standby.handle.private_dir]
     with pytest.raises(CopyError, match="does not accept all volumes"):
         volume._private_dirs(["own", name])
+
+
+@pytest.mark.parametrize(("free_blocks", "copies"), [(249, 0), (250, 1)])
+async def test_copy_stays_above_a_raised_eviction_threshold(standby, free_blocks, copies):
+    handle = standby.handle
+    handle.space = SpaceGuard(handle.private_dir, "standby", eviction_bytes=lambda size: size // 5)
+    standby.disk.f_bavail = free_blocks
+    assert await standby.receive(PASS, Commit()) == copies
+    assert ("too full" in standby.volume._problem) == (not copies)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer, has_space
+from edgekube.agent.kubelet.local_volumes.standby.space import DiskReserve, WritePacer
 from tests.support.disk_operations import record_disk_operations, simulate_free_space
 
 
@@ -11,9 +11,10 @@ from tests.support.disk_operations import record_disk_operations, simulate_free_
 def test_copies_leave_a_tenth_of_the_space_and_of_the_inodes_free(tmp_path, monkeypatch, resource):
     disk = simulate_free_space(monkeypatch)
     setattr(disk, resource, 100)
-    assert has_space(tmp_path)
+    reserve = DiskReserve(tmp_path, lambda _size: 0)
+    assert not reserve.refusal()
     setattr(disk, resource, 99)
-    assert not has_space(tmp_path)
+    assert "too full" in reserve.refusal()
 
 
 async def test_large_copy_is_synced_in_small_parts(tmp_path, monkeypatch):
