@@ -98,6 +98,9 @@ class FakeDiskImages:
     def snapshot_bytes(self, root):
         return self.used_bytes(root) - self.used_bytes(root / DATA)
 
+    def match_free_space(self, root):
+        pass
+
     def trim(self, root):
         pass
 

@@ -70,6 +70,9 @@ class DiskImages(Protocol):
     def trim(self, root: Path) -> None:
         """Return the unused space of an image to its disk."""
 
+    def match_free_space(self, root: Path) -> None:
+        """Make the image report about as much free space as its disk has now. `receive` undoes this."""
+
 
 def snapshots_in(root: Path, prefix: str = "") -> list[Path]:
     """Return the snapshots whose names start with `prefix`. This function blocks."""

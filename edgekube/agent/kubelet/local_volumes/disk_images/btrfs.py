@@ -17,33 +17,52 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 from uuid import UUID
 
 from edgekube.agent.kubelet.local_volumes import sandbox
+from edgekube.agent.kubelet.local_volumes.disk_images import balloon
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, SNAPSHOTS, DiskImageError
 from edgekube.host.board.health import KernelLog, Occurrences
-from edgekube.lib.aio import cancel_and_wait, open_in_thread
+from edgekube.lib.aio import cancel_and_wait, finish_in_thread, open_in_thread, race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem import mounts
 from edgekube.lib.filesystem.beneath import remove_path
+from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
 from edgekube.lib.filesystem.files import closing_descriptor, opened_folder, private_folder, sync_file_system
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.process.programs import run_program
 
 SEARCH_PATH = f"{sandbox.SEARCH_PATH}:/usr/sbin:/sbin"
-MKFS_OPTIONS = ("--quiet", "--nodiscard", "--sectorsize=4096", "--nodesize=4096", "--metadata=single")
-"""Small nodes without a duplicate halve the flash writes of a database."""
+MKFS_OPTIONS = (
+    "--quiet",
+    "--nodiscard",
+    "--sectorsize=4096",
+    "--nodesize=4096",
+    "--mixed",
+    "-msingle",
+    "-dsingle",
+)
+"""Small nodes without a duplicate halve the flash writes of a database.
+
+Without mixed block groups, the balloon can leave no room for metadata while there is room for data.
+"""
 MOUNT_OPTIONS = "loop,nodev,noatime,nodiscard,nossd"
 MIN_IMAGE_BYTES = 1 << 30
 MAX_IMAGE_BYTES = 15 << 40
 """ext4 limits a file to 16 TiB."""
 SCRUB_BYTES_PER_SECOND = 8 << 20
+HOLE_SCRUB_BYTES_PER_SECOND = 128 << 20
+SCRUB_POLL_SECONDS = 0.5
+MIN_ROOM_BYTES = 8 << 20
+MAX_TRAPPED_BYTES = 64 << 20
 CHUNK_BYTES = 1 << 16
+SECTOR_BYTES = 4096
 UUID_OFFSET = 0x10020
 SUBVOLUME_INODE = 256
 READ_ONLY_FLAG = 1
 IOC_GET_SUBVOL_INFO = 0x81F8943C
+IOC_SCRUB_PROGRESS = 0xC400941D
 IOC_GET_DEV_STATS = 0xC4089434
 _METADATA_ERROR = re.compile(
     rb"^[0-7],\d+,(\d+),[^;]*;BTRFS \w+ \(device (loop\d+)[^)]*\): (?:loop\d+ )?"
@@ -54,6 +73,8 @@ _METADATA_ERROR = re.compile(
 DAMAGE_ATTRIBUTE = "trusted.edgekube.damaged"
 """An extended attribute of the image file, which preserves such a message across a restart."""
 _SUBVOLUME_INFO = struct.Struct("=288xQ48xQ152x")
+_SCRUB_PROGRESS = struct.Struct("=Q40xQ32xQ928x")
+"""The device, the bytes of data that were read, and the sectors among them that have no checksum."""
 _DEVICE_STATS = struct.Struct("=3Q5Q968x")
 
 
@@ -121,6 +142,7 @@ class BtrfsImages:
         """Bind-mount the subvolume `data`."""
         data = self.mount(image) / DATA
         _subvolume(data)
+        self._make_room(data)
         # After a crash, the mount has replayed the writes in the fsync log. That does not advance the number
         # that `has_changed` compares, so each attachment counts as a change.
         info = data.stat()
@@ -137,6 +159,7 @@ class BtrfsImages:
     def snapshot(self, source: Path, target: Path, *, is_writable: bool = False) -> None:
         """Take a snapshot, unless it would lack files. Any process can create a nested subvolume."""
         _subvolume(source)
+        self._make_room(source)
         if nested := _run("btrfs", "subvolume", "list", "-o", source):
             name = nested.splitlines()[0].partition(f" path {DATA}/")[2][:100]
             raise DiskImageError(f"{name!r} is a Btrfs subvolume, which snapshots omit. Make it a directory")
@@ -179,6 +202,7 @@ class BtrfsImages:
                     process.stdin.write(data)
                     await process.stdin.drain()
 
+        await finish_in_thread(partial(_remove_balloon, snapshot.parent.parent))
         box = await open_in_thread(partial(sandbox.open_sandbox, snapshot.parent, is_writable=True))
         with contextlib.closing(box):
             # The program needs CAP_SYS_ADMIN to find the parent snapshot.
@@ -206,13 +230,11 @@ class BtrfsImages:
 
     async def scrub(self, root: Path) -> None:
         """Run `btrfs scrub`, and reset the error counters if it finds no error."""
-        limit = Path(f"/sys/fs/btrfs/{_uuid_of(root)}/devinfo/1/scrub_speed_max")
-        with contextlib.suppress(OSError):  # The file exists since Linux 5.14.
-            await asyncio.to_thread(limit.write_text, str(SCRUB_BYTES_PER_SECOND))
+        await asyncio.to_thread(_limit_scrub, root, SCRUB_BYTES_PER_SECOND)
         await asyncio.to_thread(_free_deleted, root)
         command = ("setpriv", "--pdeathsig=KILL", "btrfs", "scrub", "start", "-Bf", str(root))
         try:
-            result = await run_program(*command, env={"PATH": SEARCH_PATH})
+            result = await race(run_program(*command, env={"PATH": SEARCH_PATH}), _pace_scrub(root))
         except asyncio.CancelledError:
             await run_program("btrfs", "scrub", "cancel", str(root), env={"PATH": SEARCH_PATH})
             raise
@@ -223,19 +245,43 @@ class BtrfsImages:
 
     def used_bytes(self, root: Path) -> int:
         """Return the size of the data and all snapshots."""
-        return shutil.disk_usage(root).used
+        with balloon.locked(root):
+            return balloon.used_bytes(root)
 
     def snapshot_bytes(self, root: Path) -> int:
         """Compare the extents of the whole image with those of `data`."""
         try:
-            return _extent_bytes(root) - _extent_bytes(root / DATA)
+            with balloon.locked(root):
+                return _extent_bytes(root) - balloon.size_of(root) - _extent_bytes(root / DATA)
         except DiskImageError:
             return self.used_bytes(root)
 
     def trim(self, root: Path) -> None:
         """Discard the free blocks, which the loop device turns into holes."""
         _free_deleted(root)
-        _run("fstrim", root)
+        image = _image_of(root)
+        discard = partial(_run, "fstrim", root)
+        with balloon.locked(root):
+            discard()
+            # A growing balloon can take blocks that a pod has freed a moment before.
+            trapped_bytes = image.stat().st_blocks * BLOCK_BYTES - balloon.used_bytes(root)
+            if trapped_bytes > MAX_TRAPPED_BYTES and balloon.size_of(root):
+                balloon.remove(root)
+                discard()
+                balloon.adjust(root, image, discard=discard)
+
+    def match_free_space(self, root: Path) -> None:
+        """Resize the balloon."""
+        with balloon.locked(root):
+            balloon.adjust(root, _image_of(root), discard=partial(_run, "fstrim", root))
+
+    def _make_room(self, path: Path) -> None:
+        """Shrink the balloon of a full image a little, so that its volume can still start and move."""
+        if shutil.disk_usage(path).free < MIN_ROOM_BYTES:
+            root = self._folder / path.relative_to(self._folder).parts[0]
+            with balloon.locked(root):
+                size_bytes = max(balloon.size_of(root) - 2 * MIN_ROOM_BYTES, 0)
+                balloon.resize(root, size_bytes, discard=partial(_run, "fstrim", root))
 
     def _count_messages(self, root: Path) -> int:
         with self._reading_log:
@@ -256,6 +302,38 @@ class BtrfsImages:
             uuid = UUID(bytes=os.pread(file, 16, UUID_OFFSET).ljust(16, b"\0"))
             info = os.fstat(file)
         return self._folder / f"{uuid}_{info.st_dev}_{info.st_ino}"
+
+
+def _remove_balloon(root: Path) -> None:
+    """Remove the balloon of a former primary, because a standby does not keep its size current."""
+    with balloon.locked(root):
+        balloon.remove(root)
+
+
+async def _pace_scrub(root: Path) -> NoReturn:
+    """Speed up a scrub while it reads the balloon, which has no checksums and causes no load on the disk."""
+    before = (0, 0)
+    while True:
+        await asyncio.sleep(SCRUB_POLL_SECONDS)
+        checked, unchecked = await asyncio.to_thread(_scrubbed_sectors, root)
+        is_in_balloon = unchecked - before[1] > 20 * max(checked - before[0], 0)
+        speed = HOLE_SCRUB_BYTES_PER_SECOND if is_in_balloon else SCRUB_BYTES_PER_SECOND
+        await asyncio.to_thread(_limit_scrub, root, speed)
+        before = (checked, unchecked)
+
+
+def _scrubbed_sectors(root: Path) -> tuple[int, int]:
+    """Return how many sectors with and without a checksum the running scrub has read, if there is one."""
+    progress = bytearray(_SCRUB_PROGRESS.pack(1, 0, 0))
+    with contextlib.suppress(OSError), opened_folder(root) as descriptor:
+        fcntl.ioctl(descriptor, IOC_SCRUB_PROGRESS, progress)
+    _device, data_bytes, unchecked = _SCRUB_PROGRESS.unpack(progress)
+    return data_bytes // SECTOR_BYTES - unchecked, unchecked
+
+
+def _limit_scrub(root: Path, bytes_per_second: int) -> None:
+    with contextlib.suppress(OSError):  # The file exists since Linux 5.14.
+        Path(f"/sys/fs/btrfs/{_uuid_of(root)}/devinfo/1/scrub_speed_max").write_text(str(bytes_per_second))
 
 
 def _free_deleted(root: Path) -> None:

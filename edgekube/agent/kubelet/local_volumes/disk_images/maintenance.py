@@ -55,13 +55,13 @@ class Maintenance:
         )
 
     async def _find_low_space(self) -> list[Problem]:
-        """Warn in the app's place. The free space of an image does not follow that of its disk."""
+        """Warn early, because an app cannot free the space of an image at once."""
         spec = self._handle.volume.spec
         if not self._is_primary or spec.retention or not (await self._handle.space.measure()).is_tight:
             return []
         message = (
-            f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image, so `df` in its pods "
-            "shows more free space than the disk has."
+            f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image, so files that its "
+            "pods delete keep their space until the next copy or backup has ended."
         )
         return [Problem(reason="VolumeDiskLow", message=message)]
 
@@ -73,7 +73,7 @@ class Maintenance:
                 is_damaged = found is not None and await asyncio.to_thread(self._images.has_errors, found[1])
                 self._handle.report(is_damaged=is_damaged)
                 if found:
-                    await finish_in_thread(partial(self._free_space, *found))
+                    await finish_in_thread(partial(self._manage_space, *found))
                 elif self._is_primary:
                     self._handle.needs_check.set()
             except (EdgekubeError, OSError) as error:
@@ -106,6 +106,13 @@ class Maintenance:
         marker = root / SCRUB_MARKER
         is_recent = marker.exists() and abs(time.time() - marker.stat().st_mtime) < SCRUB_INTERVAL_SECONDS
         return not is_recent or self._images.has_errors(root)
+
+    def _manage_space(self, image: Path, root: Path) -> None:
+        try:
+            self._free_space(image, root)
+        finally:
+            if self._is_primary:
+                self._images.match_free_space(root)
 
     def _free_space(self, image: Path, root: Path) -> None:
         for snapshot in snapshots_in(root) if self._is_primary else ():

@@ -41,3 +41,11 @@ async def test_snapshot_stays_only_while_its_feature_is_in_use(node, spec, kept)
         (folder / name).mkdir()
     await asyncio.sleep(30)
     assert [each.name for each in folder.iterdir()] == [kept]
+
+
+async def test_free_space_of_a_primary_keeps_following_its_disk(node):
+    await start_with_data(node, isProtected=True)
+    roots = []
+    node.images.match_free_space = roots.append
+    await asyncio.sleep(60)
+    assert roots == [node.images.mount(node.private / "image")] * 2

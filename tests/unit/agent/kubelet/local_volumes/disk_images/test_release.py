@@ -106,7 +106,7 @@ async def test_copy_is_early_only_while_little_space_keeps_falling(node):
         assert node.handles["Primary"].space.early_copies == early_copies
 
 
-async def test_little_space_is_reported_because_the_pod_cannot_measure_it(node):
+async def test_little_space_is_reported_because_the_pod_cannot_free_it_at_once(node):
     await start_with_snapshots(node)
     problems = node.harness.loop_failures
     for node.free_gib, is_reported in ((10, False), (9, True), (10, False)):
