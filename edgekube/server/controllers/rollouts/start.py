@@ -16,6 +16,7 @@ from edgekube.server.controllers.rollouts import summary
 from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
+from edgekube.server.controllers.rollouts.recreation import lost_nodes
 from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
 from edgekube.server.controllers.rollouts.workload import (
     Replica,
@@ -145,10 +146,11 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     if old.revision == workload.revision and old.phase != "RolledBack":
         retried = (_restarted(node, old) if node.state == "Failed" else node for node in old.nodes)
         return replace(status, nodes=tuple(retried))
+    is_stranded = workload.missing > 0 and not replicas and bool(lost_nodes(old))
     # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
     # earlier revision has worked, the nodes count as catching up, so they can still go back.
     is_needless = stable == workload.revision or (
-        not (old.replacements or workload.has_excluded_pods or _is_recreating(workload))
+        not (old.replacements or workload.has_excluded_pods or _is_recreating(workload) or is_stranded)
         and _needs_new_revision(workload, replicas, status=old)
     )
     # A node that has not caught up may keep its revision, even if a return to that one is called off.
@@ -177,6 +179,10 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         # The owner may have stopped the app to convert its data, which the previous revision must not open.
         waves_deferred=is_needless and not replicas and not has_data(workload),
         withdrawn_revisions=tuple(sorted((withdrawn & known) - {workload.revision})),
+        # The revision that has written this data may have disconnected its node, so it must not start again.
+        data_revisions=dict.fromkeys(old.data_revisions, workload.revision)
+        if is_stranded
+        else old.data_revisions,
         started_at=observed.timestamp,
         waves=(),
         nodes=tuple(

@@ -321,3 +321,13 @@ def test_edit_for_another_node_keeps_the_trial_of_a_node_that_catches_up(state, 
         states = {node.name: node.state for node in result.status.nodes}
         assert (states["b"], actions(result).get("b")) == expected
         status = asdict(result.status)
+
+
+@cases("image, is_lost", {"same image": ("app:new", True), "new image": ("app:older", False)})
+def test_release_keeps_its_waves_while_the_only_pod_awaits_its_lost_node(image, is_lost):
+    status = stored("a", "Offline", reason="OfflineAfterSwitch")
+    status |= {"phase": "Blocked", "images": (image,), "data_revisions": {"data": "older"}}
+    data = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    result = planned([], status, nodes={"a": OFFLINE}, missing=1, new_spec=data)
+    assert (result.status.stable_revision, bool(result.lost)) == ("old", is_lost)
+    assert result.status.data_revisions == {"data": "new"}
