@@ -26,6 +26,7 @@ from tests.support.simulation.faults import (
 from tests.support.simulation.manifests import RESTARTED_AT, site_of
 from tests.support.simulation.scenario import StepKinds, require
 from tests.support.simulation.versions import Behavior, Effect
+from tests.support.simulation.volumes.owner import confirm_removal
 
 ACTIONS = StepKinds()
 
@@ -235,6 +236,7 @@ async def remove_node(world, step):
     async with world.owner(f"switches {node.name} off and removes it"):
         require(not node.faults["power"] and all(len(world.hosts(app)) > 1 for app in world.apps.values()))
         world.expect_moves()
+        confirm_removal(world, node)
         node.is_removed = True
         await node.power_off()
         await world.configure_node(node)

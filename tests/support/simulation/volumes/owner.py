@@ -7,9 +7,10 @@ import uuid
 import msgspec
 
 from edgekube.api.edge.local_volumes import VolumeRequest, placement_of, restored_siblings
-from edgekube.api.edge.volume_inventories import holdings
+from edgekube.api.edge.volume_inventories import holdings, unclaimed_data
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import Key, key_of
+from edgekube.cli.node.stranded_volumes import plan_stranded
 from edgekube.cli.volume.held_data import deletion_order
 from tests.support.simulation.determinism import now
 from tests.support.simulation.volumes.ledger import Decision
@@ -108,6 +109,16 @@ async def _delete_data(world, claim, holding):
             await world.server.client.patch(
                 LOCAL_VOLUMES, key_of(order), {"spec": {"placements": placements}}
             )
+
+
+def confirm_removal(world, node):
+    """Give up the forgotten data that `edgekube node remove` lists in its prompt."""
+    informers = world.server.informers
+    unclaimed = unclaimed_data(informers.of(VOLUME_INVENTORIES), informers.of(LOCAL_VOLUMES), persistent=())
+    listed = {each.name for each in plan_stranded((), (), leaving={node.name: {}}, unclaimed=unclaimed)}
+    for claim in world.claims.values():
+        if str(claim.key) in listed and not claim.volume:
+            claim.decisions.append(Decision(action="StartEmpty", at=now(), ended_at=now(), rows=frozenset()))
 
 
 def _parse(arguments):
