@@ -108,8 +108,7 @@ class ChangeRouter:
         """Retry the pods and downloads that wait for an image."""
         for worker in self._workers.values():
             worker.retry_images()
-        if self._rollouts.loaded is not None:
-            self._rollouts.loaded.retry_downloads()
+        self._images.retry_downloads()
         self._status_changed.set()
 
     def budget_changed(self, previous: BudgetStatus, after: BudgetStatus) -> None:
@@ -144,8 +143,7 @@ class ChangeRouter:
 
     def _secret_changed(self, old: core_v1.Secret | None, new: core_v1.Secret | None) -> None:
         self._source_changed(new or old, pod_secret_names)
-        if self._rollouts.loaded is not None:
-            self._rollouts.loaded.retry_downloads()
+        self._images.retry_downloads()
 
     def _claim_changed(
         self, _old: core_v1.PersistentVolumeClaim | None, new: core_v1.PersistentVolumeClaim | None

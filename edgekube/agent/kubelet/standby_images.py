@@ -67,6 +67,15 @@ class _StandbyImages:
         )
         timer = asyncio.get_running_loop().call_later(SLOW_SECONDS, partial(report, is_slow=True))
         try:
-            await download.run()
+            while not download.is_complete:
+                # A pull reads the limit only when it starts.
+                await race(download.run(), self._until_limit_changed())
         finally:
             timer.cancel()
+
+    async def _until_limit_changed(self) -> None:
+        before = self._images.defers_large_pulls
+        with self._images.retries() as retry:
+            while self._images.defers_large_pulls == before:
+                await retry.wait()
+                retry.clear()

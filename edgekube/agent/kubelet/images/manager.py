@@ -12,9 +12,11 @@ from collections.abc import (
     Collection,
     Coroutine,
     Iterable,
+    Iterator,
     Mapping,
     Sequence,
 )
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -166,6 +168,7 @@ class NodeImages:
         self.handovers = Handovers()
         self._pull_queue = PullQueue()
         self._deferral_reason = ""
+        self._retries: set[asyncio.Event] = set()
         self._too_large: set[str] = set()
         self._prefetched: dict[str, tuple[float, ImageInfo]] = {}
         self._backoff = Backoff[str](first=10.0, limit=300.0)
@@ -435,6 +438,26 @@ class NodeImages:
         """Postpone large image pulls for the given reason. Pass "" to allow them again."""
         self._deferral_reason = reason
         self._too_large.clear()
+
+    @property
+    def defers_large_pulls(self) -> bool:
+        """Whether new pulls of large images are postponed."""
+        return bool(self._deferral_reason)
+
+    @contextmanager
+    def retries(self) -> Iterator[asyncio.Event]:
+        """Provide an event that each call of `retry_downloads` sets."""
+        event = asyncio.Event()
+        self._retries.add(event)
+        try:
+            yield event
+        finally:
+            self._retries.remove(event)
+
+    def retry_downloads(self) -> None:
+        """Retry the failed downloads of updates and standbys, because the cause may be gone."""
+        for event in self._retries:
+            event.set()
 
     def forget(self, images: Iterable[str]) -> None:
         """Discard the retry delays of a deleted pod's images, and what was inspected in advance."""

@@ -152,29 +152,25 @@ class ImageDownload:
         self._secrets = secrets
         self._record_event = record_event
         self._on_progress = on_progress
-        self._retry = asyncio.Event()
 
     @property
     def is_complete(self) -> bool:
         """Whether all images are on the node."""
         return self.progress.reason == DOWNLOADED
 
-    def retry(self) -> None:
-        """End the delay before the next attempt, because the cause of a failure may be gone."""
-        self._retry.set()
-
     async def run(self) -> None:
         """Return when all images are on the node."""
-        for image, policy in self.request.images:
-            await self._download(core_v1.Container(name="", image=image, image_pull_policy=policy))
+        with self._images.retries() as retry:
+            for image, policy in self.request.images:
+                await self._download(core_v1.Container(name="", image=image, image_pull_policy=policy), retry)
         self._set_progress(DownloadProgress(DOWNLOADED, "The images are on the node."))
 
-    async def _download(self, container: core_v1.Container) -> None:
+    async def _download(self, container: core_v1.Container, retry: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
         was_refused = False
         blocked_at: float | None = None
         while True:
-            self._retry.clear()
+            retry.clear()
             timer = loop.call_later(RESUMED_AFTER_SECONDS, self._report_resumed)
             try:
                 failure = await self._attempt(container)
@@ -196,7 +192,7 @@ class ImageDownload:
                 # write on the node and on the server.
                 self._set_progress(progress)
             was_refused = is_refused
-            await wait_for_event(self._retry, delay)
+            await wait_for_event(retry, delay)
         if len(self.image_ids) < len(self.request.images):
             self._set_progress(_RUNNING)
 

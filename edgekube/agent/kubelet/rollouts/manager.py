@@ -183,11 +183,6 @@ class PodRollouts:
         """Schedule a check of all updates, for example because the status of a pod has changed."""
         self._wake.set()
 
-    def retry_downloads(self) -> None:
-        """Retry failed downloads now, because an image has been imported or a Secret has changed."""
-        for download in self._downloads.values():
-            download.retry()
-
     def restart_downloads(self) -> None:
         """Cancel unfinished downloads and resume them, so that a changed download limit applies to them."""
         for key, download in tuple(self._downloads.items()):

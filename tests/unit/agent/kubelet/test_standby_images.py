@@ -2,12 +2,13 @@
 
 import asyncio
 from contextlib import nullcontext
+from inspect import signature
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from edgekube.agent.kubelet.common.pod_spec import image_references
-from edgekube.agent.kubelet.images.manager import ImageUnavailable
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, NodeImages
 from edgekube.agent.kubelet.known_pods import KnownPods
 from edgekube.agent.kubelet.standby_images import image_task
 from edgekube.agent.state.cluster_cache import ClusterCache
@@ -22,6 +23,7 @@ VOLUME = volume(standbyImages={"id": "standby", "images": ["db"]})
 
 async def test_download_is_reported_until_it_succeeds_and_is_repeated_after_a_push():
     images = Mock(ensure=AsyncMock(side_effect=ImageUnavailable("ErrImagePull", "denied", retry_after=5)))
+    images.retries = lambda: nullcontext(asyncio.Event())
     handle = Mock(volume=VOLUME, changes=lambda: nullcontext(asyncio.Event()))
     async with running(image_task(images, ObjectCache()).run(handle)):
         await asyncio.sleep(20)
@@ -33,6 +35,24 @@ async def test_download_is_reported_until_it_succeeds_and_is_repeated_after_a_pu
         images.pushed.resolve.return_value = "new push"
         await asyncio.sleep(20)
         assert images.ensure.call_count == 2
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_unfinished_download_follows_the_metered_hours(is_running):
+    async def pull(*_, **__):
+        await asyncio.sleep(3600 if is_running else 0)
+        raise ImageUnavailable("ErrImagePull", "deferred", retry_after=3600)
+
+    images = NodeImages(**{name: Mock() for name in signature(NodeImages).parameters})
+    images.ensure = AsyncMock(side_effect=pull)
+    handle = Mock(volume=VOLUME, changes=lambda: nullcontext(asyncio.Event()))
+    async with running(image_task(images, ObjectCache()).run(handle)):
+        await asyncio.sleep(20)
+        images.ensure.reset_mock()
+        images.defer_large_pulls("metered" if is_running else "")
+        images.retry_downloads()
+        await asyncio.sleep(1)
+        images.ensure.assert_called()
 
 
 async def test_images_count_as_used():
