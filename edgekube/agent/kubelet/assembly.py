@@ -263,7 +263,7 @@ class KubeletAssembly:
             status=self._node_status,
             resources=self._resources,
             devices=self._devices,
-            pods=self._cache.pods,
+            cache=self._cache,
             containers=self._containers,
             workers=self._workers,
             pressure=self._evictor.check_admission,

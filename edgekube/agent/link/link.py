@@ -99,6 +99,7 @@ class Inbound:
         self._writer.write_soon(acknowledge=not is_broadcast and envelope.kind in ACKNOWLEDGED_KINDS)
 
     def _apply_objects(self, _envelope: Envelope, objects: Objects) -> None:
+        self._desired.cache.is_resyncing = self._resync.state is not ResyncState.IN_SYNC
         self._writer.add(Record(self._desired.apply(objects.deltas)))
 
     def _finish_snapshot(self, envelope: Envelope, end: SnapshotEnd) -> None:
@@ -115,6 +116,7 @@ class Inbound:
             self._request_resync("objects are missing from the node's cache after the server's snapshot")
             return
         self._writer.add(Record(removed, complete=True))
+        self._desired.cache.is_resyncing = False
         self._desired.mark_synced()
         self._resync.handle(ResyncEvent.SNAPSHOT_COMPLETE)
 

@@ -30,6 +30,8 @@ class ClusterCache:
 
     def __init__(self) -> None:
         self.errors = ObjectErrors()
+        self.is_resyncing = False
+        """Whether a resync has added objects, but has not yet removed those that were deleted."""
         self.pods = ObjectCache[core_v1.Pod](errors=self.errors)
         """The pods that are bound to this node."""
         self.parked_pods = ObjectCache[core_v1.Pod](errors=self.errors)

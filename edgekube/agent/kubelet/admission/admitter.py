@@ -1,6 +1,7 @@
 """Admits or rejects each new pod once, before it starts."""
 
 import asyncio
+import itertools
 from collections.abc import Callable, Iterator, Mapping
 
 from edgekube.agent.kubelet.admission.checks import (
@@ -24,15 +25,16 @@ from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.node_status import NodeStatusLoop
+from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
-from edgekube.client.control.object_cache import ObjectCache
 from edgekube.config.kubelet import KubeletConfig
 
 LABEL_WAIT_SECONDS = 5.0
 """The time to wait for a node label that arrives later than the pod that requires it."""
-LABEL_POLL_SECONDS = 0.5
-"""The interval between admission checks while waiting for a node label."""
+RESYNC_WAIT_SECONDS = 120.0
+"""The time to wait for the end of a resync, which may remove the pods that are in a new pod's way."""
+POLL_SECONDS = 0.5
 
 
 class PodAdmission:
@@ -48,7 +50,7 @@ class PodAdmission:
         status: NodeStatusLoop,
         resources: NodeResources,
         devices: DeviceManager,
-        pods: ObjectCache[core_v1.Pod],
+        cache: ClusterCache,
         containers: ContainerCache,
         workers: Mapping[str, PodWorker],
         pressure: Callable[[core_v1.Pod], TerminationReason | None],
@@ -58,7 +60,8 @@ class PodAdmission:
         self._status = status
         self._resources = resources
         self._devices = devices
-        self._pods = pods
+        self._cache = cache
+        self._pods = cache.pods
         self._containers = containers
         self._workers = workers
         self._pressure = pressure
@@ -74,35 +77,37 @@ class PodAdmission:
         """Admit a pod, or reject it if it cannot run on this node.
 
         Returns:
-            False if the decision is postponed because a required node label may still arrive.
+            False if the decision is postponed because a node label or the deletion of another pod may still
+            arrive.
         """
         pod = worker.pod
         has_started = worker.state.status is not None or bool(self._containers.of_pod(pod.metadata.uid))
         if has_started or pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES:
             return True
-        termination = self._closed or self._pressure(pod) or self._check(pod)
-        if termination is not None and termination.reason == AFFINITY:
-            return False
-        if termination is not None and termination.reason.startswith(OUT_OF) and is_critical(pod):
-            termination = self._preempt(pod)
-        if termination is not None:
+        if termination := self._closed or self._pressure(pod):
             self._reject(worker, termination)
+        elif termination := self._check(pod):
+            if termination.reason == AFFINITY or self._cache.is_resyncing:
+                return False
+            self._preempt_or_reject(worker, termination)
         return True
 
     async def admit_late(self, worker: PodWorker) -> None:
-        """Wait briefly for the node labels that a pod requires, and reject the pod if they are missing.
+        """Wait briefly until a postponed pod fits, and reject it if it does not.
 
         The agent receives node labels and pods separately, so a pod can arrive before the labels that it
-        requires.
+        requires. After an outage, it also arrives before the deletion of the pod that it replaces.
         """
-        termination: TerminationReason | None = None
-        for _ in range(int(LABEL_WAIT_SECONDS / LABEL_POLL_SECONDS)):
-            await asyncio.sleep(LABEL_POLL_SECONDS)
+        for count in itertools.count(1):
+            await asyncio.sleep(POLL_SECONDS)
             termination = self._check(worker.pod)
             if termination is None or not worker.active or worker.pod.metadata.deletion_timestamp:
                 return
-        if termination is not None:
-            self._reject(worker, termination)
+            if count * POLL_SECONDS >= (
+                RESYNC_WAIT_SECONDS if self._cache.is_resyncing else LABEL_WAIT_SECONDS
+            ):
+                self._preempt_or_reject(worker, termination)
+                return
 
     def fits_beside_predecessor(self, pod: core_v1.Pod) -> bool:
         """Return whether a pod would be admitted even if the pod that it replaces kept running."""
@@ -111,6 +116,11 @@ class PodAdmission:
     def forget(self, uid: str) -> None:
         """Remove the cached resource requests of a deleted pod."""
         self._requests.forget(uid)
+
+    def _preempt_or_reject(self, worker: PodWorker, termination: TerminationReason) -> None:
+        may_preempt = termination.reason.startswith(OUT_OF) and is_critical(worker.pod)
+        if remaining := self._preempt(worker.pod) if may_preempt else termination:
+            self._reject(worker, remaining)
 
     def _preempt(self, pod: core_v1.Pod) -> TerminationReason | None:
         """Preempt other pods to make room for a critical pod.
