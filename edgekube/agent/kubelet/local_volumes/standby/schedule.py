@@ -60,6 +60,10 @@ def plan_retry(error: Exception, *, failures: int, interval: float, wasted_secon
     return max(min(5 * backoff, interval), min(wasted_seconds * min(failures - 1, 30), MAX_RETRY_SECONDS))
 
 
+class _GroupChanged(EdgekubeError):
+    """A pod with further volumes has arrived during a copy, as after a move or a failover."""
+
+
 class CopyScheduler:
     """Keeps the standby copies of this node's volumes up to date."""
 
@@ -139,16 +143,25 @@ class CopyScheduler:
     async def _copy_while_open(self, group: Sequence["_Link"]) -> None:
         for link in group:
             link.is_busy = True
+        siblings = set(group[0].handle.siblings())
         try:
-            await race(self._copy(group), self._changed.until(lambda: any(each.is_closed for each in group)))
+            await race(
+                self._copy(group, siblings),
+                self._changed.until(lambda: any(each.is_closed for each in group)),
+            )
         finally:
             for link in group:
                 link.is_busy = False
             self._changed.notify()
 
-    async def _copy(self, group: Sequence["_Link"]) -> None:
+    async def _copy(self, group: Sequence["_Link"], siblings: set[VolumeHandle]) -> None:
         first, *others = group
-        copy = partial(first.sender.copy, [each.sender for each in others])
+
+        def check_siblings() -> None:
+            if not siblings.issuperset(first.handle.siblings()):
+                raise _GroupChanged
+
+        copy = partial(first.sender.copy, [each.sender for each in others], on_captured=check_siblings)
         for link in group:
             copy = partial(link.within_space, copy)
         async with self._namespace_slots[first.handle.volume.spec.claim_namespace], self._slots:
@@ -156,6 +169,8 @@ class CopyScheduler:
                 link.begin()
             try:
                 result = await copy()
+            except _GroupChanged:
+                return  # The links are still due.
             except (EdgekubeError, OSError) as error:
                 for link in group:
                     link.fail(error)

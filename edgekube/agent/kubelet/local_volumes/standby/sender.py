@@ -6,7 +6,7 @@ The primary keeps the snapshot that each standby has, so that it can send only t
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -70,8 +70,13 @@ class Sender:
         self.is_copy_missing = False
         """Whether the standby has reported that it has no copy of this epoch."""
 
-    async def copy(self, siblings: Sequence["Sender"] = ()) -> CopyResult:
+    async def copy(
+        self, siblings: Sequence["Sender"] = (), *, on_captured: Callable[[], None] = lambda: None
+    ) -> CopyResult:
         """Bring the standby up to date, for this volume and the other volumes of its pods.
+
+        Args:
+            on_captured: Is called before the snapshots are sent. It can raise an error to prevent that.
 
         Raises:
             EdgekubeError: The copy has failed. The standby has the new copies of all volumes, or of none.
@@ -87,6 +92,7 @@ class Sender:
                 return CopyResult(data_at=checked_at, was_unchanged=True)
             name = snapshot_prefix(self._node) + secrets.token_hex(8)
             data_at = await self._snapshotter.capture([each.handle for each in senders], name)
+            on_captured()
             for transfer in transfers:
                 others = tuple(
                     each.handle.volume.metadata.name for each in senders if each is not transfer.sender

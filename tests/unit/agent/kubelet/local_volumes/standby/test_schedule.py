@@ -44,7 +44,7 @@ def hanging(monkeypatch):
             self.handle = handle
             self.attempts = 0
 
-        async def copy(self, _siblings):
+        async def copy(self, _siblings, **_options):
             self.attempts += 1
             reports = self.handle.standbys
             if any(each.is_current for each in reports):
@@ -106,7 +106,7 @@ async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_pat
     process = Mock(stdout=asyncio.StreamReader(), stderr=asyncio.StreamReader(), communicate=AsyncMock())
     process.stdin.wait_closed = AsyncMock()
 
-    async def copy(_siblings):
+    async def copy(_siblings, **_options):
         if not incoming.at_eof():
             await rsync.send(Channel(incoming, None, peer_key=""), tmp_path)
         return CopyResult(data_at=asyncio.get_running_loop().time())

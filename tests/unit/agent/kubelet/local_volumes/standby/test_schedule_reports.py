@@ -34,7 +34,7 @@ class Primary(Handle):
     def scheduling(self):
         return running(schedule.CopyScheduler(None, None).run(self))
 
-    async def copy(self, _siblings):
+    async def copy(self, _siblings, **_options):
         self.attempts.put_nowait(outcome := asyncio.Future())
         return await outcome
 

@@ -111,6 +111,15 @@ async def test_volume_waits_for_its_sibling_and_both_are_copied_together(pair, l
     assert [call.args[0].name for call in pair.images.send.call_args_list] == [pair.newest.name] * 2
 
 
+async def test_copy_starts_again_if_a_pod_with_a_second_volume_arrives_meanwhile(pair, log, monkeypatch):
+    monkeypatch.setattr("edgekube.agent.kubelet.local_volumes.standby.schedule.GROUP_POLL_SECONDS", 0.005)
+    siblings = Mock(return_value=[log[0]])
+    pair.primary.verify = AsyncMock(side_effect=lambda: setattr(pair.primary, "siblings", siblings))
+    async with running(CopyScheduler(pair.peers("primary"), pair.snapshotter).run(pair.primary)):
+        await until(lambda: pair.primary.standbys or siblings.call_count > 2)
+    assert not (pair.images.send.called or pair.primary.standbys)
+
+
 async def test_bad_block_on_the_primary_keeps_the_good_copy(pair):
     await pair.sender.copy()
     write(pair.primary, "bad")
