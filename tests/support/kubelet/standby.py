@@ -63,7 +63,7 @@ class Handle:
         images.attach(self.image, self.directory)
         self.has_snapshots = True
 
-    def is_neighbor_promoted_on(self, _node):
+    def must_keep_copy_on(self, _node):
         return False
 
     def siblings(self):

@@ -53,8 +53,8 @@ class VolumeHandle(Protocol):
     def siblings(self) -> Sequence["VolumeHandle"]:
         """Return the other volumes of this volume's pods, and theirs, of which this node is the primary."""
 
-    def is_neighbor_promoted_on(self, node: str) -> bool:
-        """Return whether a node is promoting its copy of another of this node's volumes in the namespace."""
+    def must_keep_copy_on(self, node: str) -> bool:
+        """Return whether another volume may continue with its copy on a node, which this one must match."""
 
     def running_pods(self) -> Mapping[str, str]:
         """Return the cgroup of each pod that uses the volume and may have a running container, by pod UID.

@@ -108,9 +108,9 @@ class NodeVolume:
         return any(each.volume.spec.allows_conversion for each in (self, *self.siblings()))
 
     def siblings(self) -> list["NodeVolume"]:
-        """Return the volumes that are connected to this one through pods."""
+        """Return the volumes that are connected to this one through present, previous or future pods."""
         pods = {each: each.last_pods() for each in self._neighbors() if each.placement.role == "Primary"}
-        group = [self]
+        group = [self, *(each for each in pods if each.volume.metadata.name in self.volume.status.siblings)]
         for member in group:
             shared = pods.get(member, frozenset())
             group.extend([each for each in pods if each not in group and shared & pods[each]])
@@ -132,8 +132,14 @@ class NodeVolume:
                 if each is not self and each.status.state == "Ready":
                     each.request_check()
 
-    def is_neighbor_promoted_on(self, node: str) -> bool:
-        """Compare namespaces, because a volume that has left this node may no longer have pods."""
+    def must_keep_copy_on(self, node: str) -> bool:
+        """Return whether another volume may continue with its copy on a node, which this one must match."""
+        siblings = self.volume.status.siblings
+        if any(
+            each.volume.spec.review for each in self._neighbors() if each.volume.metadata.name in siblings
+        ):
+            return True
+        # Compare namespaces, because a volume that has left this node may no longer have pods.
         return any(
             spec.transition and (spec.transition.action, spec.transition.to_node) == ("UseStandby", node)
             for spec in (each.volume.spec for each in self._neighbors())

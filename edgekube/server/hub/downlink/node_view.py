@@ -17,7 +17,7 @@ from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS
 from edgekube.api.edge.listeners import PORT_CLOSED
-from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume
+from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume, LocalVolumeStatus
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, SWITCHED, UPDATE_DIGESTS, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
@@ -230,11 +230,12 @@ def _pushed_image(pushed: PushedImage) -> PushedImage:
 
 
 def _local_volume(volume: LocalVolume) -> LocalVolume:
-    """Reduce a LocalVolume to its identity and its spec, without the request to the controller."""
+    """Reduce a LocalVolume to its identity, its siblings and its spec, without the request."""
     meta = volume.metadata
     return LocalVolume(
         metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, resource_version=meta.resource_version),
         spec=replace(volume.spec, request=None),
+        status=LocalVolumeStatus(siblings=volume.status.siblings),
     )
 
 

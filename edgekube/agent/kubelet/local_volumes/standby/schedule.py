@@ -127,7 +127,7 @@ class CopyScheduler:
         """Return the volumes that must be copied together with one, or [] if any of them is not ready."""
         transition = link.handle.volume.spec.transition
         is_moving = transition is not None and (transition.action, transition.to_node) == ("Move", link.node)
-        if link.handle.is_neighbor_promoted_on(link.node):
+        if link.handle.must_keep_copy_on(link.node):
             return []  # This volume may have to follow with its copy of the same moment.
         if not link.handle.has_snapshots:
             return [link] if is_moving else []

@@ -128,9 +128,9 @@ async def test_copying_resumes_after_the_connection_breaks_during_a_pass(tmp_pat
 @pytest.mark.looptime
 async def test_copy_keeps_its_moment_while_the_standby_promotes_another_volume(tmp_path, hanging):
     handle = protected(tmp_path)
-    handle.is_neighbor_promoted_on = lambda _node: True
+    handle.must_keep_copy_on = lambda _node: True
     async with running(CopyScheduler(None, None).run(handle)):
         await asyncio.sleep(10)
         assert not handle.standbys
-        handle.is_neighbor_promoted_on = lambda _node: False
+        handle.must_keep_copy_on = lambda _node: False
         await until(lambda: hanging)
