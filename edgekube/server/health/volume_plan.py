@@ -112,6 +112,8 @@ def plan_summary(
             )
         )
         messages.update(_takeover_problems(volume))
+    elif summary.status == "Moving" and (failed := [each for each in report.standbys if each.error]):
+        messages["CopyFailed"] = f"The copy to {failed[0].node} has failed: {failed[0].error.rstrip('.')}."
     elif summary.status == "Pending" and volume.status.message:
         messages["CopyMissing"] = volume.status.message
     if volume.status.backup:

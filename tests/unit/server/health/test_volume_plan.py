@@ -234,3 +234,11 @@ def test_another_backup_is_suggested_only_if_the_data_is_available(is_online):
 def test_volume_that_has_missed_a_restore_names_its_backup(backup, argument):
     (problem,) = summarize(missedBackup=backup).problems
     assert problem.command == f"edgekube backup restore db -n default --backup {argument}"
+
+
+@pytest.mark.parametrize(("error", "problems"), [("", []), ("no response", ["CopyFailed"])])
+def test_failed_copy_is_reported_during_a_move(error, problems):
+    tree = local_volume(copy={"time": RECENT, "error": error})
+    tree["spec"]["transition"] = {"action": "Move", "fromNode": "barn", "toNode": "shed"}
+    summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW)
+    assert (summary.status, [each.reason for each in summary.problems]) == ("Moving", problems)
