@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
 from edgekube.server.controllers.rollouts import summary
 from edgekube.server.controllers.rollouts.health import is_pull_delayed
@@ -97,10 +98,12 @@ def has_data(workload: Workload) -> bool:
     return writes_to_claim(spec) or writes_to_host(spec)
 
 
-def _is_recreating(workload: Workload) -> bool:
-    """Return whether a running pod is being deleted, although the workload still needs it."""
+def _is_recreating(workload: Workload, status: StagedRolloutStatus) -> bool:
+    """Return whether a pod that has worked is being deleted, although the workload still needs it."""
+    # A deleted pod ends at once, but can remain for as long as its volume moves.
+    phases = {"Running", *(TERMINAL_PHASES if status.tested_revision else ())}
     return bool(workload.missing > 0 or workload.daemon_nodes) and any(
-        pod.metadata.deletion_timestamp and pod.status.phase == "Running" for pod in workload.pods
+        pod.metadata.deletion_timestamp and pod.status.phase in phases for pod in workload.pods
     )
 
 
@@ -150,7 +153,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     # Waves protect nothing if no pod can run, as after a typo in the first version of a workload. If an
     # earlier revision has worked, the nodes count as catching up, so they can still go back.
     is_needless = stable == workload.revision or (
-        not (old.replacements or workload.has_excluded_pods or _is_recreating(workload) or is_stranded)
+        not (old.replacements or workload.has_excluded_pods or _is_recreating(workload, old) or is_stranded)
         and _needs_new_revision(workload, replicas, status=old)
     )
     # A node that has not caught up may keep its revision, even if a return to that one is called off.

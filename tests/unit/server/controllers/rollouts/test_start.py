@@ -331,3 +331,12 @@ def test_release_keeps_its_waves_while_the_only_pod_awaits_its_lost_node(image, 
     result = planned([], status, nodes={"a": OFFLINE}, missing=1, new_spec=data)
     assert (result.status.stable_revision, bool(result.lost)) == ("old", is_lost)
     assert result.status.data_revisions == {"data": "new"}
+
+
+@cases("tested, stable", {"it has worked": ("old", "old"), "it has never worked": ("", "new")})
+def test_release_keeps_its_waves_while_a_stopped_pod_waits_for_its_volume_to_move(tested, stable):
+    data = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    pods = [pod("a", deletionTimestamp=TIME, status={"phase": "Failed"})]
+    assert (
+        planned(pods, {"tested_revision": tested}, new_spec=data, missing=1).status.stable_revision == stable
+    )
