@@ -27,6 +27,15 @@ def is_fleet_calm(world, app):
     return all(calm_since(node) < now() for node in world.hosts(app))
 
 
+def is_data_stranded(world, app):
+    """Return whether an app's data is on a removed node, and the status names the owner's decision."""
+    nodes = (claim.summary.node for claim in app.ledger.claims if claim.summary)
+    return any(world.nodes[name].is_removed for name in nodes) and any(
+        each.reason == "DataStranded" and each.command and app.name in each.subject.name
+        for each in world.server.problems()
+    )
+
+
 def first_runs(app, part):
     """Return the first run of a part on each node, oldest first."""
     found = {}

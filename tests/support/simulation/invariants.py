@@ -589,6 +589,7 @@ def fix_reaches_an_app_that_is_down(world, app):
         and not (app.is_aborted or app.paused_at < now())
         and evidence.is_fleet_calm(world, app)
         and not evidence.has_evicted(world)
+        and not evidence.is_data_stranded(world, app)
         # The delay between two pulls grows to five minutes.
         and all(
             node.last_fault("metered", "registry", "restricted") < now() - 300 for node in world.hosts(app)
