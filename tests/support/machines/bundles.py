@@ -38,7 +38,9 @@ def previous_package() -> Path:
 
     def build(output: Path) -> None:
         with tempfile.TemporaryDirectory() as source:
-            run("git", "clone", "--shared", "--no-checkout", REPO_ROOT, source)
+            # This subprocess of git does not inherit the setting from tools/as-root.
+            upload_pack = "--upload-pack=git -c 'safe.directory=*' upload-pack"
+            run("git", "clone", upload_pack, "--shared", "--no-checkout", REPO_ROOT, source)
             run("git", "checkout", commit, cwd=Path(source))
             _build(Path(source), output)
 
