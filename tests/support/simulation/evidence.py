@@ -29,9 +29,12 @@ def is_fleet_calm(world, app):
 
 def is_data_stranded(world, app):
     """Return whether an app's data is on a removed node, and the status names the owner's decision."""
-    nodes = (claim.summary.node for claim in app.ledger.claims if claim.summary)
+    nodes = [claim.summary.node for claim in app.ledger.claims if claim.summary]
+    nodes += [run.node for run in app.runs[-1:]]
     return any(world.nodes[name].is_removed for name in nodes) and any(
-        each.reason == "DataStranded" and each.command and app.name in each.subject.name
+        each.reason in {"DataStranded", "DataMissing", "DataConflict"}
+        and each.command
+        and app.name in each.subject.name
         for each in world.server.problems()
     )
 
