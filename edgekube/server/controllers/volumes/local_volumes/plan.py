@@ -132,7 +132,7 @@ def _plan_protection(state: VolumeState) -> Plan:
     if spec.copies > 1 and not state.is_online(state.primary):
         return plan_failover(state)
     planned = (plan_drain(state) or plan_standbys(state)) if state.is_primary_healthy else Plan(spec=spec)
-    others = (each.node for each in spec.placements if each.role != "Primary")
+    others = (each.node for each in spec.placements if each.role != "Primary" and each.node in state.nodes)
     if newer := next(filter(state.has_newer_data, others), ""):
         command = f"edgekube volume use-data {spec.claim_name} -n {spec.claim_namespace} --node {newer}"
         message = f"Node {newer} reports newer data. To use it, run `{command}`."

@@ -883,3 +883,14 @@ def test_promotion_is_reverted_for_all_volumes_and_one_request_repeats_it(make, 
     del cluster.errors["Standby"]
     assert cluster.request("UseStandby").state == "Succeeded"
     assert cluster.served(0) == cluster.served(1) == ("b", "copied")
+
+
+def test_newer_data_on_a_removed_node_is_not_offered(make):
+    cluster = make()
+    snapshot = (dict(cluster.volumes), dict(cluster.persistent))
+    cluster.request("Move")
+    cluster.volumes, cluster.persistent = snapshot
+    cluster.settle()
+    del cluster.nodes["b"]
+    cluster.settle()
+    assert "use-data" not in cluster.status.message
