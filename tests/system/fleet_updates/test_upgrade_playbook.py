@@ -29,7 +29,7 @@ HANG = "def run(_options):\n    import time\n    time.sleep(9999)\n"
 # The port is closed, so the agent's own checks take the node for an offline one, which is no fault.
 WRONG_BROKER = (
     "from edgekube.agent.app import assembly\n"
-    "assembly._brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
+    "assembly.joined_brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
     "assembly.BrokerList.set_joined = lambda *_: None\n"
 )
 NO_SSH = "import edgekube.agent.kubelet.ssh\nedgekube.agent.kubelet.ssh._read_host_keys = lambda _: []\n"
