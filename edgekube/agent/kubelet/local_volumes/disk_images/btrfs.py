@@ -316,6 +316,8 @@ async def _pace_scrub(root: Path) -> NoReturn:
     while True:
         await asyncio.sleep(SCRUB_POLL_SECONDS)
         checked, unchecked = await asyncio.to_thread(_scrubbed_sectors, root)
+        if (checked, unchecked) == before:
+            continue  # The kernel enforces the limit with pauses of up to a second.
         is_in_balloon = unchecked - before[1] > 20 * max(checked - before[0], 0)
         speed = HOLE_SCRUB_BYTES_PER_SECOND if is_in_balloon else SCRUB_BYTES_PER_SECOND
         await asyncio.to_thread(_limit_scrub, root, speed)

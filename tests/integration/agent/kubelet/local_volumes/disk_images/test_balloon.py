@@ -89,8 +89,23 @@ async def test_scrub_is_faster_in_the_balloon(images, root, monkeypatch):
     allocate(root / "balloon", 64 * MI)
     limit = Mock(wraps=btrfs._limit_scrub)
     monkeypatch.setattr(btrfs, "_limit_scrub", limit)
-    await images.scrub(root)
-    assert {call.args[1] for call in limit.call_args_list} == {8 * MI, 128 * MI}
+    monkeypatch.setattr(btrfs, "SCRUB_POLL_SECONDS", 0.01)
+    # A scrub of this size can end before its progress is first read.
+    for _ in range(50):
+        await images.scrub(root)
+        if len(speeds := {call.args[1] for call in limit.call_args_list}) > 1:
+            break
+    assert speeds == {8 * MI, 128 * MI}
+
+
+async def test_scrub_keeps_its_speed_while_the_kernel_pauses_it(tmp_path, monkeypatch):
+    limit = Mock()
+    monkeypatch.setattr(btrfs, "_limit_scrub", limit)
+    monkeypatch.setattr(btrfs, "SCRUB_POLL_SECONDS", 0)
+    monkeypatch.setattr(btrfs, "_scrubbed_sectors", Mock(side_effect=[(0, 9), (0, 9), (9, 9), EOFError]))
+    with pytest.raises(EOFError):
+        await btrfs._pace_scrub(tmp_path)
+    assert [call.args[1] for call in limit.call_args_list] == [128 * MI, 8 * MI]
 
 
 @pytest.mark.parametrize("operation", ["snapshot", "attach"])
