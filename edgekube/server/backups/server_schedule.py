@@ -142,9 +142,16 @@ class ServerSchedule:
     async def _size_refusal(self, repositories: Repositories) -> str:
         """Return why the size limit pauses the server's backups, or "" if it does not."""
         limit = self._settings.current().max_size_bytes
-        if (size := await repositories.space.total_bytes()) <= limit:
+        usage = await repositories.space.measure_server()
+        needed = usage.own_bytes
+        for newest in (await repositories.server.records())[-1:]:
+            needed += (await repositories.server.describe(newest)).size_bytes or 0
+        if needed <= (room := usage.server_allowance(limit)):
             return ""
-        return f"new backups are paused, because the backups use {size / 1e6:.0f} MB of {limit / 1e6:.0f} MB"
+        return (
+            f"new backups are paused, because the server's backups would use {needed / 1e6:.0f} MB, and the "
+            f"other backups and their reserves leave {max(0, room) / 1e6:.0f} MB of {limit / 1e6:.0f} MB"
+        )
 
     async def watch_destination(self) -> None:
         """Test the destination fully whenever a cheap check or any use of it has a new result."""

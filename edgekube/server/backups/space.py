@@ -21,19 +21,29 @@ class Usage:
 
     own_bytes: int
     other_bytes: int
-    namespace: str
-    """The volume's namespace. The pushed images count as the namespace `CHUNKS`."""
+    namespace: str | None
+    """The volume's namespace, or None for the server. The pushed images count as the namespace `CHUNKS`."""
     namespace_bytes: Mapping[str, int]
     """The part of `other_bytes` that is known to belong to each namespace."""
 
     def allowance(self, limit: int) -> int:
         """Return the size to which the volume's backups may grow if all backups have this limit."""
-        others = [size for name, size in self.namespace_bytes.items() if name != self.namespace]
-        reserve = limit * RESERVED_PERCENT // 100 // (len(others) + 2)
-        available = limit - self.other_bytes - sum(max(0, reserve - size) for size in others)
+        reserve, available = self._room(limit)
         # A namespace within its reserve may use that of the future one, but never those of existing ones.
-        own_reserve = max(0, reserve - self.namespace_bytes.get(self.namespace, 0))
+        own_reserve = max(0, reserve - self.namespace_bytes.get(self.namespace or "", 0))
         return max(available - reserve, min(available, own_reserve)) * SHARE_PERCENT // 100
+
+    def server_allowance(self, limit: int) -> int:
+        """Return the size to which the server's backups may grow. Within the limit, they get a reserve."""
+        reserve, available = self._room(limit)
+        return min(max(available, reserve), limit - self.other_bytes)
+
+    def _room(self, limit: int) -> tuple[int, int]:
+        """Return the size of one reserve, and the room that other backups and their unused reserves leave."""
+        others = [size for name, size in self.namespace_bytes.items() if name != self.namespace]
+        # The server has no reserve of its own. It shares that of the future namespace.
+        reserve = limit * RESERVED_PERCENT // 100 // (len(others) + (1 if self.namespace is None else 2))
+        return reserve, limit - self.other_bytes - sum(max(0, reserve - size) for size in others)
 
 
 class Space:
@@ -70,6 +80,16 @@ class Space:
             other_bytes=await self._size_of("server", "volumes"),
             namespace=CHUNKS,
             namespace_bytes=await self._by_namespace(),
+        )
+
+    async def measure_server(self) -> Usage:
+        """Return the present usage of the server's backups."""
+        images = await self._size_of(CHUNKS)
+        return Usage(
+            own_bytes=await self._size_of("server"),
+            other_bytes=await self._size_of("volumes") + images,
+            namespace=None,
+            namespace_bytes={**await self._by_namespace(), CHUNKS: images},
         )
 
     async def _by_namespace(self, *, without: str = "") -> Counter[str]:

@@ -207,3 +207,21 @@ async def test_scheduled_backups_pause_at_the_size_limit_and_then_resume(disk):
             await asyncio.sleep(3700)
             assert (await disk.repositories.records())[-1].number == number
             disk.files["volumes/pv/data/pack"] = b""
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("server", "volume", "is_paused"), [(70_000, 0, False), (80_000, 0, True), (1, 90_000, False)]
+)
+async def test_backups_of_the_server_pause_before_they_take_a_reserve(disk, server, volume, is_paused):
+    await disk.add_backup(b"first", claim_namespace="shop")
+    await disk.add_backup(b"earlier", "", size_bytes=5000)
+    disk.files |= {"server/data/pack": bytes(server), "volumes/other/data/pack": bytes(volume)}
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=100_000)
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    schedule.request_backup()
+    async with running(schedule.run()):
+        await asyncio.sleep(60)
+        assert [each.reason for each in problems.current] == ["BackupsOverLimit"] * is_paused
+    assert (await disk.repositories.server.records())[-1].number == (1 if is_paused else 2)
