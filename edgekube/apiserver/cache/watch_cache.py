@@ -145,6 +145,8 @@ class WatchCache:
         """The total number of events given to watchers."""
         self.quarantined: Mapping[Key, Record] = {}
         """The stored objects that cannot be read. The `damage` of each record gives the reason."""
+        self.namespace_bytes: dict[str, int] = {}
+        """The total size of the objects' JSON in each namespace."""
         self._store = store
         self._model = model
         self._on_quarantine_change = on_quarantine_change
@@ -457,7 +459,9 @@ class WatchCache:
         self._entries = entries
         self._paths = sorted(self._entries)
         self._paths_by_node = {}
+        self.namespace_bytes = {}
         for path, entry in entries.items():
+            self._count_bytes(entry, 1)
             self._index_by_node(path, old=None, new=entry)
         self._history.clear()
         self._history_bytes = 0
@@ -492,13 +496,22 @@ class WatchCache:
     def _store_entry(self, cache_event: CacheEvent) -> None:
         path = cache_event.entry.path
         new = None if cache_event.deleted else cache_event.entry
-        self._index_by_node(path, old=self._entries.get(path), new=new)
+        old = self._entries.get(path)
+        self._index_by_node(path, old=old, new=new)
+        self._count_bytes(old, -1)
+        self._count_bytes(new, 1)
         if cache_event.deleted:
             del self._entries[path], self._paths[bisect_left(self._paths, path)]
             return
         if path not in self._entries:
             insort(self._paths, path)
         self._entries[path] = cache_event.entry
+
+    def _count_bytes(self, entry: CacheEntry | None, sign: int) -> None:
+        if entry is not None:
+            size = len(entry.type_meta) + len(entry.members)
+            if total := self.namespace_bytes.pop(entry.namespace, 0) + sign * size:
+                self.namespace_bytes[entry.namespace] = total
 
     def _index_by_node(self, path: str, *, old: CacheEntry | None, new: CacheEntry | None) -> None:
         old_node = old.fields.get(NODE_NAME) if old else None

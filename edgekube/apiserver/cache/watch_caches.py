@@ -174,6 +174,10 @@ class WatchCaches:
         """Return the cache of a resource, without waiting for it to catch up with the store."""
         return self._caches[resource.group, resource.plural]
 
+    def bytes_in(self, namespace: str) -> int:
+        """Return the total size of a namespace's objects of all kinds."""
+        return sum(cache.namespace_bytes.get(namespace, 0) for cache in self._caches.values())
+
     def record_write(self, resource: AnyResource, revision: int) -> None:
         """Record the store revision of a write, so that later reads wait until the cache has it."""
         path = (resource.group, resource.plural)

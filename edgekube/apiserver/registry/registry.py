@@ -30,6 +30,7 @@ from edgekube.apiserver.registry import deletion, errors, metadata, quarantine
 from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.field_manager import FieldManager
+from edgekube.apiserver.registry.namespace_size import NamespaceSizes
 from edgekube.apiserver.registry.preconditions import (
     check_identity,
     check_namespace,
@@ -127,6 +128,7 @@ class Registry:
         self.admission = admission
         self.now = now
         self.fields = FieldManager(codec.schemas, versions)
+        self.sizes = NamespaceSizes(storage.caches)
         self._retry = ConflictRetry()
 
     async def get(self, target: RequestTarget) -> bytes:
@@ -198,16 +200,17 @@ class Registry:
             key = Key(request.target.namespace, fields["name"])
             value = encode(obj)
             check_object(value)
-            if request.dry_run:
-                if await self.storage.read(resource, key) is None:
-                    return StoredObject(value, 0)
-                continue
-            try:
-                return await self.storage.write(
-                    resource, key, value, expected=0, durability=durability_of(resource, obj)
-                )
-            except KeyExists:
-                continue
+            with self.sizes.reserve(request, obj, growth=len(value), is_new=True):
+                if request.dry_run:
+                    if await self.storage.read(resource, key) is None:
+                        return StoredObject(value, 0)
+                    continue
+                try:
+                    return await self.storage.write(
+                        resource, key, value, expected=0, durability=durability_of(resource, obj)
+                    )
+                except KeyExists:
+                    continue
         raise errors.already_exists(resource, fields["name"])
 
     async def _overwrite_quarantined(
@@ -385,17 +388,21 @@ class Registry:
         await self._update_managed_fields(request, new, old, sent=sent)
         value = encode(new)
         check_object(value, stored_bytes=len(stored.body))
-        if request.dry_run:
-            return WriteResult(with_revision(value, stored.revision), gone=gone)
-        if gone:
+        if gone and not request.dry_run:
             removed = await self.storage.remove(resource, key, expected=stored.revision)
             return WriteResult(with_revision(value, removed), gone=True)
         durability = strategy.durability(resource, new, old)
         if may_be_deferred(request.user.name, (resource.group_resource, request.target.subresource), new=new):
             durability = Durability.DEFERRED
-        written = await self.storage.write(
-            resource, key, value, expected=stored.revision, durability=durability
-        )
+        body = with_revision(value, stored.revision)
+        with self.sizes.reserve(
+            request, new, growth=0 if gone else len(body) - len(stored.body), is_new=False
+        ):
+            if request.dry_run:
+                return WriteResult(body, gone=gone)
+            written = await self.storage.write(
+                resource, key, value, expected=stored.revision, durability=durability
+            )
         return WriteResult(written.body)
 
     async def _update_managed_fields(

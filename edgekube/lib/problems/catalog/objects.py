@@ -433,6 +433,13 @@ ENTRIES = {
         command="kubectl delete {kind}/{name}",
         docs=_NO_EFFECT,
     ),
+    "NamespaceFull": Entry(
+        severity="Warning",
+        summary="has reached the size limit for its objects",
+        remedy="Delete the objects that it does not need, or raise the limit:",
+        command="kubectl annotate --overwrite namespace {namespace} edgekube.io/max-stored-bytes={size}",
+        docs="server.md#a-namespace-is-full",
+    ),
     "DeletionStuck": Entry(
         summary="cannot be deleted",
         remedy=_FINALIZER_REMEDY,

@@ -76,6 +76,7 @@ class Dashboards:
             unclaimed_data_check(informers),
             workloads.check(),
             unused_data_check(informers),
+            Check(name="namespace sizes", find=api.services.registry.sizes.problems, interval_seconds=30),
             *object_checks,
         ]
         self.problems = ProblemMonitor(checks, informers.of(CONFIG_MAPS, fields=f"metadata.name={SILENCES}"))

@@ -1,0 +1,97 @@
+"""Tests that one namespace cannot fill the store, and that the apps of a full namespace keep working."""
+
+import asyncio
+
+import pytest
+
+from edgekube.apiserver.registry.namespace_size import plan_limit
+from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from tests.support.apiserver.api import ADMIN, JOE, Api, running
+
+pytestmark = pytest.mark.attack("user", "fills the store and its snapshots with large objects")
+DEFAULT = "/api/v1/namespaces/default"
+MAPS = f"{DEFAULT}/configmaps"
+SETTING = "edgekube.io/max-stored-bytes"
+OWNER = {"apiVersion": "v1", "kind": "Pod", "name": "a", "uid": "1"}
+
+
+def config_map(name, size=0, **meta):
+    return {"metadata": {"name": name, **meta}, "data": {"a": "x" * size}}
+
+
+async def set_limit(api, size, path=DEFAULT):
+    await api.patch(path, {"metadata": {"annotations": {SETTING: size}}})
+    await api.get(path)
+
+
+def problems(server):
+    return list(server.services.registry.sizes.problems())
+
+
+@pytest.mark.parametrize(
+    ("annotations", "nodes", "mebibytes"),
+    [({}, 1000, 314), ({SETTING: "1Gi"}, 4, 1024), ({SETTING: "a"}, 4, 65)],
+)
+def test_limit_grows_with_the_fleet_unless_it_is_set(annotations, nodes, mebibytes):
+    assert plan_limit(annotations, nodes) == mebibytes << 20
+
+
+async def test_more_urgent_writes_are_refused_later(store, schemas):
+    async with running(ApiServer(store, schemas, ApiServerConfig(trusted=frozenset({"joe"})))) as server:
+        api = Api(server)
+        await api.post(MAPS, config_map("big", 100_000))
+        writes = [
+            ("POST", "", config_map("plain"), JOE),
+            ("POST", "", config_map("release", 40_000, labels={"owner": "helm"}), JOE),
+            ("PUT", "/big", config_map("big", 140_000), JOE),
+            ("POST", "", config_map("of-operator", ownerReferences=[OWNER]), JOE),
+            ("POST", "", config_map("of-controller"), ADMIN),
+            ("PUT", "/big", config_map("big", 100_001), JOE),
+            ("PUT", "/big", config_map("big", 90_000), JOE),
+        ]
+        for limit, refused in (("100k", 1), ("80k", 3), ("66k", 5), ("50k", 6), ("110k", 0)):
+            await set_limit(api, limit)
+            codes = [
+                (await api.send(method, f"{MAPS}{name}?dryRun=All", body, user=user)).code
+                for method, name, body, user in writes
+            ]
+            assert codes == [403] * refused + [201, 201, 200, 201, 201, 200, 200][refused:]
+            assert bool(problems(server)) == bool(refused)
+
+
+async def test_full_namespace_accepts_status_and_cleanup_and_then_recovers(api, account, pod):
+    await api.post(f"{DEFAULT}/pods", pod("a"))
+    await api.post(MAPS, config_map("big", 100_000, finalizers=["a.io/a", "a.io/b"]))
+    await set_limit(api, "20k")
+    command = f"kubectl annotate --overwrite namespace default {SETTING}=2Mi"
+    assert command in (await api.post(f"{DEFAULT}/pods", pod("b"), code=403))["message"]
+    assert [each.command for each in problems(api.server)] == [command]
+    await api.post("/api/v1/namespaces/kube-public/configmaps", config_map("other"))
+    await api.patch(f"{DEFAULT}/pods/a/status", {"status": {"message": "longer"}})
+    event = {"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}, "message": "x" * 50_000}
+    await api.post(f"{DEFAULT}/events", event)
+    await api.delete(f"{MAPS}/big")
+    for finalizers in (["a.io/a"], None):
+        await api.patch(f"{MAPS}/big?fieldManager=other", {"metadata": {"finalizers": finalizers}})
+    await api.get(MAPS)
+    await api.post(f"{DEFAULT}/pods", pod("b"))
+    assert not problems(api.server)
+
+
+@pytest.mark.parametrize(("namespace", "accepted"), [("default", 3), ("kube-system", 8)])
+async def test_limit_holds_for_concurrent_writes_and_after_a_restart(
+    api, store, schemas, monkeypatch, namespace, accepted
+):
+    path = f"/api/v1/namespaces/{namespace}"
+    await set_limit(api, "100k", path)
+    put = store.put
+
+    async def slow_put(*arguments, **options):
+        await asyncio.sleep(0.01)
+        return await put(*arguments, **options)
+
+    monkeypatch.setattr(store, "put", slow_put)
+    writes = (api.send("POST", f"{path}/configmaps", config_map(name, 50_000)) for name in "abcdefgh")
+    assert [each.code for each in await asyncio.gather(*writes)].count(201) == accepted
+    async with running(ApiServer(store, schemas, ApiServerConfig())) as restarted:
+        assert bool(problems(restarted)) == (namespace == "default")
