@@ -51,6 +51,7 @@ class Handle:
         self.image = self.private_dir / "image"
         self.space = SpaceGuard(self.private_dir, primary, eviction_bytes=lambda _size: 0)
         self.has_snapshots = False
+        self.origin = None
         self.is_converting = False
         self.pods = {}
         self.standbys = ()

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.api.edge.local_volumes import BackupAttempt, LocalVolume, StandbyCopy
 
@@ -17,7 +18,7 @@ class VolumeHandle(Protocol):
 
     @property
     def volume(self) -> LocalVolume:
-        """The newest version of the object. A node receives no status."""
+        """The newest version of the object. Of the status, a node receives only `siblings`."""
 
     @property
     def directory(self) -> Path:
@@ -34,6 +35,10 @@ class VolumeHandle(Protocol):
     @property
     def has_snapshots(self) -> bool:
         """Whether the primary's data is in a disk image. The tasks are restarted when this changes."""
+
+    @property
+    def origin(self) -> Origin | None:
+        """The origin of a primary's data."""
 
     @property
     def is_converting(self) -> bool:

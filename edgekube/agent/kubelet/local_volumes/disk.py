@@ -21,9 +21,10 @@ from pathlib import Path
 import msgspec
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DATA, DiskImageError, DiskImages
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
 from edgekube.agent.kubelet.volumes.base import image_of, private_dir_of
-from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS, RestoredSibling
+from edgekube.api.edge.local_volumes import MAX_SET_ASIDE_PATHS
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import (
@@ -38,15 +39,6 @@ NEW_VOLUME_MODE = 0o777
 """As with local-path-provisioner, a container can write to a new volume as any user."""
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
 """The ioctl that returns the generation of an inode (linux/fs.h)."""
-
-
-class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The event that gave a volume its data. A new epoch that keeps the data also keeps its origin."""
-
-    epoch: int = 0
-    """The epoch in which the data was installed, or that of the standby copy from which it was taken."""
-    siblings: tuple[RestoredSibling, ...] = ()
-    """The volumes that must be restored too, if the data is from a backup."""
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -89,6 +81,7 @@ class DiskState:
     """Whether a complete standby copy exists."""
     copy_epoch: int = 0
     """The epoch of the newest such copy."""
+    copy_origin: Origin | None = None
     can_cancel_install: bool = False
     """Whether new data is complete, but the old data is still in place."""
     set_aside_paths: tuple[str, ...] = ()
@@ -159,6 +152,7 @@ class VolumeDisk:
             can_take_back=bool(moved_to) and (self.private_dir / moved_to).exists() and not is_overwritten,
             has_copy=copy is not None,
             copy_epoch=copy.epoch if copy else 0,
+            copy_origin=copy.origin if copy else None,
             can_cancel_install=bool(incoming) and (self.private_dir / incoming).exists(),
             set_aside_paths=paths if len(paths) <= MAX_SET_ASIDE_PATHS else (str(self._set_aside),),
             unmounted=missing_mount(self.directory),
@@ -274,7 +268,7 @@ class VolumeDisk:
         if is_handed_over:
             target = self._store.new_location()
             sync_file_system(self.private_dir)
-            self._store.commit(Copy(id="", epoch=epoch, location=target.name))
+            self._store.commit(Copy(id="", epoch=epoch, location=target.name, origin=self._origin()))
         else:
             target = self._next_set_aside()
         moved_to = str(target.relative_to(self.private_dir))

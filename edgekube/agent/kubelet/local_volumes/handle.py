@@ -8,8 +8,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin, VolumeDisk
+from edgekube.agent.kubelet.local_volumes.disk import DiskState, VolumeDisk
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImages
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.plan import missed_restores, needs_conversion
 from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.users import VolumeUsers

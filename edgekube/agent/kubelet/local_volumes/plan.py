@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Literal
 
-from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin
+from edgekube.agent.kubelet.local_volumes.disk import DiskState
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.volumes.base import unmounted_message
 from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, RestoredSibling, VolumePlacement
 
@@ -109,7 +110,7 @@ def _loss_reason(disk: DiskState) -> str:
 def new_origin(spec: LocalVolumeSpec, disk: DiskState) -> Origin:
     """Return the origin of the data that `spec.source` installs."""
     if spec.source and spec.source.type == "Standby":
-        return Origin(epoch=disk.copy_epoch)
+        return disk.copy_origin or Origin()
     return Origin(epoch=spec.epoch, siblings=spec.source.siblings if spec.source else ())
 
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures
-from edgekube.agent.kubelet.local_volumes.disk import DiskState, Origin
+from edgekube.agent.kubelet.local_volumes.disk import DiskState
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.offline_start import Boot, OfflineStart
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.plan import (
     Outcome,
     Step,

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle
 from edgekube.agent.kubelet.local_volumes.disk_images.base import (
     DATA,
@@ -15,6 +17,7 @@ from edgekube.agent.kubelet.local_volumes.disk_images.base import (
     DiskImages,
     snapshots_in,
 )
+from edgekube.agent.kubelet.local_volumes.origin import accepted_origin
 from edgekube.agent.kubelet.local_volumes.standby import directories
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Begin,
@@ -37,6 +40,7 @@ from edgekube.lib.filesystem.mounts import unmount_images
 
 log = logging.getLogger(__name__)
 
+MAX_REQUEST_BYTES = 64 << 10
 MAX_FAILED_UPDATES = 3
 """After this many streams in a row could not be applied, the standby requests a full copy."""
 
@@ -74,10 +78,11 @@ class Intake:
         Args:
             find_siblings: Returns the private directories of the volumes with the given names.
         """
-        request = await channel.receive(Snapshot, Begin)
+        request: Snapshot | Begin = await channel.receive(Snapshot, Begin, max_bytes=MAX_REQUEST_BYTES)
+        origin = request.origin and accepted_origin(request.origin, self._handle.volume)
         previous = await finish_in_thread(self._settle)
         if not isinstance(request, Snapshot):
-            return await self._receive_directory(channel)
+            return replace(await self._receive_directory(channel), origin=origin)
         siblings = find_siblings(request.siblings)
         try:
             receive = partial(self._receive_snapshot, channel, request)
@@ -95,6 +100,7 @@ class Intake:
                 ) from error
             raise
         self._failed_updates = 0
+        copy = replace(copy, origin=origin)
         if siblings:
             await finish_in_thread(partial(self._store.prepare, copy, siblings))
         await channel.send(Stored(copy.id))

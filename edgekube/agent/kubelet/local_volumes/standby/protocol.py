@@ -23,6 +23,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from edgekube.agent.kubelet.local_volumes.disk_images.base import COPY_PREFIX
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
@@ -89,10 +90,13 @@ class Snapshot(Message, frozen=True, kw_only=True):
     size_bytes: int = 0
     siblings: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_SIBLINGS)] = ()
     """The other volumes that have a snapshot of the same moment, with the same ID."""
+    origin: Origin | None = None
 
 
 class Begin(Message, frozen=True):
     """Starts a copy of a plain directory."""
+
+    origin: Origin | None = None
 
 
 class Pass(Message, frozen=True):

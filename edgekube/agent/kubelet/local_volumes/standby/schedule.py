@@ -134,10 +134,11 @@ class CopyScheduler:
         group = [link]
         for sibling in link.handle.siblings():
             placement = placement_of(sibling.volume, link.node)
-            if sibling.has_snapshots and (other := self._links.get((sibling, link.node))):
+            other = self._links.get((sibling, link.node))
+            if other and sibling.has_snapshots:
                 group.append(other)
-            elif placement and placement.role == "Standby" and not is_moving:
-                return []
+            elif placement and placement.role == "Standby" and not (other and is_moving):
+                return []  # Only a plain directory moves separately.
         return [] if any(each.is_busy for each in group) else group
 
     async def _copy_while_open(self, group: Sequence["_Link"]) -> None:

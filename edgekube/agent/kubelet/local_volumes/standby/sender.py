@@ -152,7 +152,13 @@ class Sender:
             raise Disconnected("the standby has not confirmed the copy")
 
         await channel.send(
-            Snapshot(id=name, is_incremental=bool(transfer.parent), size_bytes=size_bytes, siblings=siblings)
+            Snapshot(
+                id=name,
+                is_incremental=bool(transfer.parent),
+                size_bytes=size_bytes,
+                siblings=siblings,
+                origin=transfer.sender.handle.origin,
+            )
         )
         try:
             # The standby can fail at any point of the stream.
@@ -171,7 +177,7 @@ class Sender:
             known = self._directories.get(stored.id)
             if known and not await asyncio.to_thread(has_changed, handle.directory, known.fingerprint):
                 return CopyResult(data_at=started_at, was_unchanged=True)
-            await channel.send(Begin())
+            await channel.send(Begin(handle.origin))
             base = self._directories.pop((await channel.receive(Stored)).id, None)
             stored_id, contents = await directories.send_pass(
                 channel, handle.directory, base=base, is_final=is_final

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.files import sync_folder
@@ -28,6 +29,7 @@ class Copy(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     location: str
     """The name of the image or the directory."""
+    origin: Origin | None = None
 
 
 class _Record(msgspec.Struct, frozen=True, kw_only=True):

@@ -319,5 +319,6 @@ async def test_volumes_of_one_restore_are_used_and_copied_only_together(tmp_path
             assert node.is_copying is is_usable
             assert node.worker.refusal()[:9] == ("" if is_usable else "only some")
         assert log.handle.status.missed_backup == ("" if is_usable else "ab12")
-    data.handle.disk.set_aside(3, is_handed_over=False)
-    assert data.handle.disk.inspect().origin.siblings == source.siblings
+    data.handle.disk.set_aside(3, is_handed_over=True)
+    state = data.handle.disk.inspect()
+    assert state.origin.siblings == state.copy_origin.siblings == source.siblings

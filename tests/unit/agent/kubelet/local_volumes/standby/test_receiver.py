@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.space_guard import SpaceGuard
 from edgekube.agent.kubelet.local_volumes.standby import directories, receiver, rsync, space
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
@@ -19,6 +20,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Snapshot,
 )
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
+from edgekube.api.edge.local_volumes import LocalVolumeStatus, RestoredSibling
 from tests.support.disk_operations import record_disk_operations, simulate_free_space
 from tests.support.kubelet.copy_channel import ScriptedChannel
 from tests.support.kubelet.standby import Handle
@@ -177,7 +179,7 @@ async def test_canceled_step_waits_until_its_thread_has_stopped_changing_the_dis
 
 
 async def test_new_connection_replaces_one_that_hangs(standby):
-    dead = Mock(send=AsyncMock(), receive=lambda *_: asyncio.Event().wait())
+    dead = Mock(send=AsyncMock(), receive=lambda *_, **_options: asyncio.Event().wait())
     async with running(standby.volume.run()):
         standby.volume.offer(dead)
         await until(lambda: dead.send.called)
@@ -227,3 +229,12 @@ async def test_copy_stays_above_a_raised_eviction_threshold(standby, free_blocks
     standby.disk.f_bavail = free_blocks
     assert await standby.receive(PASS, Commit()) == copies
     assert ("too full" in standby.volume._problem) == (not copies)
+
+
+async def test_primary_cannot_block_the_volumes_of_other_pods_or_require_a_future_epoch(standby):
+    standby.handle.volume = replace(standby.handle.volume, status=LocalVolumeStatus(siblings=("log",)))
+    log, foreign = (RestoredSibling(volume=name, backup="ab12", epoch=99) for name in ("log", "foreign"))
+    await standby.volume._serve(
+        ScriptedChannel(Begin(Origin(epoch=99, siblings=(log, foreign))), PASS, Commit())
+    )
+    assert standby.store.newest().origin == Origin(epoch=2, siblings=(replace(log, epoch=2),))

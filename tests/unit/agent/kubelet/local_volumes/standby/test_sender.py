@@ -4,8 +4,12 @@ import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
+from edgekube.agent.kubelet.local_volumes.disk import VolumeDisk
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError, snapshots_in
+from edgekube.agent.kubelet.local_volumes.origin import Origin
+from edgekube.agent.kubelet.local_volumes.plan import missed_restores, new_origin
 from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Channel,
@@ -15,7 +19,14 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 )
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
 from edgekube.agent.kubelet.volumes.base import VolumeError
-from edgekube.api.edge.local_volumes import VolumePlacement
+from edgekube.api.edge.local_volumes import (
+    LocalVolumeSpec,
+    LocalVolumeStatus,
+    RestoredSibling,
+    VolumePlacement,
+    VolumeSource,
+    VolumeTransition,
+)
 from tests.support.disk_operations import record_disk_operations, simulate_free_space
 from tests.support.kubelet.disk_images import FakeDiskImages
 from tests.support.kubelet.standby import Handle, Pair, running
@@ -99,7 +110,27 @@ async def test_volumes_of_a_pod_return_to_one_moment_wherever_a_copy_ends(pair, 
     assert promoted(pair) == promoted(pair, log[1]) == "two"
 
 
-async def test_volume_waits_for_its_sibling_and_both_are_copied_together(pair, log, monkeypatch):
+@pytest.mark.parametrize("moved", ["data", "log"])
+@pytest.mark.parametrize("is_log_restored", [False, True])
+async def test_incomplete_restore_is_found_after_either_volume_has_joined_the_other(
+    pair, log, moved, is_log_restored
+):
+    required = RestoredSibling(volume="log", backup="ab12", epoch=1)
+    origins = {"data": Origin(epoch=1, siblings=(required,)), "log": Origin(epoch=int(is_log_restored))}
+    pair.standby.volume = replace(pair.standby.volume, status=LocalVolumeStatus(siblings=("log",)))
+    primary, standby = log if moved == "log" else (pair.primary, pair.standby)
+    primary.origin = origins[moved]
+    await pair.new_sender(handle=primary).copy()
+    promotion = LocalVolumeSpec(epoch=2, source=VolumeSource(type="Standby"))
+    origins[moved] = new_origin(promotion, VolumeDisk(moved, standby.directory).inspect())
+    assert missed_restores("log", origins) == ([] if is_log_restored else [required])
+
+
+@pytest.mark.parametrize(
+    "move", [None, VolumeTransition(action="Move", from_node="primary", to_node="standby")]
+)
+async def test_volume_waits_for_its_sibling_and_both_are_copied_together(pair, log, monkeypatch, move):
+    pair.primary.update(transition=move)
     monkeypatch.setattr("edgekube.agent.kubelet.local_volumes.standby.schedule.GROUP_POLL_SECONDS", 0.005)
     pair.primary.siblings = Mock(return_value=[log[0]])
     log[0].siblings = lambda: [pair.primary]
