@@ -16,7 +16,7 @@ from edgekube.api.edge.backups import (
     existed_at,
     moment_warnings,
 )
-from edgekube.api.edge.local_volumes import LocalVolume, restored_siblings
+from edgekube.api.edge.local_volumes import LocalVolume, missed_backup_of, restored_siblings
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, short_id, source_of
 from edgekube.cli.backup.deleted import restore_deleted
@@ -154,7 +154,9 @@ def align(
 ) -> list[tuple[LocalVolume, Backup]]:
     """Select backups of one moment for the volumes of each pod, and warn where that is impossible."""
     aligned = at_one_moment([backup for _, backup in selected], backups)
-    for warning in moment_warnings(aligned, backups):
+    # If the command completes an earlier restore, the other volumes are already at that moment.
+    is_completion = all(backup.id == missed_backup_of(volume) for volume, backup in selected)
+    for warning in () if is_completion else moment_warnings(aligned, backups):
         warn(warning)
     for (volume, newest), backup in zip(selected, aligned, strict=True):
         if backup != newest:

@@ -11,6 +11,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeDiscard,
     VolumeNodeStatus,
     VolumeRequest,
+    missed_backup_of,
     report_of,
 )
 from edgekube.client.control.events import NORMAL, EventToRecord
@@ -59,8 +60,9 @@ def set_aside_refusal(state: VolumeState, request: VolumeRequest) -> str:
     a command does not restore only some of them.
     """
     group = [state.volume, *state.lasting_siblings]
-    results = filter(None, (each.status.result for each in group))
-    has_begun = any(each.id == request.id and each.state != "Failed" for each in results)
+    result = state.volume.status.result
+    completes_restore = request.action == "Restore" and missed_backup_of(state.volume)
+    has_begun = completes_restore or (result and result.id == request.id)
     is_intact = state.is_online(state.primary) and all(map(_is_intact, group))
     if request.action not in {"Restore", "Import", "StartEmpty"} or has_begun or not is_intact:
         return ""

@@ -35,6 +35,7 @@ def test_oldest_data_over_the_limit_is_deleted_with_an_event(report, fields, is_
     {
         "over the limit": (FULL, [], True),
         "other volume of the pod": ({}, [volume(reports={"a": FULL})], True),
+        "rest of a restore": ({"missedBackup": "ab12"}, [volume(reports={"a": FULL})], False),
         "undo of the only replacement": (FULL | {"setAsidePaths": ["/1"]}, [], False),
         "recovery": (FULL | {"isDamaged": True}, [], False),
     },
