@@ -4,11 +4,15 @@ The snapshot is deleted last, so the same command continues after a power cut or
 """
 
 import argparse
+from collections.abc import Container
 from pathlib import Path
 
+from edgekube.api.edge.volume_inventories import unclaimed_data
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.cli.commands import BY_NAME, build_parser
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.machine import install
+from edgekube.cli.node.stranded_volumes import StrandedVolume, plan_stranded, stranded_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.progress import Progress
 from edgekube.cli.terminal import warn
@@ -17,9 +21,12 @@ from edgekube.install import fixed_settings, settings
 from edgekube.install.local import installation
 from edgekube.install.settings import AGENT, BOTH, Settings
 from edgekube.install.steps import ProvisionError
+from edgekube.lib.clock import parse_time
 from edgekube.lib.filesystem.files import sync_folder, write_atomic
+from edgekube.server.health.volume_plan import plan_summary
 from edgekube.server.snapshots import takeover
 from edgekube.server.snapshots.archive import Origin
+from edgekube.server.snapshots.restored_records import VolumeObjects
 from edgekube.server.snapshots.succession import read_record
 
 JOIN_SETTINGS = ("server", "token-file", "insecure-join")
@@ -53,6 +60,9 @@ def run(options: argparse.Namespace, key_file: Path | None) -> None:
         else:
             with Progress("Checking that no server is running"):
                 takeover.require_no_server(agent, origin)
+            leaving = {origin.node, *options.remove_node}
+            if stranded := _stranded(takeover.volume_objects(snapshot), leaving, now=parse_time(origin.time)):
+                print(stranded_table(stranded), flush=True)
             confirm(options, _warning(origin))
             with Progress("Restoring the snapshot"):
                 takeover.restore_copy(
@@ -71,12 +81,27 @@ def run(options: argparse.Namespace, key_file: Path | None) -> None:
     print("This machine is now the server. Put its address into the kubeconfig of each user.")
 
 
+def _stranded(saved: VolumeObjects, leaving: Container[str], *, now: float) -> list[StrandedVolume]:
+    """Return the volumes that `edgekube node remove` would have listed at the time of the snapshot."""
+    labels = {key.name: node.metadata.labels for key, node in saved.nodes.items()}
+    online = {key.name: has_condition(node.status.conditions, "Ready") for key, node in saved.nodes.items()}
+    persistent = list(saved.persistent.values())
+    summaries = (plan_summary(each, online, now=now) for each in saved.volumes.values())
+    return plan_stranded(
+        persistent,
+        list(filter(None, summaries)),
+        leaving={name: labels[name] for name in labels if name in leaving},
+        unclaimed=unclaimed_data(saved.inventories.values(), saved.volumes.values(), persistent=persistent),
+    )
+
+
 def _warning(origin: Origin) -> str:
     lines = [f"This machine will become the server. Changes to the cluster after {origin.time} will be lost."]
     if origin.node:
         lines.append(
             f"The node {origin.node} will be removed. Its volumes will lose the changes since their last "
-            "standby copy."
+            "standby copy. A volume without a copy needs a backup.\nThe new server cannot list the data on "
+            "that board, including set-aside data. Keep its disk until you have checked your apps."
         )
     lines.append(
         "The snapshot contains no pushed images. Unless they are at a backup destination, push them again.\n"

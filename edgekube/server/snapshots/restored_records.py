@@ -40,7 +40,7 @@ _Change = tuple[AnyResource, Key, Object | None]
 """The new version of an object, or None to remove it."""
 
 
-class _Objects:
+class VolumeObjects:
     """The readable objects of a store that concern volumes."""
 
     def __init__(self, records: Sequence[Record]) -> None:
@@ -92,8 +92,8 @@ def mark_restored(
         previous: The records of the same cluster that the restore replaces, if they are readable.
         former_server: The node of the server from which this machine takes over, or "".
     """
-    snapshot = _Objects(records)
-    replaced = _Objects(previous)
+    snapshot = VolumeObjects(records)
+    replaced = VolumeObjects(previous)
     lost = {key for key in snapshot.volumes if snapshot.is_deleted(key) and not replaced.is_deleted(key)}
     changes = (
         *_node_changes(snapshot, replaced),
@@ -128,7 +128,7 @@ def _has_out_of_service_taint(node: core_v1.Node | None) -> bool:
     return node is not None and any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints)
 
 
-def _node_changes(snapshot: _Objects, replaced: _Objects) -> Iterator[_Change]:
+def _node_changes(snapshot: VolumeObjects, replaced: VolumeObjects) -> Iterator[_Change]:
     for key, node in snapshot.nodes.items():
         if _has_out_of_service_taint(node) and not _has_out_of_service_taint(replaced.nodes.get(key)):
             taints = tuple(taint for taint in node.spec.taints if taint.key != OUT_OF_SERVICE)
@@ -136,7 +136,7 @@ def _node_changes(snapshot: _Objects, replaced: _Objects) -> Iterator[_Change]:
 
 
 def _volume_changes(
-    snapshot: _Objects, replaced: _Objects, *, lost: set[Key], former_server: str
+    snapshot: VolumeObjects, replaced: VolumeObjects, *, lost: set[Key], former_server: str
 ) -> Iterator[_Change]:
     for key, persistent in snapshot.persistent.items():
         if snapshot.is_losing_claim(persistent) and not replaced.is_deleted(key):
@@ -152,7 +152,7 @@ def _volume_changes(
             yield LOCAL_VOLUMES, key, _under_review(volume, review)
 
 
-def _review(volume: LocalVolume, replaced: _Objects) -> VolumeReview:
+def _review(volume: LocalVolume, replaced: VolumeObjects) -> VolumeReview:
     """Return a review that also includes the reviews of earlier restores that have not ended."""
     earlier = [volume.spec.review]
     if later := replaced.volumes.get(key_of(volume)):
@@ -205,7 +205,9 @@ def _under_review(volume: LocalVolume, review: VolumeReview) -> LocalVolume:
     )
 
 
-def _inventory_changes(snapshot: _Objects, replaced: _Objects, *, lost: set[Key]) -> Iterator[_Change]:
+def _inventory_changes(
+    snapshot: VolumeObjects, replaced: VolumeObjects, *, lost: set[Key]
+) -> Iterator[_Change]:
     """Await a report from each node. Until then, its last known data is listed, even if it joined later."""
     for key in sorted({*snapshot.nodes, *snapshot.inventories, *replaced.inventories}):
         saved = snapshot.inventories.get(key)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.apiserver.store.sqlite import backup
 from edgekube.config import membership
 from edgekube.config.joining import trust
 from edgekube.config.joining.client import JoinRefused, ServerUnavailable, fetch_authority
@@ -17,6 +18,7 @@ from edgekube.server.security.ca_rotation import SERVER_CA
 from edgekube.server.snapshots import restore
 from edgekube.server.snapshots.archive import Origin, record_key_export
 from edgekube.server.snapshots.restore import OpenedSnapshot, RestoreError
+from edgekube.server.snapshots.restored_records import VolumeObjects
 from edgekube.server.snapshots.server_lock import exclusive_use
 from edgekube.server.snapshots.succession import read_record
 
@@ -42,6 +44,11 @@ def open_copy(agent: AgentPaths, key_file: Path | None) -> Iterator[tuple[Opened
         # The agent reserves memory for a server if this directory exists, so do not leave an empty one.
         with suppress(OSError):
             paths.root.rmdir()
+
+
+def volume_objects(snapshot: OpenedSnapshot) -> VolumeObjects:
+    """Return the objects that concern volumes. Raise StoreError if the snapshot cannot be read."""
+    return VolumeObjects(backup.read_all(snapshot.state).records)
 
 
 def is_restored(agent: AgentPaths, origin: Origin) -> bool:

@@ -4,8 +4,13 @@ import os
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUMES
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.resource import key_of
+from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.cli.machine import install
 from edgekube.cli.main import run
 from edgekube.config import membership
@@ -20,6 +25,7 @@ from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.server.snapshots import takeover
 from edgekube.server.snapshots.archive import Origin, Snapshots
 from edgekube.server.snapshots.succession import SuccessionRecord
+from tests.support.controllers.local_volumes import node, persistent_volume, volume
 from tests.support.joining import FACTS
 from tests.support.snapshots import SECRET, put, started_server
 
@@ -41,8 +47,13 @@ async def board(tmp_path, monkeypatch):
     )
     async with started_server(old) as encryption:
         await put(encryption.store, SECRET, b"saved")
-        for name in ("pi1", "pi2"):
-            await put(encryption.store, f"/registry/core/nodes/{name}", b'{"metadata":{}}')
+        for resource, each in (
+            (NODES, node("pi1")),
+            (NODES, node("pi2")),
+            (PERSISTENT_VOLUMES, persistent_volume()),
+            (LOCAL_VOLUMES, volume(copies=1, roles={"a": "Retired", "b": "Retired", "pi1": "Primary"})),
+        ):
+            await put(encryption.store, path_of(resource, key_of(each)), msgspec.json.encode(each))
         agent.server_snapshot.write_bytes(await Snapshots(encryption, old.backup_key).take(origin))
     write_checked_mirror(agent.api_authority, old.api_authority.read_bytes())
     installed = settings.Settings("agent", {"data-dir": str(tmp_path), "server": "https://192.0.2.1:6443"})
@@ -79,6 +90,8 @@ async def test_node_takes_over_only_with_a_genuine_snapshot_no_running_server_an
     assert_refused("after 2026-05-04T12:00:00Z will be lost")
     assert_refused("cannot reach this machine.*run twice")
     assert_refused("no pushed images")
+    assert "shop/db pi1 no copy and no backup all data" in " ".join(capsys.readouterr().out.split())
+    assert_refused("cannot list the data on that board")
     for address in ("192.0.2.1", "192.0.2.3"):
         board.running = {f"https://{address}:6443"}
         assert_refused(f"is running at https://{address}", "--yes")
