@@ -24,7 +24,7 @@ from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import Settings
-from edgekube.server.backups.volume_schedule import VolumeSchedule
+from edgekube.server.backups.volume_schedule import MAX_MAINTAINED_NAMESPACES, VolumeSchedule
 from edgekube.server.snapshots.archive import Snapshots
 from edgekube.server.snapshots.placements import PlacementSnapshots
 
@@ -76,7 +76,7 @@ class Components:
             events=self._events.recorder("volume-backups"),
             on_first_backup=self.server.request_backup,
         )
-        controller = Controller[Key]("volume-backups", schedule, workers=3)
+        controller = Controller[Key]("volume-backups", schedule, workers=MAX_MAINTAINED_NAMESPACES + 2)
         controller.watch(volumes, lambda volume: [key_of(volume)])
         changes = PlacementSnapshots(volumes, self._back_up_server)
         changes.watch_images(images)

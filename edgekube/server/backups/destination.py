@@ -5,7 +5,6 @@ never changes. If the two differ, the destination holds the master key in encryp
 Each snapshot is also encrypted with the backup key of its time, so an earlier key cannot open a later one.
 """
 
-import asyncio
 import hmac
 import json
 import time
@@ -19,10 +18,11 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.clock import format_time
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.images import ImageArchive, ImageBackup, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
-from edgekube.server.backups.records import Record, parse_records
+from edgekube.server.backups.records import EXTRA, Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.space import Space
@@ -31,6 +31,8 @@ from edgekube.server.snapshots.archive import Snapshots
 T = TypeVar("T")
 
 IDLE_SECONDS = 30.0
+EXCLUSIVE_RESTIC_SECONDS = 120.0
+"""The time after which another namespace may start a second restic. A node's request may be waiting."""
 SNAPSHOT_FILE = "cluster.snapshot"
 WRAPPED_KEYS = "wrapped-keys"
 VERIFIED = "server-verified"
@@ -43,16 +45,16 @@ class Repositories:
     def __init__(self, files: Rclone, key: str) -> None:
         self.files = files
         self._key = key
-        self._restic_slot = asyncio.Lock()
+        self._queue = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_RESTIC_SECONDS)
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
         self._known_namespaces: dict[Record, str] = {}
         self.server = self.of("")
         self.images = ImageArchive(files, key)
         self.space = Space(files, self._namespaces)
 
-    def of(self, volume: str) -> Repository:
+    def of(self, volume: str, *, namespace: str = "") -> Repository:
         """Return the repository of a volume, or that of the server if `volume` is empty."""
-        return Repository(self.files, volume, key=self._key, restic_slot=self._restic_slot)
+        return Repository(self.files, volume, key=self._key, queue=self._queue, namespace=namespace)
 
     async def prepare(self) -> None:
         """Check that the key fits, or start using an empty destination."""
@@ -130,7 +132,7 @@ class Repositories:
             self._earlier_files[volume, folder] = cached
         return cached[1]
 
-    async def back_up_server(self, snapshots: Snapshots) -> Record:
+    async def back_up_server(self, snapshots: Snapshots, *, is_extra: bool = False) -> Record:
         """Upload a new snapshot of the server, and let the current backup key open the destination."""
         server = self.server
         await server.unlock()
@@ -148,7 +150,8 @@ class Repositories:
         prefix = json.loads(output.splitlines()[-1])["snapshot_id"]
         snapshot = next((name for name in await server.names("snapshots") if name.startswith(prefix)), prefix)
         record = await server.add_record(
-            Backup(id=snapshot, time=taken_at, size_bytes=len(archive)), request=snapshot
+            Backup(id=snapshot, time=taken_at, size_bytes=len(archive)),
+            request=EXTRA + snapshot if is_extra else snapshot,
         )
         if not await self.accepts(key):
             name, secret = _wrapping(key)

@@ -42,7 +42,7 @@ WRITABLE = re.compile(rf"(data|index|snapshots|locks)/{FILE_NAME.pattern}")
 RESPONSE_HEADERS = ("Content-Type", "Content-Length", "Content-Range")
 MAX_REQUESTS_PER_NODE = 8
 BUSY_REQUESTS = 12
-"""No further backup starts while more requests than this are open."""
+"""While more requests than this are open, only a namespace that has none may start a backup."""
 
 
 def restore_source(volume: LocalVolume, node: str, *, repository: str) -> VolumeSource | None:
@@ -78,6 +78,8 @@ class BackupGateway:
         self._volumes = volumes
         self._reader = reader
         self._slots = TransferSlots("backups", per_user=MAX_REQUESTS_PER_NODE)
+        self._open_requests: list[str] = []
+        """The namespace of each open request."""
         self._volume_changed = Signal()
         volumes.subscribe(lambda _old, _new: self._volume_changed.notify())
 
@@ -89,7 +91,15 @@ class BackupGateway:
             raise BadRequest("the path must contain the name of a volume")
         with self._slots.hold(request.user):
             await self._volumes.synced.wait()
-            return await self._route(raw, request, name=address.name, path=address.rest)
+            self._open_requests.append(namespace := self._namespace_of(address.name))
+            try:
+                return await self._route(raw, request, name=address.name, path=address.rest)
+            finally:
+                self._open_requests.remove(namespace)
+
+    def _namespace_of(self, name: str) -> str:
+        volume = self._volumes.get(Key("", name))
+        return volume.spec.claim_namespace if volume else ""
 
     async def _route(
         self, raw: web.BaseRequest, request: Request, *, name: str, path: str
@@ -141,11 +151,11 @@ class BackupGateway:
         raise Expired(f"the backup of the volume {volume.metadata.name} has ended")
 
     async def _open_for_backup(self, name: str, node: str) -> RepositoryAccess:
-        await self._require_backup(name, node)
-        if self._slots.used > BUSY_REQUESTS:
+        namespace = (await self._require_backup(name, node)).spec.claim_namespace
+        if self._slots.used > BUSY_REQUESTS and self._open_requests.count(namespace) > 1:
             raise Conflict("the server is busy with the backups of other volumes")
         async with self._destination.open() as repositories:
-            repository = repositories.of(name)
+            repository = repositories.of(name, namespace=namespace)
             records = await repository.records()
             await repository.prepare_backup()
             parent = records[-1].snapshot if records else ""
@@ -160,7 +170,7 @@ class BackupGateway:
         if len(wanted) > 1:
             raise BadRequest(f"a node can restore only one backup of {name} at a time")
         async with self._destination.open() as repositories:
-            repository = repositories.of(name)
+            repository = repositories.of(name, namespace=self._namespace_of(name))
             record = select_record(await repository.records(), wanted.pop(), owner=repository.owner)
             await repository.repair_index()
             return RepositoryAccess(password=repository.password, backup=record.snapshot)

@@ -7,6 +7,7 @@ requested, in a directory that no node can reach.
 A record's file name holds everything that a restore needs, so damage to its content loses no backup.
 """
 
+import hashlib
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,8 @@ from edgekube.api.errors import BadRequest, NotFound
 NAME = re.compile(r"(\d{6,12})_(\d{1,11})_(\d{1,11})_([0-9a-f]{12})_([0-9a-f]{64})_([a-z0-9.-]*)\.record")
 CLOCK_CHECK_SECONDS = 600.0
 """The longest wait for a scheduled time, because the clock can be changed."""
+EXTRA = "extra "
+"""The prefix of the request for a backup of the server that neither the schedule nor the owner has caused."""
 
 
 @dataclass(frozen=True, slots=True, order=True, kw_only=True)
@@ -41,6 +44,11 @@ class Record:
         """The name of the record's file."""
         times = f"{self.time}_{self.data_time}"
         return f"{self.number:06}_{times}_{self.request}_{self.snapshot}_{self.volume}.record"
+
+
+def request_digest(request: str) -> str:
+    """Return the value of `Record.request` for a request."""
+    return hashlib.sha256(request.encode()).hexdigest()[:12]
 
 
 def parse_records(names: Iterable[str]) -> list[Record]:
@@ -79,7 +87,9 @@ def plan_retention(records: Sequence[Record], retention: Retention) -> set[Recor
 
     The oldest backup is also kept until there are enough periods, which protects a young volume.
     """
-    kept = set(records[-retention.last :])
+    # Any namespace can cause extra backups, so they must not displace the others.
+    regular = [each for each in records if each.request != request_digest(EXTRA + each.snapshot)]
+    kept = {*records[-retention.last :], *regular[-retention.last :]}
     for count, period in ((retention.daily, "%F"), (retention.weekly, "%G-%V"), (retention.monthly, "%Y-%m")):
         newest = {datetime.fromtimestamp(record.time, UTC).strftime(period): record for record in records}
         kept.update(sorted({*records[:1], *newest.values()}, reverse=True)[:count])

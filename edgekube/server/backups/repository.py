@@ -1,7 +1,6 @@
 """Creates, verifies and prunes the restic repository of one volume or of the server."""
 
 import asyncio
-import hashlib
 import hmac
 import re
 import time
@@ -17,11 +16,12 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time, parse_time
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.backups.rclone import MAX_MESSAGE_LENGTH, Rclone
-from edgekube.server.backups.records import Record, parse_records, plan_retention
+from edgekube.server.backups.records import Record, parse_records, plan_retention, request_digest
 from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import BackupError
 
@@ -44,16 +44,20 @@ class Repository:
         files: The files at the destination.
         volume: The name of the volume, or "" for the server.
         key: The master key.
-        restic_slot: Ensures that a server runs only one restic process at a time, to limit its memory.
+        queue: Limits the restic processes of this server, and thereby their memory.
+        namespace: The namespace that causes the work. By default, the repository counts as its own.
     """
 
-    def __init__(self, files: Rclone, volume: str, *, key: str, restic_slot: asyncio.Lock) -> None:
+    def __init__(
+        self, files: Rclone, volume: str, *, key: str, queue: FairQueue, namespace: str = ""
+    ) -> None:
         self.files = files
         self.path = f"volumes/{volume}" if volume else "server"
         self.owner = f"the volume {volume}" if volume else "the server"
         self._volume = volume
         self._key = key
-        self._restic_slot = restic_slot
+        self._queue = queue
+        self._namespace = namespace
 
     @property
     def password(self) -> str:
@@ -76,7 +80,7 @@ class Repository:
         limit = MAX_OUTPUT_BYTES if self._volume else None
         try:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
-            async with self._restic_slot:
+            async with self._queue.slot(self._namespace or self.owner):
                 with memory_file(stdin) as file:
                     running = run_program(
                         *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit
@@ -177,7 +181,7 @@ class Repository:
 
     async def add_record(self, backup: Backup, *, request: str) -> Record:
         """Record a snapshot as a backup with the current time, unless the request already has a record."""
-        digest = hashlib.sha256(request.encode()).hexdigest()[:12]
+        digest = request_digest(request)
         records = await self.records()
         if records and records[-1].request == digest:
             return records[-1]

@@ -190,15 +190,19 @@ class ServerSchedule:
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""
-        last = last_complete_backup(await repositories.records())
+        records = await repositories.records()
+        newest = next((each.data_time for each in reversed(records) if not each.volume), None)
+        is_due = not seconds_until_due(configuration.schedule, last=newest, now=time.time())
         # The size limit never withholds a snapshot without which the existing backups cannot be restored.
-        if last and await repositories.accepts(self._snapshots.key()):
-            is_due = not seconds_until_due(configuration.schedule, last=last, now=time.time())
-            if not (is_due or self._is_outdated) or await self._size_refusal(repositories):
-                return last
+        if (
+            (last := last_complete_backup(records))
+            and await repositories.accepts(self._snapshots.key())
+            and (not (is_due or self._is_outdated) or await self._size_refusal(repositories))
+        ):
+            return last
         self._is_outdated = False
         try:
-            return (await repositories.back_up_server(self._snapshots)).data_time
+            return (await repositories.back_up_server(self._snapshots, is_extra=not is_due)).data_time
         except StatusError:
             self._is_outdated = True
             raise

@@ -29,6 +29,7 @@ from edgekube.server.backups.space import MAX_FILE_BYTES
 
 FIRST_RETRY_SECONDS = 60.0
 MAX_RETRY_SECONDS = 3600.0
+MAX_MAINTAINED_NAMESPACES = 2
 MAINTENANCE_WAIT_SECONDS = 10.0
 SIBLING_WAIT_SECONDS = 2.0
 
@@ -67,8 +68,13 @@ def _is_settled(volume: LocalVolume) -> bool:
     return report is not None and report.state == "Ready" and not is_busy
 
 
-def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float) -> Step | float:
-    """Return the next step, or the seconds after which to check the volume again."""
+def plan(
+    volume: LocalVolume, configuration: BackupConfiguration, *, now: float, can_maintain: bool = True
+) -> Step | float:
+    """Return the next step, or the seconds after which to check the volume again.
+
+    Without `can_maintain`, a maintenance would wait for other volumes, so a due backup precedes it.
+    """
     status = volume.status.backup
     if status is None or status.destination != configuration.destination.url:
         return Step.RESET
@@ -85,7 +91,7 @@ def plan(volume: LocalVolume, configuration: BackupConfiguration, *, now: float)
     verified = parse_time(status.verified_at) if status.verified_at else now
     until_maintenance = seconds_until_due(configuration.verify_schedule, last=verified, now=now)
     # Maintenance comes first, because backups may be failing for lack of space.
-    if not until_maintenance or status.size_limit == "Reached":
+    if status.size_limit == "Reached" or (not until_maintenance and (can_maintain or not status.due_since)):
         return Step.MAINTAIN
     return Step.REQUEST if status.due_since else min(until_backup, until_maintenance)
 
@@ -135,7 +141,8 @@ class VolumeSchedule:
         self._backoff = Backoff[Key](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         self._retry_times: dict[Key, float] = {}
         self._requesting = asyncio.Lock()
-        self._maintenance = asyncio.Lock()
+        self._maintained: set[str] = set()
+        """The namespaces of which one volume is being maintained."""
 
     async def reconcile(self, key: Key) -> float | None:
         """Perform one step. Each step changes the volume, which causes the next call."""
@@ -150,7 +157,9 @@ class VolumeSchedule:
 
     async def _advance(self, volume: LocalVolume, configuration: BackupConfiguration) -> float | None:
         key = key_of(volume)
-        step = plan(volume, configuration, now=time.time())
+        namespace = volume.spec.claim_namespace
+        can_maintain = namespace not in self._maintained and len(self._maintained) < MAX_MAINTAINED_NAMESPACES
+        step = plan(volume, configuration, now=time.time(), can_maintain=can_maintain)
         delay = self._retry_times.get(key, 0.0) - time.monotonic()
         match step:
             case Step.RESET:
@@ -176,12 +185,15 @@ class VolumeSchedule:
                 return await self._request(volume)
             case Step.CONCLUDE:
                 await self._conclude(volume)
-            case Step.MAINTAIN if self._maintenance.locked():
-                # Waiting for the lock would occupy the workers that the other steps need.
+            case Step.MAINTAIN if not can_maintain:
+                # Waiting in a queue would occupy the workers that the other steps need.
                 return MAINTENANCE_WAIT_SECONDS
             case Step.MAINTAIN:
-                async with self._maintenance:
+                self._maintained.add(namespace)
+                try:
                     await self._maintain(volume, configuration)
+                finally:
+                    self._maintained.remove(namespace)
             case _:
                 return step
         return None
@@ -261,7 +273,7 @@ class VolumeSchedule:
         size_limit = "Exhausted" if status.size_limit else ""
         try:
             async with self._destination.open() as repositories:
-                repository = repositories.of(volume.metadata.name)
+                repository = repositories.of(volume.metadata.name, namespace=volume.spec.claim_namespace)
                 excess = await _backups_over_limit(volume, repositories, configuration=configuration)
                 discard = status.discard or [each.snapshot for each in excess]
                 damage = await repository.maintain(configuration.retention, discard=discard)

@@ -118,7 +118,8 @@ def plan_summary(
         messages["CopyMissing"] = volume.status.message
     if volume.status.backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
-        messages.update(_backup_problems(volume.status.backup, report, schedule=schedule, now=now))
+        delay = _backup_delay((volume, *siblings), report)
+        messages.update(_backup_problems(volume.status.backup, delay, schedule=schedule, now=now))
     recovery = _recovery(volume, summary, online=online)
     needs_taint = lacks_taint and any(online[each.node] for each in summary.copies)
     problems = (
@@ -315,16 +316,24 @@ def _disk_image_problems(volume: LocalVolume, online: Mapping[str, bool]) -> Ite
             yield "DiskImageFailed", f"{report.node} reports: {report.disk_image_error}"
 
 
+def _backup_delay(group: Sequence[LocalVolume], report: VolumeNodeStatus) -> str:
+    """Return why a due backup has not ended, or "" if that is unknown. `group` has the volumes of its pod."""
+    if any(each.status.backup and each.status.backup.is_in_maintenance for each in group):
+        return "The server is verifying the earlier backups."
+    if report.backup and report.backup.state == "Running":
+        return f"{report.node} has started it, but has not finished it."
+    return report.backup.message if report.backup else ""
+
+
 def _backup_problems(
-    backup: VolumeBackupStatus, report: VolumeNodeStatus, *, schedule: str, now: float
+    backup: VolumeBackupStatus, delay: str, *, schedule: str, now: float
 ) -> Iterator[tuple[str, str]]:
     if backup.damage:
         yield "BackupDamaged", backup.damage
     if backup.error and backup.error != backup.damage:
         yield "BackupTooLarge" if backup.size_limit else "BackupFailed", backup.error
     elif (due := _due_since(backup, schedule)) and due < now - BACKUP_GRACE_SECONDS:
-        reason = report.backup.message if report.backup else ""
-        yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {reason}"
+        yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {delay}"
 
 
 def _describe(

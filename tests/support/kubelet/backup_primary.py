@@ -13,8 +13,8 @@ from tests.support.waiting import until
 class Primary(Handle):
     """A volume whose server always responds with `response`, which is a repository or an error."""
 
-    def __init__(self, folder, response):
-        super().__init__(folder)
+    def __init__(self, folder, response, name="data"):
+        super().__init__(folder, name)
         self.directory.mkdir()
         self.update(backup_request="first")
         self.response = response

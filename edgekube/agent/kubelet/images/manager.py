@@ -6,7 +6,6 @@ This module handles pushed and imported images, pull policies, registry credenti
 import asyncio
 import contextlib
 from collections.abc import (
-    AsyncIterator,
     Awaitable,
     Callable,
     Collection,
@@ -20,7 +19,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
-from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -48,6 +46,7 @@ from edgekube.host.runtime.registry.keyring import matching_entries
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError, combine_attempts
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.formats.duration import format_duration
 from edgekube.lib.oci.reference import parse_reference
@@ -67,37 +66,6 @@ EXCLUSIVE_PULL_SECONDS = 60.0
 
 Pull = Callable[[], Coroutine[None, None, str]]
 """Pulls one image and returns its ID."""
-
-
-class PullQueue:
-    """Serializes image pulls. Pulls for the same namespace or repository never overlap.
-
-    If a pull is slow, a pull for a pod in another namespace may start before it finishes. A slow registry in
-    one namespace therefore cannot block other namespaces.
-    """
-
-    def __init__(self) -> None:
-        self._node = asyncio.Lock()
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """One lock per namespace and per repository.
-
-        The keys cannot collide, because repository names contain a slash.
-        """
-
-    @contextlib.asynccontextmanager
-    async def slot(self, namespace: str, repository: str) -> AsyncIterator[None]:
-        """Wait until an image pull may start. The pull counts as running until the context exits."""
-        async with self._lock(namespace), self._lock(repository):
-            await self._node.acquire()
-            with contextlib.ExitStack() as held:
-                held.callback(self._node.release)
-                held.callback(
-                    asyncio.get_running_loop().call_later(EXCLUSIVE_PULL_SECONDS, held.close).cancel
-                )
-                yield
-
-    def _lock(self, name: str) -> asyncio.Lock:
-        return self._locks.setdefault(name, asyncio.Lock())
 
 
 class ImageUnavailable(EdgekubeError):
@@ -166,7 +134,8 @@ class NodeImages:
         self.imported = imported
         self.pushed = pushed
         self.handovers = Handovers()
-        self._pull_queue = PullQueue()
+        self._namespace_pulls = FairQueue()
+        self._repository_pulls = FairQueue(exclusive_seconds=EXCLUSIVE_PULL_SECONDS)
         self._deferral_reason = ""
         self._retries: set[asyncio.Event] = set()
         self._too_large: set[str] = set()
@@ -394,7 +363,10 @@ class NodeImages:
             text = f'The node needs whole layers of the image "{image}", because it cannot use a delta'
             report_event("DeltaNotUsed", f"{text}: {cause}")
 
-        async with self._pull_queue.slot(namespace, parse_reference(image).repository):
+        async with (
+            self._namespace_pulls.slot(namespace),
+            self._repository_pulls.slot(parse_reference(image).repository),
+        ):
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
             started_at = clock()

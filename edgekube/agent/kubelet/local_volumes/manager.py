@@ -19,6 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.client.control.object_cache import Lister
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.lib.aio import Signal
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.filesystem.files import has_content, write_unsynced
 from edgekube.lib.supervisor import Component, Restart, supervise
 from edgekube.lib.tasks import time_limit
@@ -27,6 +28,8 @@ from edgekube.protocol.wire import LocalVolumeReport
 
 CHECK_TIMEOUT_SECONDS = 10.0
 """The time for which a pod waits for a volume's worker before it gets an event."""
+EXCLUSIVE_CONVERSION_SECONDS = 3600.0
+"""The longest time for which the retry of a conversion delays that of another namespace."""
 SYNC_POLL_SECONDS = 1.0
 
 
@@ -67,7 +70,7 @@ class LocalVolumes:
         self._has_synchronized = has_content(self._marker, self._boot_id)
         self._workers: dict[str, VolumeWorker] = {}
         self._changed = Signal()
-        self._conversion_retry_lock = asyncio.Lock()
+        self._conversion_retries = FairQueue(exclusive_seconds=EXCLUSIVE_CONVERSION_SECONDS)
         self._loops = LoopSet[str]()
         volumes.subscribe(self._volume_changed)
 
@@ -177,7 +180,7 @@ class LocalVolumes:
             users=self._users,
             features=self._features,
             boot=self._boot,
-            conversion_retry_lock=self._conversion_retry_lock,
+            conversion_retries=self._conversion_retries,
             is_handed_over=primary is not None and primary.node in final_copy_holders,
         )
 

@@ -32,6 +32,7 @@ from edgekube.api.edge.local_volumes import LocalVolume, placement_of
 from edgekube.lib.aio import DaemonThreads, Loop, Signal, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.supervisor import Component, LoopGroup
 
@@ -60,7 +61,7 @@ class VolumeWorker:
         users: VolumeUsers,
         features: VolumeFeatures,
         boot: Boot,
-        conversion_retry_lock: asyncio.Lock,
+        conversion_retries: FairQueue,
         is_handed_over: bool,
     ) -> None:
         self.handle = handle
@@ -77,7 +78,7 @@ class VolumeWorker:
         self._last_refusal: str | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._conversion: Conversion | None = None
-        self._conversion_retry_lock = conversion_retry_lock
+        self._conversion_retries = conversion_retries
         self._superseded = asyncio.Event()
         self._interrupted = asyncio.Event()
         """Cancels a slow step that the spec may no longer require."""
@@ -399,7 +400,7 @@ class VolumeWorker:
         if has_image:
             return {"disk-image": maintenance.Maintenance(handle, self._features.images()).run}
         self._conversion = self._conversion or conversion.Conversion(
-            handle, self._features.images(), retry_lock=self._conversion_retry_lock
+            handle, self._features.images(), retries=self._conversion_retries
         )
         return {"conversion": self._conversion.run}
 

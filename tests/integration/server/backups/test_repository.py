@@ -1,6 +1,5 @@
 """Tests that faults and forged snapshots never destroy a good backup, using real restic and rclone."""
 
-import asyncio
 import hashlib
 import json
 import shutil
@@ -10,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from edgekube.api.edge.backups import CONFIGURATION_PATH, SERVER_BACKUP_PATH, VERIFY_PATH
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.server.backups.repository import Repository, ResticFailed
 from tests.support.backups import KEY, restic
 from tests.support.waiting import until
@@ -135,7 +135,7 @@ async def test_output_of_restic_about_a_volume_is_not_kept_in_memory(monkeypatch
     tracemalloc.start()
     try:
         with pytest.raises(ResticFailed, match="restic check failed: error error"):
-            await Repository(files, "pvc-1", key=KEY, restic_slot=asyncio.Lock()).restic("check")
+            await Repository(files, "pvc-1", key=KEY, queue=FairQueue()).restic("check")
         assert tracemalloc.get_traced_memory()[1] < 10 << 20
     finally:
         tracemalloc.stop()

@@ -174,6 +174,10 @@ async def test_open_requests_are_limited(server, monkeypatch):
         server.live = volume(primary="c")
         with pytest.raises(Conflict, match="busy"):
             await server.send("POST", "open-for-backup", user="system:node:c")
+        server.live = volume("db", primary="c", claimNamespace="other")
+        server.cache.set(server.live)
+        await server.send("POST", "open-for-backup", user="system:node:c", name="db")
+    server.live = volume(primary="c")
     await server.send("POST", "open-for-backup", user="system:node:c")
 
 

@@ -56,7 +56,7 @@ async def test_failure_is_reported_until_the_work_has_been_repeated(disk, comman
             schedule.retry()
         await asyncio.sleep(120)
         assert not problems.current
-        (record,) = await disk.repositories.records()
+        _, record = await disk.repositories.records()
         assert schedule.last_backup == record.data_time
     assert (record.number, record.snapshot != earlier) == (2, True)
 
@@ -225,3 +225,16 @@ async def test_backups_of_the_server_pause_before_they_take_a_reserve(disk, serv
         await asyncio.sleep(60)
         assert [each.reason for each in problems.current] == ["BackupsOverLimit"] * is_paused
     assert (await disk.repositories.server.records())[-1].number == (1 if is_paused else 2)
+
+
+@pytest.mark.looptime
+async def test_backups_after_changes_do_not_displace_the_last_scheduled_one(disk, monkeypatch):
+    monkeypatch.setattr("time.time", clock := Mock(return_value=1_800_000_000))
+    schedule = schedule_for(disk, Problems())
+    async with running(schedule.run()):
+        for seconds in (0, 90_000, 60, 60):
+            clock.return_value += seconds
+            schedule.request_backup()
+            await asyncio.sleep(1)
+    await disk.repositories.server.maintain(CONFIGURATION.retention)
+    assert [each.number for each in await disk.repositories.records()] == [2, 4]

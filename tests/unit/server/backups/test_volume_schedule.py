@@ -1,5 +1,6 @@
 """Tests when the server requests, records and verifies the backups of a volume."""
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -13,6 +14,7 @@ from edgekube.cli.backup.restore import select_backup
 from edgekube.lib.clock import parse_time
 from edgekube.server.backups.volume_schedule import Step, VolumeSchedule, plan
 from tests.support.memory_backups import CONFIGURATION, MemoryDestination, digest, volume
+from tests.support.tasks import running
 
 YESTERDAY = "2026-03-03T03:01:00Z"
 LAST_MONTH = "2026-02-03T03:01:00Z"
@@ -234,3 +236,31 @@ async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
     assert [each.number for each in await disk.repositories.records()] == kept
     outcome = (end["status"]["backup"]["sizeLimit"], events.normal.called)
     assert outcome == (("Exhausted", False) if 1 in kept else (None, True))
+
+
+@pytest.mark.looptime
+async def test_slow_verification_delays_neither_another_namespace_nor_a_due_backup(disk):
+    async def hang(*_command, env, **_options):
+        checked.append(env["RESTIC_REPOSITORY"].split("/")[-2])
+        await asyncio.Event().wait()
+
+    checked = []
+    volumes = {}
+    for name in ("a1", "a2", "b1", "c1"):
+        await disk.add_backup(b"good", name)
+        status = DUE | {"verifiedAt": "2001-01-01T00:00:00Z"}
+        volumes[Key("", name)] = volume(name, claimNamespace=name[0], backupRequest="", backup=status)
+    disk.restic.side_effect = hang
+    writer = AsyncMock()
+    schedule = VolumeSchedule(
+        volumes,
+        writer,
+        settings=disk.settings,
+        destination=disk.connection,
+        events=None,
+        on_first_backup=None,
+    )
+    async with running(*map(schedule.reconcile, volumes)):
+        await asyncio.sleep(121)
+    requested = [call.args[0].name for call in writer.patch.mock_calls if "spec" in call.args[1]]
+    assert (checked, requested) == (["a1", "b1"], ["a2", "c1"])

@@ -242,3 +242,18 @@ def test_failed_copy_is_reported_during_a_move(error, problems):
     tree["spec"]["transition"] = {"action": "Move", "fromNode": "barn", "toNode": "shed"}
     summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW)
     assert (summary.status, [each.reason for each in summary.problems]) == ("Moving", problems)
+
+
+@pytest.mark.parametrize(
+    ("status", "attempt", "cause"),
+    [
+        ({"isInMaintenance": True}, {"state": "Succeeded"}, "is verifying"),
+        ({}, {"state": "Running"}, "barn has started it"),
+        ({}, {"state": "Waiting", "message": "the node is busy"}, "node is busy"),
+    ],
+)
+def test_overdue_backup_names_its_cause(status, attempt, cause):
+    tree = local_volume(backup={"dueSince": OLD} | status)
+    tree["status"]["nodes"][0]["backup"] = {"request": "now"} | attempt
+    summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW, copy_ages=lambda _: {})
+    assert [cause in each.message for each in summary.problems] == [True]

@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -25,13 +25,20 @@ from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
 BACKUP_LIMIT_HOURS = 12
-"""A backup that hangs, for example on a file that a pod has replaced with a FIFO, delays all others."""
+"""A backup that hangs, for example on a file that a pod has replaced with a FIFO, occupies a slot."""
+EXCLUSIVE_SECONDS = 600.0
+"""The time after which another namespace may start a second restic.
+
+An interrupted restic would read all changed files again, so a large backup might never finish.
+"""
+UNREPORTED_WAIT_SECONDS = 10.0
 BUDGET_POLL_SECONDS = 1.0
 MAX_RETRY_SECONDS = 300.0
 
@@ -48,7 +55,7 @@ class _Postponed(BackupError):
 
 
 class BackupService:
-    """Runs at most one backup and one restore at a time, which limits the memory that restic uses.
+    """Runs backups and restores in two queues, which limit the memory that restic uses.
 
     Args:
         budget_obstacle: Returns the reason why the node's budget postpones large transfers, or "".
@@ -60,8 +67,8 @@ class BackupService:
         self._open_repository = open_repository
         self._snapshotter = snapshotter
         self._budget_obstacle = budget_obstacle
-        self._backup_lock = asyncio.Lock()
-        self._restore_lock = asyncio.Lock()
+        self._backups = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS)
+        self._restores = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS)
 
     async def follow_requests(self, handle: VolumeHandle) -> None:
         """Take a backup for each new value of a volume's `spec.backupRequest`, until canceled.
@@ -72,7 +79,7 @@ class BackupService:
         backoff = Backoff[None](first=1.0, limit=MAX_RETRY_SECONDS)
         while True:
             try:
-                async with self._backup_lock:
+                async with self._backup_slot(handle):
                     request = handle.volume.spec.backup_request
                     outcome = await self._attempt_and_clean_up(handle, request)
             except _Postponed as reason:
@@ -90,13 +97,28 @@ class BackupService:
 
     async def restore(self, handle: VolumeHandle, scratch: Path) -> Path:
         """Implement PrepareData for the source Backup. A restore does not wait for the data budget."""
-        async with self._restore_lock:
+        async with self._restores.slot(handle.volume.spec.claim_namespace):
             return await transfer.restore(await self._open_source(handle), scratch)
 
     async def measure(self, handle: VolumeHandle) -> int:
         """Return the bytes that `restore` will write, or 0 if they are unknown."""
-        async with self._restore_lock:
+        async with self._restores.slot(handle.volume.spec.claim_namespace):
             return await transfer.restored_bytes(await self._open_source(handle))
+
+    @asynccontextmanager
+    async def _backup_slot(self, handle: VolumeHandle) -> AsyncIterator[None]:
+        def report() -> None:
+            request = handle.volume.spec.backup_request
+            message = "the node is busy with the backups of other volumes"
+            handle.report_backup(BackupAttempt(request=request, state="Waiting", message=message))
+
+        timer = asyncio.get_running_loop().call_later(UNREPORTED_WAIT_SECONDS, report)
+        try:
+            async with self._backups.slot(handle.volume.spec.claim_namespace):
+                timer.cancel()
+                yield
+        finally:
+            timer.cancel()
 
     async def _open_source(self, handle: VolumeHandle) -> Repository:
         source = handle.volume.spec.source

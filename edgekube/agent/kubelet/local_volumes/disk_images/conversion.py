@@ -23,6 +23,7 @@ from edgekube.api.edge.volume_settings import ALLOW_CONVERSION
 from edgekube.lib.aio import finish_in_thread
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.filesystem.mounts import is_mounted
 
@@ -38,12 +39,12 @@ class Conversion:
     """Converts one volume, and reports why it cannot.
 
     Args:
-        retry_lock: The lock of all conversions on this node. Volumes that fit on the disk one at a time
+        retries: The queue of all conversions on this node. Volumes that fit on the disk one at a time
             would otherwise keep failing together.
     """
 
-    def __init__(self, handle: NodeVolume, images: DiskImages, *, retry_lock: asyncio.Lock) -> None:
-        self._retry_lock = retry_lock
+    def __init__(self, handle: NodeVolume, images: DiskImages, *, retries: FairQueue) -> None:
+        self._retries = retries
         self._handle = handle
         self._images = images
         self._backoff = Backoff[None](first=15.0, limit=1800.0)
@@ -67,7 +68,8 @@ class Conversion:
             while True:
                 await asyncio.sleep(self._retry_at - asyncio.get_running_loop().time())
                 self._handle.needs_first_pass = True
-                async with self._retry_lock if self._retry_at else contextlib.nullcontext():
+                namespace = self._handle.volume.spec.claim_namespace
+                async with self._retries.slot(namespace) if self._retry_at else contextlib.nullcontext():
                     await self._run_first_pass()
                 self._handle.needs_first_pass = False
                 if self._has_copied:

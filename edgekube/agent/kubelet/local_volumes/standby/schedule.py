@@ -4,7 +4,6 @@ import asyncio
 import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -24,6 +23,7 @@ from edgekube.api.edge.local_volumes import StandbyCopy, placement_of
 from edgekube.lib.aio import Signal, race, wait_for_event
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.supervisor import Component, LoopGroup
 
 log = logging.getLogger(__name__)
@@ -72,10 +72,7 @@ class CopyScheduler:
         self._snapshotter = snapshotter
         self._links: dict[tuple[VolumeHandle, str], _Link] = {}
         self._changed = Signal()
-        self._slots = asyncio.Semaphore(MAX_CONCURRENT_COPIES)
-        self._namespace_slots = defaultdict[str, asyncio.Semaphore](
-            lambda: asyncio.Semaphore(MAX_CONCURRENT_COPIES_PER_NAMESPACE)
-        )
+        self._queue = FairQueue(limit=MAX_CONCURRENT_COPIES, per_owner=MAX_CONCURRENT_COPIES_PER_NAMESPACE)
 
     async def run(self, handle: VolumeHandle) -> None:
         """Run a loop for each standby of one volume, until the task is canceled."""
@@ -165,7 +162,7 @@ class CopyScheduler:
         copy = partial(first.sender.copy, [each.sender for each in others], on_captured=check_siblings)
         for link in group:
             copy = partial(link.within_space, copy)
-        async with self._namespace_slots[first.handle.volume.spec.claim_namespace], self._slots:
+        async with self._queue.slot(first.handle.volume.spec.claim_namespace):
             for link in group:
                 link.begin()
             try:

@@ -24,6 +24,7 @@ from edgekube.api.edge.local_volumes import (
 from edgekube.api.types import meta_v1
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.problems import Problems
 from tests.support.disk_operations import record_disk_operations
 from tests.support.tasks import running
@@ -78,7 +79,7 @@ class Cluster:
                 request_promise=self._request,
             ),
             boot=Boot(id=boot, run_dir=self.folder / name / "run", has_synchronized=lambda: self.has_server),
-            conversion_retry_lock=asyncio.Lock(),
+            conversion_retries=FairQueue(),
             is_handed_over=False,
         )
         async with running(self.workers[name].run()):

@@ -25,6 +25,7 @@ from edgekube.api.edge.local_volumes import (
 )
 from edgekube.api.types import meta_v1
 from edgekube.client.control.object_cache import ObjectCache
+from edgekube.lib.fair_queue import FairQueue
 from tests.support.disk_operations import record_disk_operations
 from tests.support.tasks import running
 
@@ -62,7 +63,7 @@ class Node:
                 sources={"Backup": self.restore},
             ),
             boot=Boot(id="boot", run_dir=folder, has_synchronized=lambda: True),
-            conversion_retry_lock=asyncio.Lock(),
+            conversion_retries=FairQueue(),
             is_handed_over=False,
         )
 

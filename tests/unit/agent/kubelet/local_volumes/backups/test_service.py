@@ -1,10 +1,14 @@
 """Tests when a node takes a backup, and what it reports."""
 
+import asyncio
+
 import pytest
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import Refused, ServerUnreachable
+from edgekube.agent.kubelet.local_volumes.backups.service import BackupService
 from tests.support.kubelet.backup_primary import Primary
 from tests.support.loops import breakable_loops
+from tests.support.tasks import running
 from tests.support.waiting import until
 
 
@@ -46,3 +50,26 @@ async def test_backup_that_has_lost_its_snapshot_fails_and_the_next_one_does_not
         await primary.until_reported("first", "Failed", str(primary.space.error()))
         primary.update(backup_request="second")
         await primary.until_reported("second", "Waiting", "spent")
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("work", ["follow_requests", "measure"])
+async def test_slow_volumes_delay_another_namespace_by_ten_minutes(tmp_path, work):
+    opened = []
+
+    async def hang(volume, *, purpose):
+        opened.append(volume)
+        await asyncio.Event().wait()
+
+    service = BackupService(hang, snapshotter=None, budget_obstacle=str)
+    volumes = [Primary(tmp_path, None, name) for name in ("a1", "a2", "b1")]
+    for volume, namespace in zip(volumes, "aab", strict=True):
+        volume.update(claim_namespace=namespace)
+    async with running(*map(getattr(service, work), volumes)):
+        await asyncio.sleep(599)
+        assert opened == ["a1"]
+        await asyncio.sleep(2)
+        assert opened == ["a1", "b1"]
+    if work == "follow_requests":
+        waiting = ("first", "Waiting", "the node is busy with the backups of other volumes")
+        assert [each.reports for each in volumes] == [[], [waiting], [waiting]]
