@@ -174,10 +174,12 @@ release: $(BUILD_VENV)/stamp
 clean:
 	rm -rf $(VENV) build dist
 
-$(VENV)/test.stamp: pyproject.toml $(TEST_LOCKS) tools/downloads.py tools/install-packages
-	tools/install-packages $(TEST_PACKAGES)
+$(VENV)/test.stamp: pyproject.toml requirements/pip.txt $(TEST_LOCKS) tools/downloads.py tools/install-packages
+	tools/install-packages python3-venv ca-certificates
 	$(PYTHON) -m venv $(VENV)
-	tools/side-by-side '$(BIN)/python -m tools.libraries $(TEST_LOCKS)' '$(BIN)/python -m tools.downloads'
+	$(BIN)/python -m tools.libraries requirements/pip.txt
+	tools/side-by-side 'tools/install-packages $(TEST_PACKAGES)' \
+		'$(BIN)/python -m tools.libraries $(TEST_LOCKS)' '$(BIN)/python -m tools.downloads'
 	$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
 	touch $@
 
