@@ -17,6 +17,11 @@ from edgekube.cli.confirmation import confirm
 from edgekube.cli.session import Session
 from edgekube.cli.volume.requests import claim_of
 
+DELETION_WARNING = (
+    "In a protected volume, deleted files free their space only after some minutes. An app that deletes its "
+    "oldest files until there is room then deletes all of them, so give it a limit by size or age."
+)
+
 
 def confirm_conversion(
     session: Session, options: argparse.Namespace, *, volumes: Iterable[LocalVolume]
@@ -39,10 +44,11 @@ def confirm_conversion(
             f"These pods restart once, when their volumes are converted for snapshots: {', '.join(names)}. "
             "A large database on an SD card is then down for minutes.",
         )
-    if warning := " ".join(warnings):
+    warning = " ".join((*warnings, DELETION_WARNING))
+    if warnings:
         confirm(options, warning)
-        if options.yes:
-            print(warning)
+    if options.yes or not warnings:
+        print(warning)
     for claim in sorted(claims):
         with suppress(NotFound):
             patch = {"metadata": {"annotations": {ALLOW_CONVERSION: "true"}}}

@@ -134,7 +134,8 @@ async def test_protect_names_the_restarts_and_covers_all_claims_of_the_pod(clien
     reports[0]["lacksRoomForImage"] = True
     await client.patch(LOCAL_VOLUMES, VOLUME, {"status": {"nodes": reports}}, subresource="status")
     await client.patch(LOCAL_VOLUMES, Key("", "pvc-logs"), {"spec": {"isProtected": True}})
-    with pytest.raises(UsageError, match=r"restart once.*default/app.*barn has no room.*default/db"):
+    prompt = r"restart once.*default/app.*barn has no room.*default/db.*a limit by size or age"
+    with pytest.raises(UsageError, match=prompt):
         await served.edgekube("volume", "protect", "db")
     assert await copies() == ["1", "1", "1"]
     assert not any(await consents())

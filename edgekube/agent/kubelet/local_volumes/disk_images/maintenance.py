@@ -61,7 +61,8 @@ class Maintenance:
             return []
         message = (
             f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image, so files that its "
-            "pods delete keep their space until the next copy or backup has ended."
+            "pods delete keep their space until the next copy or backup has ended. An app that deletes its "
+            "oldest files until there is room deletes all of them."
         )
         return [Problem(reason="VolumeDiskLow", message=message)]
 
