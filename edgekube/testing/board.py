@@ -55,6 +55,8 @@ class FakeBoard:
         self._stats = stats
         self._failures: Sequence[Problem] = ()
         self._waiting: dict[asyncio.Event, int] = {}
+        self.expendable: list[int] = []
+        """The memory in bytes of each program of a backup or copy, oldest first."""
 
     def facts(self) -> BoardFacts:
         """Return the machine's hardware and operating system properties, as set by the test."""
@@ -72,6 +74,14 @@ class FakeBoard:
             await reached.wait()
         finally:
             del self._waiting[reached]
+
+    def kill_expendable(self, *, limit: int | None) -> int:
+        """Remove the last entries of `expendable`, free their memory, and return their number."""
+        victims = self.expendable[::-1][:limit]
+        for size in victims:
+            self.expendable.pop()
+            self.set_stats(memory_available=self._stats.memory_available + size)
+        return len(victims)
 
     def condition_failures(self) -> Sequence[Problem]:
         """Return the failed host checks that set a node condition, as configured by the test."""

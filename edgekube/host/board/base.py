@@ -87,6 +87,10 @@ class Board(Protocol):
         """
         ...
 
+    def kill_expendable(self, *, limit: int | None) -> int:
+        """Kill the newest `limit` programs of backups and copies, or all if it is None. Return how many."""
+        ...
+
     def condition_failures(self) -> Sequence[Problem]:
         """Run only the preflight checks that set Node conditions, and return the failed checks.
 

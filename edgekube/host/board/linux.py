@@ -19,6 +19,7 @@ from edgekube.host.board.preflight import CONDITIONS, EARLIEST_CLOCK, run
 from edgekube.host.board.stats import read_stats, with_sensors
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.problems import Problem
+from edgekube.lib.process.expendable import kill_expendable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +81,10 @@ class LinuxBoard:
     async def wait_for_memory_growth(self, size: int) -> None:
         """Wait until the kernel signals that memory usage has grown by `size` bytes."""
         await wait_for_memory_growth(self._files, size)
+
+    def kill_expendable(self, *, limit: int | None) -> int:
+        """Kill the newest programs of backups and copies, and return their number."""
+        return kill_expendable(self._files.path("/proc"), limit=limit)
 
     def condition_failures(self) -> Sequence[Problem]:
         """Run the preflight checks that set Node conditions, and return the failed checks."""

@@ -3,6 +3,7 @@
 import shutil
 
 from edgekube.lib.debian_packages import install_command
+from edgekube.lib.process.expendable import EXPENDABLE
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
 from edgekube.server.backups.settings import BackupError
 
@@ -21,5 +22,5 @@ def background_command(program: str, user: HelperUser) -> list[str]:
 
 
 def go_environment(**variables: str) -> dict[str, str]:
-    """Return the environment for a Go program that should use little memory."""
-    return helper_environment(HOME="/nonexistent", GOGC="20", GOMAXPROCS="2", **variables)
+    """Return the environment for a Go program that should use little memory, and give it up for pods."""
+    return helper_environment(HOME="/nonexistent", GOGC="20", GOMAXPROCS="2", **EXPENDABLE, **variables)

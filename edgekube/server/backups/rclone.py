@@ -24,6 +24,7 @@ from edgekube.api.edge.backups import Destination
 from edgekube.api.errors import BadRequest
 from edgekube.lib.aio import Signal
 from edgekube.lib.process.children import Child, Program, ProgramFailed, ProgramHung, running
+from edgekube.lib.process.expendable import KILLED, killed_message
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.programs import memory_file, run_program
@@ -175,6 +176,7 @@ class Rclone:
         try:
             await self._child.wait_until_ready(listening, seconds=START_TIMEOUT_SECONDS)
         except ProgramFailed as error:
+            self._explain_exit(error)
             raise self.failure("it does not respond") from error
 
     async def raise_on_exit(self) -> None:
@@ -183,9 +185,15 @@ class Rclone:
         try:
             await self._child.raise_on_exit(lambda: probe_connection(asyncio.open_connection(host, port)))
         except ProgramFailed as error:
-            if isinstance(error, ProgramHung):
-                self._log.receive("rclone hung and was killed")  # The interrupted requests report this cause.
+            self._explain_exit(error)
             raise self.failure("rclone has exited") from error
+
+    def _explain_exit(self, error: ProgramFailed) -> None:
+        """Record a cause that rclone could not log, so that the interrupted requests report it."""
+        if isinstance(error, ProgramHung):
+            self._log.receive("rclone hung and was killed")
+        elif self._child.exit_code == KILLED:
+            self._log.receive(killed_message("rclone", "server"))
 
     async def _request_failure(self, fallback: str, *, earlier_messages: int) -> BackupError:
         """Return the error of a request. rclone's message can arrive after its response."""

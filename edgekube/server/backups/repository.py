@@ -17,6 +17,7 @@ from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.process.expendable import killed_message
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.server.backups.programs import background_command, go_environment
@@ -91,7 +92,7 @@ class Repository:
         if result.exit_code == 0:
             return result.stdout
         if result.exit_code < 0:
-            raise BackupError(f"restic {arguments[0]} was killed. The server may have too little free memory")
+            raise BackupError(killed_message(f"restic {arguments[0]}", "server"))
         await self.names("keys")  # This raises a better error if the destination has become unreachable.
         output = result.stderr.decode(errors="replace").replace(self.files.local_url, self.files.url)
         if "wrong password" in output:

@@ -39,6 +39,13 @@ EVICTION_WAIT_SECONDS = 30.0
 """The time to wait for an evicted pod to stop, beyond its grace period, before evicting another."""
 VOLUME_WAIT_SECONDS = 90.0
 """The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
+KILL_LIMITS = (1, 1, None)
+"""How many programs of backups and copies each round kills before low memory is pressure. None means all.
+
+The newest go first, so that the older of two jobs that do not fit together can finish.
+"""
+KILL_WAIT_SECONDS = 1.0
+"""The time after each round for the programs to exit, and for their files in memory to be removed."""
 POLL_SECONDS = 0.5
 MIN_CHECK_INTERVAL_SECONDS = 0.1
 """The minimum interval between checks, no matter how often low memory is signaled."""
@@ -108,6 +115,7 @@ class EvictionManager:
         self._is_pulling = is_pulling
         self._request_volume_space = request_volume_space
         self._short_since = math.inf
+        self._kill_times: list[float] = []
         self._observed: plan.Observations = {}
         self._reclaim = reclaim
         self._changed = changed
@@ -168,7 +176,7 @@ class EvictionManager:
             return POLL_SECONDS
         if not self._state.met:
             self._logged_no_victim = False
-            if self._short_since <= now:
+            if self._short_since <= now or self._is_freeing_memory(now):
                 return POLL_SECONDS
         elif await self._relieve_pressure(self._state.met[0]):
             return POLL_SECONDS
@@ -186,7 +194,7 @@ class EvictionManager:
         if self._is_pulling():
             # A pull stops at a disk threshold. Only a shortage that outlasts its cleanup is pressure.
             thresholds = [t for t in thresholds if t.condition != DISK or t in previous.met_since]
-        thresholds = self._unless_volumes_free_space(thresholds)
+        thresholds = self._unless_copies_free_memory(self._unless_volumes_free_space(thresholds))
         self._state = plan.update_state(
             previous,
             thresholds,
@@ -220,6 +228,23 @@ class EvictionManager:
         if new and now - self._short_since < VOLUME_WAIT_SECONDS and self._request_volume_space():
             return [t for t in thresholds if t not in new]
         return thresholds
+
+    def _unless_copies_free_memory(self, thresholds: list[Threshold]) -> list[Threshold]:
+        """Kill the programs of backups and copies if memory is low. Omit newly met thresholds meanwhile."""
+        now = asyncio.get_running_loop().time()
+        low = [t for t in thresholds if t.condition == MEMORY and plan.is_met(t, self._observed)]
+        new = [t for t in low if t not in self._state.met_since]
+        if not new:
+            self._kill_times.clear()
+        rounds = len(self._kill_times)
+        may_kill = low and rounds < len(KILL_LIMITS) and not self._is_freeing_memory(now)
+        if may_kill and (count := self._board.kill_expendable(limit=KILL_LIMITS[rounds] if new else None)):
+            log.warning("memory is low: killed %d of the programs that copy data", count, extra=EXPECTED)
+            self._kill_times.append(now)
+        return [t for t in thresholds if t not in new] if self._is_freeing_memory(now) else thresholds
+
+    def _is_freeing_memory(self, now: float) -> bool:
+        return any(now - at < KILL_WAIT_SECONDS for at in self._kill_times)
 
     async def _relieve_pressure(self, threshold: Threshold) -> bool:
         """Free disk space or evict one pod. Return True if a pod was evicted."""

@@ -21,6 +21,7 @@ from edgekube.agent.kubelet.volumes.ownership import apply_fs_group
 from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_READY
 from edgekube.lib.aio import cancel_and_wait, open_in_thread
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import STDERR, STDIN, STDOUT, Stream
@@ -125,7 +126,7 @@ async def _run_tar(
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={"PATH": sandbox.SEARCH_PATH},
+            env={"PATH": sandbox.SEARCH_PATH, **EXPENDABLE},
             preexec_fn=box.entry(),
         )
         waiting = asyncio.create_task(sandbox.first_errors(tar))
@@ -138,6 +139,8 @@ async def _run_tar(
                 tar.kill()
             await cancel_and_wait(waiting)
             await tar.communicate()
+    if tar.returncode == KILLED:
+        raise VolumeError(killed_message("tar"))
     if tar.returncode and (extracts or errors or tar.returncode != FILES_CHANGED_EXIT_CODE):
         raise VolumeError(errors or f"tar has failed with the exit code {tar.returncode}")
     return result

@@ -26,6 +26,7 @@ from edgekube.lib.aio import open_in_thread
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.manifests import Digest
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 
@@ -135,7 +136,7 @@ async def _run(
         stderr=asyncio.subprocess.PIPE,
         pass_fds=(base.fileno(),),
         cwd="/",
-        env=helper_environment(),
+        env=helper_environment(**EXPENDABLE),
     )
     try:
         _, message = await unless_hung(process.pid, process.communicate(), name=PROGRAM)
@@ -149,6 +150,8 @@ async def _run(
         raise LimitExceeded(f"the output of {PROGRAM} has more than {max_bytes} bytes")
     if exit_code == -signal.SIGXCPU:
         raise LimitExceeded(f"{PROGRAM} needs more than {MAX_CPU_SECONDS} s of CPU time")
+    if exit_code == KILLED:
+        raise DeltaError(killed_message(PROGRAM, "machine"))
     if exit_code:
         reason = message.decode(errors="replace").partition("\n")[0]
         raise DeltaError(f"{PROGRAM} failed with exit code {exit_code}: {reason}")

@@ -27,6 +27,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem
+from edgekube.lib.process.expendable import EXPENDABLE, killed_message
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
 from edgekube.lib.supervisor import Component, supervise
 
@@ -48,6 +49,7 @@ class Restic:
         self.relay = relay
         # Unlike the command line, the environment of a process is hidden from other users.
         self._environment = {
+            **EXPENDABLE,
             "PATH": SEARCH_PATH,
             "RESTIC_REPOSITORY": f"rest:http://127.0.0.1:{sandbox.listener.getsockname()[1]}/",
             "RESTIC_PASSWORD": password,
@@ -97,7 +99,7 @@ class Restic:
         if self.relay.error:
             raise BackupError(self.relay.error)
         if code < 0:
-            raise BackupError(f"restic was killed by signal {-code}. Check that the node has enough memory")
+            raise BackupError(killed_message("restic"))
         raise ResticFailed(f"restic {arguments[0]} failed: {errors}")
 
     async def _start(self, arguments: tuple[str, ...], stdout: int) -> asyncio.subprocess.Process:

@@ -30,6 +30,7 @@ from edgekube.lib.filesystem import mounts
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
 from edgekube.lib.filesystem.files import closing_descriptor, opened_folder, private_folder, sync_file_system
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.process.programs import run_program
 
@@ -415,7 +416,7 @@ async def _stream(
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env={"PATH": SEARCH_PATH},
+        env={"PATH": SEARCH_PATH, **EXPENDABLE},
         preexec_fn=enter,
     )
     waiting = asyncio.create_task(sandbox.first_errors(process))
@@ -432,5 +433,8 @@ async def _stream(
             process.kill()
         await cancel_and_wait(waiting)
         await process.communicate(b"")
+    if process.returncode == KILLED:
+        # Repeated DiskImageErrors would make a standby give up its snapshots and request a full copy.
+        raise OSError(killed_message(f"btrfs {arguments[0]}"))
     if process.returncode:
         raise DiskImageError(f"btrfs {arguments[0]} failed: {errors or f'exit code {process.returncode}'}")

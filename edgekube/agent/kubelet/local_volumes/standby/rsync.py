@@ -23,6 +23,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import TaskGroup
 
@@ -91,12 +92,13 @@ def require_rsync(role: str) -> None:
 
 async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> Exited:
     process = await asyncio.create_subprocess_exec(
+        *("choom", "--adjust=1000", "--"),
         *_ISOLATED,
         *command,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env={"PATH": os.environ.get("PATH", os.defpath), "VOLUME": str(directory)},
+        env={"PATH": os.environ.get("PATH", os.defpath), "VOLUME": str(directory), **EXPENDABLE},
     )
     assert process.stdin is not None
     try:
@@ -124,7 +126,8 @@ async def _relay_output(
     assert process.stdout is not None
     while data := await process.stdout.read(CHUNK_BYTES):
         await channel.send(Data(data))
-    outcome = Exited(await process.wait(), await errors)
+    code = await process.wait()
+    outcome = Exited(code, killed_message("rsync") if code == KILLED else await errors)
     await channel.send(outcome)
     return outcome
 

@@ -94,6 +94,30 @@ async def test_sudden_memory_shortage_triggers_eviction_within_two_seconds(harne
     await wait_for_phase(harness, pods["hungry"], "Failed", seconds=1.9)
 
 
+@pytest.mark.parametrize(
+    ("programs", "survivors"), [([120 * MI, 100 * MI], [120 * MI]), ([120 * MI, *[MI] * 9], [])]
+)
+async def test_newest_backups_give_way_before_memory_pressure(harness, pod_factory, programs, survivors):
+    harness.start()
+    await run_pod(harness, pod_factory())
+    for _ in range(4):
+        harness.board.expendable = list(programs)
+        harness.board.set_stats(**LOW_MEMORY)
+        await asyncio.sleep(15)
+        assert conditions(harness) == {"Ready"}
+        assert harness.board.expendable == survivors
+    assert "Evicted" not in harness.reporter.reasons()
+
+
+async def test_backups_that_free_no_memory_delay_an_eviction_only_briefly(harness, pod_factory, monkeypatch):
+    harness.start()
+    pods = await three_pods(harness, pod_factory)
+    await asyncio.sleep(15)
+    monkeypatch.setattr(harness.board, "kill_expendable", lambda **_: 1)
+    harness.board.set_stats(**LOW_MEMORY)
+    await wait_for_phase(harness, pods["hungry"], "Failed", seconds=4.9)
+
+
 async def test_evicted_pod_stays_failed_after_agent_restart(harness, pod_factory):
     harness.start()
     pods = await three_pods(harness, pod_factory)

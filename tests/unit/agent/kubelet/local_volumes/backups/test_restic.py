@@ -35,7 +35,7 @@ async def run(monkeypatch, code, errors=b""):
 
 
 @pytest.mark.parametrize(
-    ("code", "errors", "message"), [(1, b"bad", "failed: bad"), (3, b"", "failed"), (-9, b"", "killed")]
+    ("code", "errors", "message"), [(1, b"bad", "failed: bad"), (3, b"", "failed"), (-9, b"", "memory")]
 )
 async def test_failure_is_never_taken_for_a_backup(monkeypatch, code, errors, message):
     with pytest.raises(BackupError, match=message):
@@ -68,6 +68,7 @@ async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_pa
     )
     assert not re.search("secret|sys_chroot|sys_admin|dac_read_search", command)
     assert (tmp_path / "score").read_text() == "1000"
+    assert start.call_args.kwargs["env"]["EDGEKUBE_EXPENDABLE"] == "1"
     start.return_value.kill.assert_called_once()
 
 

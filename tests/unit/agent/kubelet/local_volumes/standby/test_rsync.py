@@ -61,3 +61,10 @@ async def test_hung_rsync_is_killed(start, tmp_path, monkeypatch):
     with pytest.raises(OSError, match="rsync hung and was killed"):
         await asyncio.wait_for(rsync.send(ScriptedChannel(Exited(0, "")), tmp_path), 60)
     kill.assert_called_once_with(start.return_value.pid)
+
+
+async def test_rsync_gives_way_to_pods_and_reports_the_lack_of_memory(start, tmp_path):
+    start.return_value.wait.return_value = -9
+    assert "low on memory" in (await rsync.send(ScriptedChannel(Exited(12, "")), tmp_path)).output
+    assert words(start) >= {"choom", "--adjust=1000"}
+    assert start.call_args.kwargs["env"]["EDGEKUBE_EXPENDABLE"] == "1"
