@@ -152,7 +152,9 @@ class BackupServer:
         """Make the verification of pvc-1 due, and return its status afterward."""
         past = "2001-01-01T00:00:00Z"
         await self.patch(status={"backup": {"verifiedAt": past}})
-        return (await self.volume(lambda volume: volume.status.backup.verified_at != past)).status.backup
+        status = (await self.volume(lambda volume: volume.status.backup.verified_at != past)).status.backup
+        assert status.maintenance_error == ""
+        return status
 
 
 @asynccontextmanager

@@ -324,7 +324,7 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     due_since: str = ""
     """The time since which a backup has been due. It is empty if none is due."""
     error: str = ""
-    """The reason why the last backup or verification failed."""
+    """The reason why the last backup failed."""
     request: str = ""
     """The last value of `spec.backupRequest` that has ended. It failed if `dueSince` is set."""
     destination: str = ""
@@ -332,7 +332,9 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     verified_at: str = ""
     """The time at which the server last tried to verify the backups, or recorded the first one."""
     damage: str = ""
-    """The reason why the last verification failed. Old backups are deleted only after a successful one."""
+    """The damage that the last complete verification found. No backup is deleted while there is some."""
+    maintenance_error: str = ""
+    """The reason why the server could not finish verifying and pruning the backups. It tries again hourly."""
     is_in_maintenance: bool = False
     """Whether the server is verifying backups and deleting old ones. New backups wait until it has ended."""
     discard: tuple[str, ...] = ()

@@ -29,7 +29,7 @@ from edgekube.server.backups.repository import RECORDS
 from edgekube.server.backups.retention import save_retention
 from edgekube.server.backups.server_schedule import ServerSchedule
 from edgekube.server.backups.settings import BackupError, Settings
-from edgekube.server.backups.volume_schedule import damage_fields, if_unchanged, patch_status
+from edgekube.server.backups.volume_schedule import if_unchanged, patch_status
 from edgekube.server.snapshots.archive import Snapshots
 
 MAINTENANCE_POLL_SECONDS = 1.0
@@ -128,7 +128,9 @@ class Administration:
         if volume and volume.status.backup:
             if damage and volume.status.backup.is_in_maintenance:
                 raise Conflict(f"the server is deleting old backups of {name}. Try again later")
-            await patch_status(self._volumes, volume, **damage_fields(volume, damage))
+            # At the size limit, the error must stay, so that the server repeats the pruning.
+            error = volume.status.backup.maintenance_error if volume.status.backup.size_limit else ""
+            await patch_status(self._volumes, volume, damage=damage, maintenanceError=error)
         return Verification(error=damage)
 
     async def delete(self, request: Request) -> RepositoryName:
@@ -170,7 +172,7 @@ class Administration:
             async with time_limit(MAINTENANCE_TIMEOUT_SECONDS):
                 while (current := await self._volumes.get_live(key_of(volume))) and current.status.backup:
                     if not current.status.backup.is_in_maintenance:
-                        return current.status.backup.damage
+                        return current.status.backup.maintenance_error or current.status.backup.damage
                     await asyncio.sleep(MAINTENANCE_POLL_SECONDS)
         except TimeoutError as error:
             raise BackupError("the server is still verifying the backups, and prunes them later") from error

@@ -90,6 +90,8 @@ def plan(
         return until_backup or CLOCK_CHECK_SECONDS
     verified = parse_time(status.verified_at) if status.verified_at else now
     until_maintenance = seconds_until_due(configuration.verify_schedule, last=verified, now=now)
+    if status.maintenance_error:
+        until_maintenance = min(until_maintenance, max(verified + MAX_RETRY_SECONDS - now, 0))
     # Maintenance comes first, because backups may be failing for lack of space.
     if status.size_limit == "Reached" or (not until_maintenance and (can_maintain or not status.due_since)):
         return Step.MAINTAIN
@@ -173,6 +175,7 @@ class VolumeSchedule:
                         "error",
                         "verifiedAt",
                         "damage",
+                        "maintenanceError",
                         "isInMaintenance",
                     )
                 )
@@ -237,7 +240,7 @@ class VolumeSchedule:
             sizeLimit="",
             verifiedAt=status.verified_at or format_time(record.time),
             dueSince="",
-            error=status.damage,
+            error="",
         )
         if not status.id:
             self._on_first_backup()
@@ -285,7 +288,9 @@ class VolumeSchedule:
                 if status.size_limit and not (damage or discard):
                     await repository.delete_unused_data()
         except BackupError as error:
-            damage = f"the server could not verify and prune the backups: {error}"
+            outcome = {"maintenanceError": f"the server could not verify and prune the backups: {error}"}
+        else:
+            outcome = {"maintenanceError": "", "damage": damage}
         await patch_status(
             self._writer,
             volume,
@@ -293,7 +298,7 @@ class VolumeSchedule:
             discard=(),
             sizeLimit=size_limit,
             verifiedAt=format_time(time.time()),
-            **damage_fields(volume, damage),
+            **outcome,
         )
 
     def _report_pruning(self, volume: LocalVolume, deleted: Sequence[Record]) -> None:
@@ -321,13 +326,6 @@ async def _backups_over_limit(
         return ()  # The limit was raised or other backups were deleted since the refusal.
     retention = await longest_retention(repositories.files, configuration.retention)
     return plan_size_pruning(await repositories.of(name).records(), retention)
-
-
-def damage_fields(volume: LocalVolume, damage: str) -> dict[str, str]:
-    """Return the status fields for the result of a verification, which must not hide a failed backup."""
-    status = volume.status.backup
-    failure = status.error if status and status.error != status.damage else ""
-    return {"damage": damage, "error": failure or damage}
 
 
 def if_unchanged(volume: LocalVolume, **patch: object) -> dict[str, object]:

@@ -330,7 +330,9 @@ def _backup_problems(
 ) -> Iterator[tuple[str, str]]:
     if backup.damage:
         yield "BackupDamaged", backup.damage
-    if backup.error and backup.error != backup.damage:
+    if backup.maintenance_error:
+        yield "BackupUnverified", backup.maintenance_error
+    if backup.error:
         yield "BackupTooLarge" if backup.size_limit else "BackupFailed", backup.error
     elif (due := _due_since(backup, schedule)) and due < now - BACKUP_GRACE_SECONDS:
         yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {delay}"

@@ -45,7 +45,7 @@ ON_SAME_MACHINE = {
 ON_ANY_OBJECT = {
     "PortTaken": ("PortShadowed",),
     "WebhookWithoutService": ("WebhookUnavailable",),
-    "ServerBackupFailed": ("BackupFailed",),
+    "ServerBackupFailed": ("BackupFailed", "BackupUnverified"),
 }
 _FAILED_RUNS = ("CommandNotFound", "StartFailed", "CrashLoopBackOff")
 ON_SAME_OBJECT = {

@@ -130,9 +130,16 @@ ENTRIES = {
         command="edgekube backup verify {name} -n {namespace}",
         docs="volumes.md#a-backup-is-damaged",
     ),
+    "BackupUnverified": Entry(
+        severity="Warning",
+        summary="has backups that could not be verified",
+        remedy="Fix the cause. The server tries again every hour, or when you run:",
+        command="edgekube backup verify {name} -n {namespace}",
+        docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
     "BackupFailed": Entry(
         summary="could not be backed up",
-        remedy="Check that the backup destination is reachable and has free space, and try again:",
+        remedy="Fix the cause, such as a destination that is unreachable or full, and try again:",
         command="edgekube backup add {name} -n {namespace}",
         docs="volumes.md#a-backup-fails-or-is-overdue",
         variants={"OtherCause": Fix("Backups resume when the volume's node and its data are available.")},

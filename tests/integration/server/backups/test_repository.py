@@ -43,7 +43,7 @@ async def test_forged_snapshots_do_not_displace_a_good_backup(server, repository
     add_garbage(repository / "locks")
     add_garbage(repository / "index")
 
-    assert (await server.maintain()).error == ""
+    assert (await server.maintain()).damage == ""
     assert snapshots(repository) == {good, forged[0]}
     assert not expired_packs & set(repository.glob("data/*/*"))
     assert await server.restore(good[:8]) == b"good"
@@ -57,14 +57,14 @@ async def test_damaged_backup_is_reported_and_stops_the_retention(server, reposi
     intact = pack.read_bytes()
     pack.write_bytes(bytes(8) + intact[8:])
 
-    assert f"pvc-1 at {server.destination} are damaged" in (await server.maintain()).error
+    assert f"pvc-1 at {server.destination} are damaged" in (await server.maintain()).damage
     assert pack.name[:8] in (await server.call("POST", VERIFY_PATH, json={"volume": "pvc-1"}))["error"]
     assert snapshots(repository) == {*earlier, newest}
     assert await server.restore(earlier[0]) == b"first"
 
     pack.write_bytes(intact)
     assert await server.call("POST", VERIFY_PATH, json={"volume": "pvc-1"}) == {}
-    assert (await server.volume()).status.backup.error == ""
+    assert (await server.volume()).status.backup.damage == ""
 
 
 async def test_half_written_files_block_neither_a_restore_nor_a_backup(server, repository):
@@ -80,7 +80,7 @@ async def test_half_written_files_block_neither_a_restore_nor_a_backup(server, r
     await server.report(
         state="Succeeded", id=await server.upload(access, b"newer", "--parent", access["backup"])
     )
-    assert (await server.maintain()).error == ""
+    assert (await server.maintain()).damage == ""
     assert await server.restore() == b"newer"
 
 

@@ -111,7 +111,7 @@ async def test_damage_is_recorded_unless_a_running_prune_may_explain_it(admin, d
         await admin.verify(request(volume="pv"))
     volumes.get_live.return_value = volume()
     assert "bad pack" in (await admin.verify(request(volume="pv"))).error
-    assert "bad pack" in volumes.patch.call_args.args[1]["status"]["backup"]["error"]
+    assert "bad pack" in volumes.patch.call_args.args[1]["status"]["backup"]["damage"]
 
 
 @pytest.mark.parametrize("name", ["", "pv"])

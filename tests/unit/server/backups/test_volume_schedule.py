@@ -49,6 +49,8 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         (REQUESTED, SUCCEEDED | {"node": "standby"}, DUE, 60),
         (REQUESTED, SUCCEEDED, {"request": "new"}, 60),
         ({}, {}, {"verifiedAt": LAST_MONTH}, Step.MAINTAIN),
+        ({}, {}, {"maintenanceError": "killed"}, Step.MAINTAIN),
+        ({}, {}, {"maintenanceError": "killed", "verifiedAt": "2026-03-04T01:59:30Z"}, 30),
         (REQUESTED, {}, {"verifiedAt": LAST_MONTH}, 60),
         (REQUESTED, {}, {"isInMaintenance": True}, Step.MAINTAIN),
     ],
@@ -90,7 +92,7 @@ async def reconcile(disk, current, *, sibling=None, error=None, events=None, on_
 @pytest.mark.parametrize(
     ("state", "snapshot", "error", "counts"),
     [
-        ("Succeeded", b"good", "earlier damage", True),
+        ("Succeeded", b"good", None, True),
         ("Failed", b"good", "could not take", False),
         ("Succeeded", b"absent", "does not exist", False),
     ],
@@ -103,7 +105,8 @@ async def test_backup_stays_due_unless_it_has_succeeded_and_exists(disk, state, 
     status = patch["status"]["backup"]
     assert (status["request"], status["dueSince"]) == ("now", None if counts else YESTERDAY)
     assert ("time" in status) == back_up_server.called == counts
-    assert error in status["error"]
+    assert status["error"] is None if counts else error in status["error"]
+    assert "damage" not in status
     assert status.get("verifiedAt", LAST_MONTH) == LAST_MONTH
 
 
@@ -124,14 +127,16 @@ async def test_backups_are_pruned_only_after_the_gateways_were_closed_for_an_unc
     assert end["status"]["backup"].items() >= {
         ("isInMaintenance", None),
         ("damage", None),
-        ("error", "backup failed"),
+        ("maintenanceError", None),
     }
+    assert "error" not in end["status"]["backup"]
 
 
-async def test_verification_that_cannot_run_is_reported(disk):
+async def test_verification_that_cannot_run_is_reported_and_neither_claims_nor_hides_damage(disk):
     disk.files.clear()
     _, end = await reconcile(disk, volume(backup={"isInMaintenance": True}))
-    assert "could not verify" in end["status"]["backup"]["error"]
+    assert "could not verify" in end["status"]["backup"]["maintenanceError"]
+    assert "damage" not in end["status"]["backup"]
 
 
 async def test_due_backup_is_marked_and_then_requested_for_an_unchanged_volume(disk):

@@ -57,7 +57,8 @@ def summarize(online=ONLINE, *, confirmed=None, options=(), **state):
         ({"backup": {"error": "refused", "sizeLimit": "Exhausted"}}, "Ready", ["BackupTooLarge"]),
         ({"backup": {"dueSince": OLD}}, "Ready", ["BackupOverdue"]),
         ({"backup": {"dueSince": OLD, "error": "refused"}}, "Ready", ["BackupFailed"]),
-        ({"backup": {"damage": "bad pack", "error": "bad pack"}}, "Ready", ["BackupDamaged"]),
+        ({"backup": {"damage": "bad pack"}}, "Ready", ["BackupDamaged"]),
+        ({"backup": {"maintenanceError": "killed"}}, "Ready", ["BackupUnverified"]),
     ],
 )
 def test_status_and_problems(state, status, problems):
