@@ -345,13 +345,9 @@ def failure_is_undone(world, app):
             # A server that was restored must assume that the node has booted too.
             limit += BOOT_SECONDS
         failed_at = run.failed_at
-        if app.storage and app.moved_at > failed_at:
-            # The only pod may have left with its volume, and returned.
-            left_at = max((each.started_at for each in app.runs if each.node != node.name), default=0)
-            since = (each for each in app.runs if each.culprit and each.started_at > left_at)
-            failed_at = max(failed_at, next((each.failed_at for each in since), now()))
-        if node.last_fault("full-disk") > run.started_at:
-            # As in Kubernetes, an evicted pod is replaced only after a growing delay.
+        if node.last_fault("full-disk") > run.started_at or (app.storage and app.moved_at > failed_at):
+            # The node had no pod for a while. An evicted pod is replaced only after a growing delay, as in
+            # Kubernetes. A pod with a volume may have waited for the end of a drain, or left and returned.
             pods = app.bound_pods(node.name)
             bound_at = now() - world.duration(("bound", *sorted(pods)), pods)
             failed_at = next(
