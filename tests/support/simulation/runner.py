@@ -233,6 +233,8 @@ async def _repair(world, app):
         # A restore may have removed an app that a step had started, and its data waits for a pod.
         replicas = max(app.spec.replicas, 1 if app.runs else 0)
         await set_replicas(world, app, min(replicas, len(world.hosts(app))))
+        if app.policy is None and app.spec.kind == "StatefulSet":
+            await asyncio.sleep(1)  # The owner must see the new pods to delete the broken ones.
     if app.policy and not app.working():
         # An outage is usually noticed during business hours.
         await set_window(world, app, minutes=3)
