@@ -79,11 +79,12 @@ async def running(coroutine):
 
 
 def child(word):
-    """Return the ID of the child process whose command line contains `word`."""
+    """Return the ID of the child process whose name or command line contains `word`."""
+    # The command line is empty for a moment while a program, such as HAProxy, executes itself again.
     (found,) = (
         each
         for each in psutil.Process().children()
-        if each.status() != psutil.STATUS_ZOMBIE and word in " ".join(each.cmdline())
+        if each.status() != psutil.STATUS_ZOMBIE and word in " ".join((each.name(), *each.cmdline()))
     )
     return found.pid
 
