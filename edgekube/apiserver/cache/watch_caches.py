@@ -184,6 +184,15 @@ class WatchCaches:
         if revision > self._last_written.get(path, 0):
             self._last_written[path] = revision
 
+    def last_written(self, resource: AnyResource) -> int:
+        """Return the revision of this server's newest write of a resource, or 0 if there is none."""
+        return self._last_written.get((resource.group, resource.plural), 0)
+
+    def is_behind(self, resource: AnyResource, revision: int) -> bool:
+        """Return whether a resource has a cache that has not reached a revision yet."""
+        cache = self._caches.get((resource.group, resource.plural))
+        return cache is not None and cache.revision < revision
+
     def record_progress(self, resource: AnyResource, revision: int) -> None:
         """Record that a resource's watch cache has received all changes up to `revision`.
 

@@ -7,12 +7,14 @@ plugin, because the size of an object is known only after its managed fields are
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 import msgspec
 
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import EVENTS, NAMESPACES, NODES
 from edgekube.api.quantity import parse_size
+from edgekube.api.resource import AnyResource
 from edgekube.apiserver.base.user import MASTERS
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.write_request import WriteRequest
@@ -52,12 +54,21 @@ def plan_ceiling(request: WriteRequest, meta: JsonObject, *, growth: int, is_new
     return 150 if is_new else 200
 
 
+class _Write(NamedTuple):
+    resource: AnyResource
+    revision: int
+    namespace: str
+    growth: int
+
+
 class NamespaceSizes:
     """Refuses the writes for which a namespace has no room, and reports the full namespaces."""
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
         self._pending = Counter[str]()
+        self._uncached: list[_Write] = []
+        """The finished writes that their watch cache may not have counted yet."""
 
     @contextmanager
     def reserve(self, request: WriteRequest, obj: JsonObject, *, growth: int, is_new: bool) -> Iterator[None]:
@@ -78,6 +89,9 @@ class NamespaceSizes:
             yield
         finally:
             self._pending -= Counter({namespace: growth})
+        if not request.dry_run:
+            resource = request.target.resource
+            self._uncached.append(_Write(resource, self._caches.last_written(resource), namespace, growth))
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each namespace that has reached its limit."""
@@ -93,7 +107,9 @@ class NamespaceSizes:
         limit = plan_limit(meta.get("annotations") or {}, len(caches.of(NODES)))
         # Events are not in snapshots, and have their own retention.
         events = caches.of(EVENTS).namespace_bytes.get(namespace, 0)
-        used = caches.bytes_in(namespace) - events + self._pending[namespace]
+        self._uncached = [each for each in self._uncached if caches.is_behind(each.resource, each.revision)]
+        uncached = sum(each.growth for each in self._uncached if each.namespace == namespace)
+        used = caches.bytes_in(namespace) - events + self._pending[namespace] + uncached
         if used * 100 < limit * percent or namespace == UNLIMITED:
             return None
         return Problem(

@@ -95,3 +95,19 @@ async def test_limit_holds_for_concurrent_writes_and_after_a_restart(
     assert [each.code for each in await asyncio.gather(*writes)].count(201) == accepted
     async with running(ApiServer(store, schemas, ApiServerConfig())) as restarted:
         assert bool(problems(restarted)) == (namespace == "default")
+
+
+async def test_write_counts_before_the_watch_cache_has_it(api, store, monkeypatch):
+    await set_limit(api, "20k")
+    put = store.put
+    seen = []
+
+    async def observed_put(*arguments, **options):
+        # This callback runs after the write has returned, but before the watch cache wakes up.
+        asyncio.get_running_loop().call_soon(lambda: seen.extend(problems(api.server)))
+        return await put(*arguments, **options)
+
+    monkeypatch.setattr(store, "put", observed_put)
+    await api.post(MAPS, config_map("big", 30_000))
+    await api.get(f"{MAPS}/big")
+    assert seen
