@@ -40,7 +40,7 @@ EVICTION_WAIT_SECONDS = 30.0
 VOLUME_WAIT_SECONDS = 90.0
 """The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
 KILL_LIMITS = (1, 1, None)
-"""How many programs of backups and copies each round kills before low memory is pressure. None means all.
+"""The number of backup and copy programs that each round kills before an eviction. None means all.
 
 The newest go first, so that the older of two jobs that do not fit together can finish.
 """
