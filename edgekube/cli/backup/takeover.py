@@ -92,6 +92,7 @@ def _stranded(saved: VolumeObjects, leaving: Container[str], *, now: float) -> l
         list(filter(None, summaries)),
         leaving={name: labels[name] for name in labels if name in leaving},
         unclaimed=unclaimed_data(saved.inventories.values(), saved.volumes.values(), persistent=persistent),
+        local=saved.volumes.values(),
     )
 
 

@@ -84,8 +84,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
         waiting = waiting and [each for each in waiting if each["name"] in options.names]
     if options.output in {"json", "yaml"} and joined:
         by_name = {each["name"]: each for each in joined}
-        for volume in find_stranded(session, by_name):
-            by_name[volume.node]["volumes"].append(volume.name)
+        for holder, volume in sorted({(each.node, each.name) for each in find_stranded(session, by_name)}):
+            by_name[holder]["volumes"].append(volume)
     joined.sort(key=lambda node: -node["usage"].get(f"{options.sort_by}Percent", 0))
     if not print_data(options, {"items": joined, "waiting": waiting}):
         _print_tables(joined, waiting or [], is_wide=options.output == "wide")

@@ -69,7 +69,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
             "The cluster loses access to the data of these volumes on the removed boards.\n"
             "If a board still works, first run `edgekube volume move CLAIM -n NAMESPACE` for each volume.\n"
             "Otherwise, disconnect its power, because a volume with a copy starts on its standby node.\n"
-            "That happens at any age of the copy, even if a backup is newer.",
+            "That happens at any age of the copy, even if a backup is newer.\n"
+            "Set-aside, unclaimed and retained data does not move. Keep the disk if you need it.",
         )
     for name in options.names:
         try:

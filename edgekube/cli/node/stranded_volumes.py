@@ -1,11 +1,12 @@
 """Find the volumes whose data is left behind when boards are removed or replaced."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.volume_inventories import Holding, describe_data
 from edgekube.api.errors import Forbidden
 from edgekube.api.helpers.persistent_volumes import is_stored_on_node
@@ -13,13 +14,14 @@ from edgekube.api.kinds.edgekube_v1 import VolumeSummary
 from edgekube.api.types import core_v1
 from edgekube.cli.output import format_table
 from edgekube.cli.session import Session
-from edgekube.cli.terminal import warn
+from edgekube.cli.terminal import escape_controls, warn
 from edgekube.cli.volume.held_data import list_unclaimed
 from edgekube.cli.volume.manage import describe_protection, list_summaries
+from edgekube.cli.volume.requests import list_volumes
 
 
 class StrandedVolume(NamedTuple):
-    """A volume whose newest available data is on a node that leaves the cluster."""
+    """The newest available data of a volume, or its unused data, on a node that leaves the cluster."""
 
     name: str
     """NAMESPACE/CLAIM, or the name of the PersistentVolume if it is not bound."""
@@ -32,11 +34,13 @@ class StrandedVolume(NamedTuple):
 def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolume]:
     """Return the volumes that depend on these nodes. Print a warning if the user may not list them."""
     unclaimed = []
+    local: Sequence[LocalVolume] = ()
     with suppress(Forbidden):
+        local = list_volumes(session)
         unclaimed = list_unclaimed(session)
     try:
         volumes = session.get("/api/v1/persistentvolumes")["items"]
-        nodes = session.get("/api/v1/nodes")["items"] if volumes or unclaimed else ()
+        nodes = session.get("/api/v1/nodes")["items"] if volumes or unclaimed or local else ()
         summaries = list_summaries(session)
     except Forbidden as error:
         warn(f"the volumes of the boards were not checked: {error}")
@@ -47,6 +51,7 @@ def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolu
         summaries,
         leaving={meta["name"]: meta.get("labels", {}) for meta in metas if meta["name"] in names},
         unclaimed=unclaimed,
+        local=local,
     )
 
 
@@ -56,6 +61,7 @@ def plan_stranded(
     *,
     leaving: Mapping[str, Mapping[str, str]],
     unclaimed: Sequence[Holding] = (),
+    local: Collection[LocalVolume] = (),
 ) -> list[StrandedVolume]:
     """Return the volumes that depend on the nodes in `leaving`, which maps their names to their labels.
 
@@ -63,10 +69,11 @@ def plan_stranded(
     """
     by_volume = {each.volume: each for each in summaries}
     found = [
-        StrandedVolume(str(data.claim), node, "unknown since the server's restore", describe_data(data))
+        StrandedVolume(str(data.claim), node, "unknown, because the data is unclaimed", describe_data(data))
         for node, data in unclaimed
-        if node in leaving and data.is_forgotten
+        if node in leaving and (data.is_forgotten or data.is_usable or data.is_unreadable)
     ]
+    found += (row for each in local for row in _unused_data(each, leaving))
     for volume in volumes:
         summary = by_volume.get(volume.metadata.name)
         if summary:
@@ -84,6 +91,20 @@ def plan_stranded(
         loss = _describe_loss(summary, leaving) if summary else "all data"
         found += [StrandedVolume(name, node, protection, loss) for node in nodes]
     return sorted(found)
+
+
+def _unused_data(volume: LocalVolume, leaving: Collection[str]) -> Iterator[StrandedVolume]:
+    """Yield the set-aside and the retained data, which can outlive the PersistentVolume and the summary."""
+    spec = volume.spec
+    name = f"{spec.claim_namespace}/{spec.claim_name}"
+    for report in volume.status.nodes:
+        for path in report.set_aside_paths if report.node in leaving else ():
+            loss = f"the set-aside data in {escape_controls(path)}"
+            yield StrandedVolume(name, report.node, "no copy of this version", loss)
+    for each in spec.placements if spec.retention else ():
+        if each.node in leaving and each.role in {"Primary", "Standby"}:
+            loss = f"{'the data' if each.role == 'Primary' else 'a standby copy'} of a deleted claim"
+            yield StrandedVolume(name, each.node, "its other copies and backups, if any", loss)
 
 
 def _describe_loss(summary: VolumeSummary, leaving: Collection[str]) -> str:

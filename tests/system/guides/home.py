@@ -136,7 +136,7 @@ class Home:
         spare = self.machines[SPARE]
         self._uninstall(spare)
         self._install_package(spare)
-        self.machines["pi1"].attempt(f"edgekube node remove {SPARE} --ignore-not-found")
+        self.machines["pi1"].attempt(f"edgekube node remove {SPARE} --ignore-not-found --yes")
 
     def _install_cluster(self) -> None:
         server = self.machines["pi1"]
