@@ -3,13 +3,14 @@
 The newest snapshot can be hours older than the retained data, and may lack the password of its database. The
 objects are therefore compressed into Secrets in kube-system, which the namespace's LocalVolumes own. The
 garbage collector deletes them with the last of those volumes, and a restore deletes them when it has ended.
+They have no size limit of their own, because that of the namespace has already bounded them.
 """
 
 import asyncio
 import base64
 import dataclasses
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -17,7 +18,7 @@ import msgspec
 
 from edgekube.api.edge.local_volumes import outlives_claim
 from edgekube.api.edge.pushed_images import PushedImage, kept_digests
-from edgekube.api.errors import MethodNotAllowed, NotFound, RequestEntityTooLarge
+from edgekube.api.errors import MethodNotAllowed, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.resource import AnyResource, Durability, Resource, key_of
@@ -34,10 +35,10 @@ UID_LABEL = "edgekube.io/deleted-namespace-uid"
 IMAGES_ANNOTATION = "edgekube.io/saved-images"
 """The annotation of the last part that lists the pushed images whose layers the servers must keep."""
 ENTRY = "objects"
+SIZE_ENTRY = "size"
+"""The entry with the size of all parts after decompression, as a big-endian integer."""
 PART_BYTES = 512 << 10
-MAX_PARTS = 16
-MAX_EXPANDED_BYTES = 32 << 20
-PAGE_SIZE = 50
+PAGE_SIZE = 20
 
 
 def untyped(resource: AnyResource) -> Resource[Any]:
@@ -49,7 +50,7 @@ async def save_namespace(client: Client, namespace: core_v1.Namespace, *, scheme
     """Save a namespace and its objects, unless that was done before or it has no protected volume.
 
     Raises:
-        StatusError: The objects are too large, or they cannot be read or stored.
+        StatusError: The objects cannot be read or stored.
     """
     meta = namespace.metadata
     owners = tuple(
@@ -61,29 +62,49 @@ async def save_namespace(client: Client, namespace: core_v1.Namespace, *, scheme
         and outlives_claim(each.spec)
         and not (each.spec.retention and each.spec.retention.since < meta.deletion_timestamp)
     )
-    if not owners or any(NAME_LABEL in each.metadata.labels for each in await _parts(client, meta.uid)):
+    if not owners or any(
+        each.labels.get(UID_LABEL) == meta.uid for each in await list_saved(client, meta.name)
+    ):
         return
-    objects = [msgspec.to_builtins(namespace), *await _read_objects(client, meta.name, scheme=scheme)]
-    data = await asyncio.to_thread(zlib.compress, msgspec.json.encode(objects))
-    if len(data) > MAX_PARTS * PART_BYTES:
-        raise RequestEntityTooLarge(f"the compressed objects exceed {MAX_PARTS * PART_BYTES} bytes")
+    data, size, images = await _compress(client, namespace, scheme=scheme)
     await delete_saved(client, meta.uid)
     for number, start in enumerate(range(0, len(data), PART_BYTES)):
         is_last = start + PART_BYTES >= len(data)
         part = meta_v1.ObjectMeta(
             namespace=HOME,
-            name=f"deleted-namespace-{meta.uid}-{number:02}",
+            name=f"deleted-namespace-{meta.uid}-{number:05}",
             labels={UID_LABEL: meta.uid} | ({NAME_LABEL: meta.name} if is_last else {}),
-            annotations={IMAGES_ANNOTATION: " ".join(_image_digests(objects))} if is_last else {},
+            annotations={IMAGES_ANNOTATION: " ".join(sorted(images))} if is_last else {},
             owner_references=owners,
         )
-        content = base64.b64encode(data[start : start + PART_BYTES]).decode()
-        await client.create(SECRETS, core_v1.Secret(metadata=part, data={ENTRY: content}))
+        entries = {ENTRY: data[start : start + PART_BYTES], SIZE_ENTRY: size.to_bytes(8)}
+        content = {name: base64.b64encode(value).decode() for name, value in entries.items()}
+        try:
+            await client.create(SECRETS, core_v1.Secret(metadata=part, data=content))
+        except StatusError:
+            await delete_saved(client, meta.uid)  # The parts may have filled the disk.
+            raise
 
 
-async def _read_objects(client: Client, namespace: str, *, scheme: Scheme) -> list[JsonObject]:
-    objects: dict[str, JsonObject] = {}
-    size = 0
+async def _compress(
+    client: Client, namespace: core_v1.Namespace, *, scheme: Scheme
+) -> tuple[bytes, int, set[str]]:
+    """Return a compressed JSON array of the objects, its original size, and the digests of pushed images."""
+    compressor = zlib.compressobj()
+    text = b"[" + msgspec.json.encode(namespace)
+    chunks = [compressor.compress(text)]
+    size = len(text)
+    images: set[str] = set()
+    async for objects in _read_pages(client, namespace.metadata.name, scheme=scheme):
+        text = b"".join(b"," + msgspec.json.encode(each) for each in objects)
+        chunks.append(await asyncio.to_thread(compressor.compress, text))
+        size += len(text)
+        images |= _image_digests(objects)
+    return b"".join((*chunks, compressor.compress(b"]"), compressor.flush())), size + 1, images
+
+
+async def _read_pages(client: Client, namespace: str, *, scheme: Scheme) -> AsyncIterator[list[JsonObject]]:
+    seen: set[str] = set()
     for resource in scheme:
         is_stored = resource.durability is Durability.DURABLE and {"list", "create"} <= set(resource.verbs)
         token = ""
@@ -92,22 +113,19 @@ async def _read_objects(client: Client, namespace: str, *, scheme: Scheme) -> li
                 page = await client.list(
                     untyped(resource), namespace=namespace, limit=PAGE_SIZE, continue_=token
                 )
-                size += len(msgspec.json.encode(page.items))
-                if size > MAX_EXPANDED_BYTES:
-                    raise RequestEntityTooLarge(f"the objects exceed {MAX_EXPANDED_BYTES} bytes")
                 kind = {"apiVersion": resource.api_version, "kind": resource.kind}
-                for item in page.items:
-                    # A kind with several versions lists each object several times.
-                    objects.setdefault(item["metadata"]["uid"], item | kind)
+                # A kind with several versions lists each object several times.
+                if new := [item | kind for item in page.items if item["metadata"]["uid"] not in seen]:
+                    seen.update(item["metadata"]["uid"] for item in new)
+                    yield new
                 if not (token := page.continue_):
                     break
-    return list(objects.values())
 
 
-def _image_digests(objects: Iterable[JsonObject]) -> list[str]:
+def _image_digests(objects: Iterable[JsonObject]) -> set[str]:
     kind = (PUSHED_IMAGES.api_version, PUSHED_IMAGES.kind)
     images = (each for each in objects if (each["apiVersion"], each["kind"]) == kind)
-    return sorted({digest for each in images for digest in kept_digests(msgspec.convert(each, PushedImage))})
+    return {digest for each in images for digest in kept_digests(msgspec.convert(each, PushedImage))}
 
 
 async def _parts(client: Client, uid: str) -> Sequence[core_v1.Secret]:
@@ -122,8 +140,12 @@ async def list_saved(client: Client, namespace: str) -> list[meta_v1.ObjectMeta]
 
 async def load_saved(client: Client, uid: str) -> list[JsonObject]:
     """Return the namespace with this UID and its objects. Raise MalformedData if a part is missing."""
-    data = b"".join(base64.b64decode(each.data.get(ENTRY, "")) for each in await _parts(client, uid))
-    return decode_json(inflate(data, 2 * MAX_EXPANDED_BYTES), list[JsonObject])
+    return decode_json(await asyncio.to_thread(_expand, await _parts(client, uid)), list[JsonObject])
+
+
+def _expand(parts: Sequence[core_v1.Secret]) -> bytes:
+    size = int.from_bytes(base64.b64decode(parts[0].data.get(SIZE_ENTRY, ""))) if parts else 0
+    return inflate(b"".join(base64.b64decode(each.data.get(ENTRY, "")) for each in parts), size + 1)
 
 
 async def delete_saved(client: Client, uid: str) -> None:

@@ -153,3 +153,28 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     assert (claim.spec.volume_name, claim.metadata.owner_references[0].uid) == (name, workload.metadata.uid)
     assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
     assert not await saved_namespaces.list_saved(shop.client, "shop")
+
+
+async def test_namespace_is_saved_in_any_number_of_parts(shop, monkeypatch):
+    monkeypatch.setattr(saved_namespaces, "PART_BYTES", 35)
+    await shop.install()
+    await shop.delete()
+    assert len(await shop.plane.list(core.SECRETS)) > 101
+    await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
+
+
+async def test_failed_save_leaves_no_parts(shop, monkeypatch):
+    await shop.install()
+    create = shop.client.create
+
+    async def refuse_last(resource, obj):
+        if saved_namespaces.NAME_LABEL in obj.metadata.labels:
+            raise Forbidden("the store is full")
+        return await create(resource, obj)
+
+    monkeypatch.setattr(shop.client, "create", refuse_last)
+    namespace = await shop.client.get(core.NAMESPACES, Key("", "shop"))
+    with pytest.raises(Forbidden, match="is full"):
+        await saved_namespaces.save_namespace(shop.client, namespace, scheme=shop.plane.options.scheme)
+    assert not (await shop.client.list(core.SECRETS, labels=saved_namespaces.UID_LABEL)).items
