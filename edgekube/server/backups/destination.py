@@ -18,7 +18,7 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.clock import format_time
-from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.fair_queue import FairQueue, ReportingQueue
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.images import ImageArchive, ImageBackup, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
@@ -33,6 +33,7 @@ T = TypeVar("T")
 IDLE_SECONDS = 30.0
 EXCLUSIVE_RESTIC_SECONDS = 120.0
 """The time after which another namespace may start a second restic. A node's request may be waiting."""
+WAIT_GRACE_SECONDS = 600.0
 SNAPSHOT_FILE = "cluster.snapshot"
 WRAPPED_KEYS = "wrapped-keys"
 VERIFIED = "server-verified"
@@ -45,7 +46,11 @@ class Repositories:
     def __init__(self, files: Rclone, key: str) -> None:
         self.files = files
         self._key = key
-        self._queue = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_RESTIC_SECONDS)
+        self._queue = ReportingQueue(
+            FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_RESTIC_SECONDS),
+            reason="BackupSlotsBusy",
+            grace_seconds=WAIT_GRACE_SECONDS,
+        )
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
         self._known_namespaces: dict[Record, str] = {}
         self.server = self.of("")

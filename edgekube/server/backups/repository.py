@@ -16,7 +16,7 @@ from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.fair_queue import ReportingQueue
 from edgekube.lib.process.expendable import killed_message
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
@@ -50,7 +50,7 @@ class Repository:
     """
 
     def __init__(
-        self, files: Rclone, volume: str, *, key: str, queue: FairQueue, namespace: str = ""
+        self, files: Rclone, volume: str, *, key: str, queue: ReportingQueue, namespace: str = ""
     ) -> None:
         self.files = files
         self.path = f"volumes/{volume}" if volume else "server"
@@ -81,7 +81,8 @@ class Repository:
         limit = MAX_OUTPUT_BYTES if self._volume else None
         try:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
-            async with self._queue.slot(self._namespace or self.owner):
+            name = f"{self._namespace}/{self._volume}" if self._namespace else self.owner
+            async with self._queue.slot(self._namespace or self.owner, name):
                 with memory_file(stdin) as file:
                     running = run_program(
                         *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit

@@ -25,7 +25,10 @@ from edgekube.server.snapshots.archive import Snapshots
 FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
+LARGE = "ServerBackupsLarge"
 EARLY_RETENTION_PERCENT = 10
+LARGE_PERCENT = 25
+"""The part of the size limit that the server's backups may take from the volumes without a warning."""
 REACH_CHECK_SECONDS = 45.0
 CONNECT_SECONDS = 10.0
 DEFAULT_PORTS = {"sftp": 22, "http": 80, "https": 443}
@@ -120,12 +123,10 @@ class ServerSchedule:
                             )
                         self.stored_images = frozenset() if damage else images.stored
                         self._report(DAMAGED, damage)
-                        refusal = await self._size_refusal(repositories) or images.refusal
-                    self._problems.update(
-                        OVER_LIMIT, [Problem(reason=OVER_LIMIT, message=refusal)] if refusal else ()
-                    )
+                        size_problems = await self._size_problems(repositories, images)
+                    self._problems.update(OVER_LIMIT, size_problems)
                     backoff.forget(FAILED)
-                    if refusal:
+                    if any(each.reason == OVER_LIMIT for each in size_problems):
                         await wait_for_event(self._wake, CONNECTION_CHECK_SECONDS)
                     elif not self._is_outdated:
                         await self._wait_until_due(configuration.schedule, self.last_backup)
@@ -138,6 +139,23 @@ class ServerSchedule:
             self.last_backup = 0
             self._report(FAILED, "")
             self._problems.update(OVER_LIMIT, ())
+
+    async def _size_problems(self, repositories: Repositories, images: ImageBackup) -> list[Problem]:
+        """Return the problems with the size limit. They name the namespace that enlarges the snapshots."""
+        limit = self._settings.current().max_size_bytes
+        size = sum((await repositories.files.sizes("server")).values())
+        is_large = 100 * size > LARGE_PERCENT * limit and any(
+            each.volume for each in await repositories.records()
+        )
+        refusal = await self._size_refusal(repositories)
+        cause = await self._snapshots.describe_size() if refusal or is_large else ""
+        problems = []
+        if message := f"{refusal}. {cause}" if refusal else images.refusal:
+            problems.append(Problem(reason=OVER_LIMIT, message=message))
+        if is_large:
+            message = f"They use {size / 1e6:.0f} MB of the limit of {limit / 1e6:.0f} MB. {cause}"
+            problems.append(Problem(reason=LARGE, message=message))
+        return problems
 
     async def _size_refusal(self, repositories: Repositories) -> str:
         """Return why the size limit pauses the server's backups, or "" if it does not."""
@@ -182,7 +200,7 @@ class ServerSchedule:
         while not self._wake.is_set() and (wait := seconds_until_due(schedule, last=last, now=time.time())):
             if unchecked_seconds >= CONNECTION_CHECK_SECONDS:
                 async with self._destination.open(check=True) as repositories:
-                    if await self._size_refusal(repositories):
+                    if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)

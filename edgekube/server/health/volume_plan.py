@@ -38,6 +38,8 @@ from edgekube.server.health.pod_failures import MAX_MESSAGE, printable
 
 BACKUP_GRACE_SECONDS = 2 * 3600
 """A backup is overdue if it has been due for this time."""
+WAITING_GRACE_SECONDS = 900
+"""After this time, a backup that still waits to start is also overdue if the next one is due."""
 
 
 _BUSY: Mapping[str, VolumeStatus] = {"Move": "Moving", "Restore": "Restoring", "Import": "Restoring"}
@@ -119,7 +121,10 @@ def plan_summary(
     if volume.status.backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
         delay = _backup_delay((volume, *siblings), report)
-        messages.update(_backup_problems(volume.status.backup, delay, schedule=schedule, now=now))
+        is_waiting = report.backup is not None and report.backup.state == "Waiting"
+        messages.update(
+            _backup_problems(volume.status.backup, delay, schedule=schedule, now=now, is_waiting=is_waiting)
+        )
     recovery = _recovery(volume, summary, online=online)
     needs_taint = lacks_taint and any(online[each.node] for each in summary.copies)
     problems = (
@@ -326,7 +331,7 @@ def _backup_delay(group: Sequence[LocalVolume], report: VolumeNodeStatus) -> str
 
 
 def _backup_problems(
-    backup: VolumeBackupStatus, delay: str, *, schedule: str, now: float
+    backup: VolumeBackupStatus, delay: str, *, schedule: str, now: float, is_waiting: bool
 ) -> Iterator[tuple[str, str]]:
     if backup.damage:
         yield "BackupDamaged", backup.damage
@@ -334,8 +339,12 @@ def _backup_problems(
         yield "BackupUnverified", backup.maintenance_error
     if backup.error:
         yield "BackupTooLarge" if backup.size_limit else "BackupFailed", backup.error
-    elif (due := _due_since(backup, schedule)) and due < now - BACKUP_GRACE_SECONDS:
-        yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {delay}"
+    elif due := _due_since(backup, schedule):
+        deadline = due + BACKUP_GRACE_SECONDS
+        if is_waiting and schedule and (following := cron.parse(schedule).next(due)):
+            deadline = min(deadline, max(following, due + WAITING_GRACE_SECONDS))
+        if now > deadline:
+            yield "BackupOverdue", f"A backup has been due since {format_time(due)}. {delay}"
 
 
 def _describe(

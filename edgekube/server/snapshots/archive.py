@@ -11,6 +11,8 @@ import asyncio
 import hashlib
 import tempfile
 import zlib
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -19,7 +21,7 @@ import msgspec
 
 from edgekube.api.edge.backups import SNAPSHOT_MAGIC
 from edgekube.apiserver.cache.store_keys import ROOT
-from edgekube.apiserver.store.base import Compacted, StoreError
+from edgekube.apiserver.store.base import Compacted, Record, StoreError
 from edgekube.apiserver.store.encryption import KEY_BYTES, ValueCipher, open_file, seal_file
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
@@ -155,12 +157,36 @@ class Snapshots:
             StoreError: The store cannot be read.
         """
         digest = DataDigest(await asyncio.to_thread(read_identity_files, self._root))
+        async for records in self._pages():
+            await asyncio.to_thread(digest.add, records)
+        return digest.result()
+
+    async def describe_size(self) -> str:
+        """Return a sentence about the namespace that adds the most to a snapshot. This reads the whole store.
+
+        Raises:
+            StoreError: The store cannot be read.
+        """
+        sizes = Counter[str]()
+        volatile = volatile_prefixes()
+        async for records in self._pages():
+            for record in records:
+                if not record.key.startswith(volatile):
+                    sizes["".join(record.key.removeprefix(ROOT).split("/")[2:-1])] += len(record.value)
+        if not (name := max(filter(None, sizes), key=sizes.__getitem__, default="")):
+            return "No namespace has objects."
+        return (
+            f"The largest namespace is {name}, with {sizes[name] / 1e6:.1f} MB "
+            f"of {sizes.total() / 1e6:.1f} MB of objects."
+        )
+
+    async def _pages(self) -> AsyncIterator[Sequence[Record]]:
         after = ""
         while True:
             page = await self._encryption.store.list(ROOT, limit=PAGE_SIZE, after=after)
-            await asyncio.to_thread(digest.add, page.records)
+            yield page.records
             if not page.more:
-                return digest.result()
+                return
             after = page.records[-1].key
 
     async def revision(self) -> int:

@@ -49,6 +49,8 @@ SUSTAINED_INTERVAL_SECONDS = 300.0
 BURST = 20
 BYTES_PER_INTERVAL = 350_000
 """A larger snapshot extends the interval, so that a holder writes at most 100 MB a day on average."""
+REPORTED_INTERVAL_SECONDS = 3600.0
+"""If the interval exceeds this, a change that must wait for the next snapshot is a problem."""
 
 
 def plan_candidates(
@@ -92,6 +94,8 @@ class _Snapshot:
     checksum: str
     version: tuple[bytes, str]
     time: str
+    size_warning: str
+    """Why the next snapshot may have to wait for long, or "" if it does not."""
     is_current: bool = True
 
 
@@ -194,9 +198,19 @@ class NodeCopies:
         )
         data = await self._snapshots.take(origin)
         self._budget.charge(_extra_cost(data))
+        size_warning = ""
+        if (interval := (1 + _extra_cost(data)) * SUSTAINED_INTERVAL_SECONDS) > REPORTED_INTERVAL_SECONDS:
+            size_warning = (
+                f"The snapshot has {len(data) / 1e6:.0f} MB, so changes wait for up to "
+                f"{interval / 3600:.1f} hours. {await self._snapshots.describe_size()}"
+            )
         self._confirmed_at.clear()
         return _Snapshot(
-            data=data, checksum=hashlib.sha256(data).hexdigest(), version=version, time=origin.time
+            data=data,
+            checksum=hashlib.sha256(data).hexdigest(),
+            version=version,
+            time=origin.time,
+            size_warning=size_warning,
         )
 
     async def _update_holder(self, node: str, snapshot: _Snapshot) -> None:
@@ -246,8 +260,13 @@ class NodeCopies:
         )
 
     def find_problems(self) -> list[Problem]:
-        """Return a problem if a node could hold the newest snapshot, but none does."""
-        if not self._candidates or (self.holders() and not self._own_failure):
+        """Return a problem if no suitable node holds the newest snapshot, or if its size delays the next."""
+        if not self._candidates:
+            return []
+        newest = self._newest
+        if self.holders() and not self._own_failure:
+            if newest and newest.size_warning and not newest.is_current:
+                return [Problem(reason="SnapshotNotCopied", message=newest.size_warning, variant="TooLarge")]
             return []
         names = list(self._candidates)[:HOLDER_COUNT]
         causes = [f"{name}: {self._failures[name]}" for name in names if name in self._failures]
@@ -255,6 +274,8 @@ class NodeCopies:
         message = (
             self._own_failure or ". ".join(causes) or f"there is no confirmation from {' or '.join(names)}"
         )
+        if causes and newest and newest.size_warning:
+            message += f". {newest.size_warning}"
         return [Problem(reason="SnapshotNotCopied", message=message, caused_by=offline)]
 
     async def _show(self, _request: Request) -> Response:

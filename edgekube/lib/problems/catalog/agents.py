@@ -259,6 +259,20 @@ ENTRIES = {
         command="sudo ss -tulnp sport = :{port}",
         docs="installation.md#a-port-is-in-use",
     ),
+    "BackupWaiting": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="has backups that wait for those of other claims",
+        remedy="If this recurs, reduce the slow claims' data, or move them with `edgekube volume move`.",
+        docs="volumes.md#a-backup-or-a-restore-waits",
+    ),
+    "RestoreWaiting": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="has restores that wait for those of other claims",
+        remedy="Let the running restores finish, or cancel one that is less urgent.",
+        docs="volumes.md#a-backup-or-a-restore-waits",
+    ),
     "BackupStalled": Entry(
         is_external=True,
         summary="has a backup or a restore that makes no progress",

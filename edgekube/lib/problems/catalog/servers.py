@@ -171,6 +171,13 @@ ENTRIES = {
         "have fixed the cause, keep a snapshot on your own computer:",
         command="edgekube backup export cluster.snapshot",
         docs="server.md#no-node-has-the-servers-snapshot",
+        variants={
+            "TooLarge": Fix(
+                "Delete large objects, and limit their namespace with the annotation "
+                "edgekube.io/max-stored-bytes. Until the next copy, keep a snapshot on your own computer:",
+                "edgekube backup export cluster.snapshot",
+            )
+        },
     ),
     "ServerReplaced": Entry(
         is_external=True,
@@ -218,6 +225,22 @@ ENTRIES = {
         remedy="After you have repaired or replaced the backups, run:",
         command="sudo edgekube backup verify server",
         docs="server.md#the-backup-of-the-server-fails",
+    ),
+    "BackupSlotsBusy": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="delays backups while it works on those of other volumes",
+        remedy="If this recurs, reduce the data of the slow volumes, or verify them at another time with "
+        "`edgekube backup configure --verify-schedule`.",
+        docs="volumes.md#a-backup-or-a-restore-waits",
+    ),
+    "ServerBackupsLarge": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="has backups that leave less room for those of volumes",
+        remedy="Volumes can lose their older backups early. Delete large objects, or raise the limit with "
+        "`edgekube backup configure --max-size`.",
+        docs="volumes.md#backups-or-unused-data-are-over-their-limit",
     ),
     "BackupsOverLimit": Entry(
         severity="Warning",

@@ -152,7 +152,8 @@ ENTRIES = {
     ),
     "BackupOverdue": Entry(
         summary="is overdue for a backup",
-        remedy="Check that the volume's node is online and within its data budget.",
+        remedy="Check that the volume's node is online and within its data budget. If it is busy with "
+        "other backups, spread the volumes over more nodes, or choose a longer schedule.",
         docs="volumes.md#a-backup-fails-or-is-overdue",
     ),
     "UnusedDataOverLimit": Entry(

@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from edgekube.api.edge.backups import CONFIGURATION_PATH, SERVER_BACKUP_PATH, VERIFY_PATH
-from edgekube.lib.fair_queue import FairQueue
-from edgekube.server.backups.repository import Repository, ResticFailed
+from edgekube.server.backups.destination import Repositories
+from edgekube.server.backups.repository import ResticFailed
 from tests.support.backups import KEY, restic
 from tests.support.waiting import until
 
@@ -135,7 +135,7 @@ async def test_output_of_restic_about_a_volume_is_not_kept_in_memory(monkeypatch
     tracemalloc.start()
     try:
         with pytest.raises(ResticFailed, match="restic check failed: error error"):
-            await Repository(files, "pvc-1", key=KEY, queue=FairQueue()).restic("check")
+            await Repositories(files, KEY).of("pvc-1").restic("check")
         assert tracemalloc.get_traced_memory()[1] < 10 << 20
     finally:
         tracemalloc.stop()

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.backups import Destination
 from edgekube.lib.problems import Problems
 from edgekube.server.backups.administration import Administration
+from edgekube.server.backups.destination import Repositories
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
@@ -23,7 +24,11 @@ def disk(monkeypatch):
 
 
 def schedule_for(disk, problems, key=KEY):
-    snapshots = Mock(take=AsyncMock(return_value=b"snapshot"), key=lambda: key)
+    snapshots = Mock(
+        take=AsyncMock(return_value=b"snapshot"),
+        key=lambda: key,
+        describe_size=AsyncMock(return_value="The largest namespace is big."),
+    )
     return ServerSchedule(
         disk.settings, disk.connection, images=NO_IMAGES, snapshots=snapshots, problems=problems
     )
@@ -223,7 +228,9 @@ async def test_backups_of_the_server_pause_before_they_take_a_reserve(disk, serv
     schedule.request_backup()
     async with running(schedule.run()):
         await asyncio.sleep(60)
-        assert [each.reason for each in problems.current] == ["BackupsOverLimit"] * is_paused
+        expected = ["BackupsOverLimit"] * is_paused + ["ServerBackupsLarge"] * (server > 25_000)
+        assert [each.reason for each in problems.current] == expected
+        assert all("namespace is big" in each.message for each in problems.current)
     assert (await disk.repositories.server.records())[-1].number == (1 if is_paused else 2)
 
 
@@ -238,3 +245,21 @@ async def test_backups_after_changes_do_not_displace_the_last_scheduled_one(disk
             await asyncio.sleep(1)
     await disk.repositories.server.maintain(CONFIGURATION.retention)
     assert [each.number for each in await disk.repositories.records()] == [2, 4]
+
+
+@pytest.mark.looptime
+async def test_backup_that_waits_for_two_namespaces_names_them(monkeypatch):
+    async def hang(*_arguments, **_options):
+        await asyncio.Event().wait()
+
+    problems = Problems()
+    monkeypatch.setattr("edgekube.lib.fair_queue.current_problems", lambda: problems)
+    monkeypatch.setattr("edgekube.server.backups.repository.run_program", hang)
+    monkeypatch.setattr("edgekube.server.backups.repository.background_command", lambda *_: ())
+    repositories = Repositories(Mock(names=AsyncMock(return_value=())), KEY)
+    jobs = [repositories.of("pv1", namespace="a"), repositories.of("pv2", namespace="b"), repositories.server]
+    async with running(*(each.check_key() for each in jobs)):
+        await asyncio.sleep(700)
+        assert not problems.current
+        await asyncio.sleep(60)
+        assert [each.message for each in problems.current] == ["the server waits for a/pv1 and b/pv2."]

@@ -258,3 +258,14 @@ def test_overdue_backup_names_its_cause(status, attempt, cause):
     tree["status"]["nodes"][0]["backup"] = {"request": "now"} | attempt
     summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW, copy_ages=lambda _: {})
     assert [cause in each.message for each in summary.problems] == [True]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "seconds", "is_overdue"),
+    [("*/5 * * * *", 700, False), ("*/5 * * * *", 1000, True), ("0 3 * * *", 7000, False)],
+)
+def test_waiting_backup_is_overdue_when_the_next_one_is_due(schedule, seconds, is_overdue):
+    tree = local_volume(backup={"dueSince": format_time(NOW - seconds)})
+    tree["status"]["nodes"][0]["backup"] = {"request": "now", "state": "Waiting"}
+    summary = plan_summary(msgspec.convert(tree, LocalVolume), ONLINE, now=NOW, backup_schedule=schedule)
+    assert [each.reason for each in summary.problems] == ["BackupOverdue"] * is_overdue

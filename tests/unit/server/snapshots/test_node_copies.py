@@ -183,8 +183,21 @@ async def test_budget_delays_a_snapshot_and_the_status_shows_that(cluster, monke
         await cluster.change("third")
         assert not cluster.holding("third")
         assert "with its state from" in await cluster.status()
+        (problem,) = cluster.copies.find_problems()
+        assert (problem.variant, "largest namespace is a," in problem.message) == ("TooLarge", True)
         await asyncio.sleep(1200)
         assert cluster.holding("third") == ["a", "b"]
+        assert not cluster.copies.find_problems()
+
+
+@pytest.mark.looptime
+async def test_short_delay_of_a_snapshot_is_no_problem(cluster, monkeypatch):
+    async with cluster.started():
+        monkeypatch.setattr(node_copies, "BYTES_PER_INTERVAL", len(cluster.files()["a"]) / 10)
+        for text in ("second", "third", "fourth"):
+            await cluster.change(text)
+        assert not cluster.holding("fourth")
+        assert not cluster.copies.find_problems()
 
 
 @pytest.mark.looptime

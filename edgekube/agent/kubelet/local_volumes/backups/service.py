@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -25,7 +25,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.fair_queue import FairQueue, ReportingQueue
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit
 
@@ -38,6 +38,9 @@ EXCLUSIVE_SECONDS = 600.0
 
 An interrupted restic would read all changed files again, so a large backup might never finish.
 """
+BACKUP_GRACE_SECONDS = 1800.0
+RESTORE_GRACE_SECONDS = 60.0
+"""A waiting restore is reported sooner than a backup, because its app may be down."""
 UNREPORTED_WAIT_SECONDS = 10.0
 BUDGET_POLL_SECONDS = 1.0
 MAX_RETRY_SECONDS = 300.0
@@ -67,8 +70,16 @@ class BackupService:
         self._open_repository = open_repository
         self._snapshotter = snapshotter
         self._budget_obstacle = budget_obstacle
-        self._backups = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS)
-        self._restores = FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS)
+        self._backups = ReportingQueue(
+            FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS),
+            reason="BackupWaiting",
+            grace_seconds=BACKUP_GRACE_SECONDS,
+        )
+        self._restores = ReportingQueue(
+            FairQueue(limit=2, exclusive_seconds=EXCLUSIVE_SECONDS),
+            reason="RestoreWaiting",
+            grace_seconds=RESTORE_GRACE_SECONDS,
+        )
 
     async def follow_requests(self, handle: VolumeHandle) -> None:
         """Take a backup for each new value of a volume's `spec.backupRequest`, until canceled.
@@ -97,12 +108,12 @@ class BackupService:
 
     async def restore(self, handle: VolumeHandle, scratch: Path) -> Path:
         """Implement PrepareData for the source Backup. A restore does not wait for the data budget."""
-        async with self._restores.slot(handle.volume.spec.claim_namespace):
+        async with _slot(self._restores, handle):
             return await transfer.restore(await self._open_source(handle), scratch)
 
     async def measure(self, handle: VolumeHandle) -> int:
         """Return the bytes that `restore` will write, or 0 if they are unknown."""
-        async with self._restores.slot(handle.volume.spec.claim_namespace):
+        async with _slot(self._restores, handle):
             return await transfer.restored_bytes(await self._open_source(handle))
 
     @asynccontextmanager
@@ -114,7 +125,7 @@ class BackupService:
 
         timer = asyncio.get_running_loop().call_later(UNREPORTED_WAIT_SECONDS, report)
         try:
-            async with self._backups.slot(handle.volume.spec.claim_namespace):
+            async with _slot(self._backups, handle):
                 timer.cancel()
                 yield
         finally:
@@ -189,6 +200,11 @@ class BackupService:
     async def _until_budget(self, *, allows: bool) -> None:
         while bool(self._budget_obstacle()) == allows:  # noqa: ASYNC110 - the budget itself is sampled
             await asyncio.sleep(BUDGET_POLL_SECONDS)
+
+
+def _slot(queue: ReportingQueue, handle: VolumeHandle) -> AbstractAsyncContextManager[None]:
+    spec = handle.volume.spec
+    return queue.slot(spec.claim_namespace, f"{spec.claim_namespace}/{spec.claim_name}")
 
 
 async def _until_replaced(handle: VolumeHandle, request: str) -> None:

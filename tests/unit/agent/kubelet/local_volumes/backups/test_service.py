@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.backups.gateway import Refused, ServerUnreachable
 from edgekube.agent.kubelet.local_volumes.backups.service import BackupService
+from edgekube.lib.problems import Problems
 from tests.support.kubelet.backup_primary import Primary
 from tests.support.loops import breakable_loops
 from tests.support.tasks import running
@@ -73,3 +74,34 @@ async def test_slow_volumes_delay_another_namespace_by_ten_minutes(tmp_path, wor
     if work == "follow_requests":
         waiting = ("first", "Waiting", "the node is busy with the backups of other volumes")
         assert [each.reports for each in volumes] == [[], [waiting], [waiting]]
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("work", "namespaces", "job_seconds", "quiet_seconds", "expected"),
+    [
+        ("follow_requests", "aabc", 9000, 2390, "c/v3 waits for a/v0 and b/v2. a/v1 waits for a/v0."),
+        ("follow_requests", "aa", 9000, 1790, "a/v1 waits for a/v0."),
+        ("follow_requests", "aaaaaa", 1700, 7190, "a/v5 waits for a/v4."),
+        ("measure", "ab", 9000, 50, "b/v1 waits for a/v0."),
+    ],
+)
+async def test_long_wait_is_reported_with_its_cause(
+    tmp_path, monkeypatch, work, namespaces, job_seconds, quiet_seconds, expected
+):
+    async def take_long(volume, *, purpose):
+        await asyncio.sleep(job_seconds)
+        raise Refused(410, "ended")
+
+    problems = Problems()
+    monkeypatch.setattr("edgekube.lib.fair_queue.current_problems", lambda: problems)
+    service = BackupService(take_long, snapshotter=None, budget_obstacle=str)
+    volumes = [Primary(tmp_path, None, f"v{number}") for number in range(len(namespaces))]
+    for volume, namespace in zip(volumes, namespaces, strict=True):
+        volume.update(claim_namespace=namespace, claim_name=volume.volume.metadata.name)
+    async with running(*map(getattr(service, work), volumes)):
+        await asyncio.sleep(quiet_seconds)
+        assert not any(expected[:4] in each.message for each in problems.current)
+        await asyncio.sleep(30)
+        assert [each.message for each in problems.current] == [expected]
+    assert not problems.current
