@@ -21,6 +21,7 @@ from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
 from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
 from edgekube.apiserver.admission.priority_class import OneDefaultPriority, Priority
+from edgekube.apiserver.admission.protected_volumes import ProtectedVolumeWarning
 from edgekube.apiserver.admission.quarantine import QuarantinedRestrictions
 from edgekube.apiserver.admission.quota.plugin import ResourceQuota
 from edgekube.apiserver.admission.resource_claims import ResourceClaimAccess
@@ -101,6 +102,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             IngressHostRanks(storage),
             ClaimResize(storage),
             StrandedVolumesWarning(storage),
+            ProtectedVolumeWarning(storage),
             StagedWorkloadWarning(),
             SiteChangeWarning(storage),
             UndoneImageWarning(storage),

@@ -45,6 +45,8 @@ class RestClient:
             on_warning: Receives the text of each Warning header that the server sends (KEP-1693).
         """
         self._on_warning = on_warning
+        self.shown_warnings: set[str] = set()
+        """The warnings that the caller has shown in advance. They do not reach `on_warning`."""
         self.config = config
         self._seconds = seconds
         parts = urlsplit(config.server)
@@ -227,7 +229,8 @@ class RestClient:
         self._connection.endheaders(body or None)
         response = self._connection.getresponse()
         for text in re.findall(WARNING_PATTERN, response.getheader("Warning", "")):
-            self._on_warning(re.sub(r"\\(.)", r"\1", text))
+            if (warning := re.sub(r"\\(.)", r"\1", text)) not in self.shown_warnings:
+                self._on_warning(warning)
         return response
 
     def unreachable(self, error: Exception) -> Unreachable:

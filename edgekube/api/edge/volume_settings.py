@@ -17,6 +17,10 @@ ANNOTATIONS = {
 """The annotation with which a claim overrides each parameter of its StorageClass."""
 ALLOW_CONVERSION = "edgekube.io/allow-conversion"
 """With the value "true", the pods of a claim may be stopped to move their data into disk images."""
+DELETION_WARNING = (
+    "In a protected volume, deleted files free their space only after some minutes. An app that deletes its "
+    "oldest files until there is room then deletes all of them, so give it a limit by size or age."
+)
 PARAMETERS = (*PATH_PARAMETERS, *ANNOTATIONS)
 DEFAULTS = {"copies": 1, "copyInterval": 300, "maxCopyAge": 0}
 MAX_COPIES = 5

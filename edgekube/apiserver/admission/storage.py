@@ -99,7 +99,7 @@ class DefaultStorageClass:
             obj["metadata"].get("annotations") or {}
         ):
             return
-        found = await _default_classes(self._storage, STORAGE_CLASSES, DEFAULT_STORAGE_CLASS)
+        found = await default_classes(self._storage, STORAGE_CLASSES, DEFAULT_STORAGE_CLASS)
         if found:
             obj.setdefault("spec", {})["storageClassName"] = found[0]["metadata"]["name"]
 
@@ -122,14 +122,14 @@ class DefaultIngressClass:
             obj["metadata"].get("annotations") or {}
         ):
             return
-        found = await _default_classes(self._storage, INGRESS_CLASSES, DEFAULT_INGRESS_CLASS)
+        found = await default_classes(self._storage, INGRESS_CLASSES, DEFAULT_INGRESS_CLASS)
         if found:
             obj.setdefault("spec", {})["ingressClassName"] = found[0]["metadata"]["name"]
 
     readmit = admit
 
 
-async def _default_classes(
+async def default_classes(
     storage: ObjectStorage, resource: AnyResource, annotation_keys: Sequence[str]
 ) -> list[JsonObject]:
     """Return the StorageClasses or IngressClasses that are marked as default, newest first."""

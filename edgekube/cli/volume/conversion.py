@@ -7,7 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, primary_of, report_of
-from edgekube.api.edge.volume_settings import ALLOW_CONVERSION
+from edgekube.api.edge.volume_settings import ALLOW_CONVERSION, DELETION_WARNING
 from edgekube.api.errors import NotFound
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PODS
@@ -16,11 +16,6 @@ from edgekube.api.types import core_v1
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.session import Session
 from edgekube.cli.volume.requests import claim_of
-
-DELETION_WARNING = (
-    "In a protected volume, deleted files free their space only after some minutes. An app that deletes its "
-    "oldest files until there is room then deletes all of them, so give it a limit by size or age."
-)
 
 
 def confirm_conversion(
@@ -49,6 +44,7 @@ def confirm_conversion(
         confirm(options, warning)
     if options.yes or not warnings:
         print(warning)
+    session.client.shown_warnings.add(DELETION_WARNING)
     for claim in sorted(claims):
         with suppress(NotFound):
             patch = {"metadata": {"annotations": {ALLOW_CONVERSION: "true"}}}

@@ -117,8 +117,8 @@ class PodSecurity:
         _warn(attributes, policy.warn, obj["metadata"], obj["spec"])
 
     def _check_template(self, attributes: Attributes, policy: Policy, path: Sequence[str]) -> None:
-        template = _get_path(attributes.obj, path)
-        old = _get_path(attributes.old or {}, path)
+        template = get_path(attributes.obj, path)
+        old = get_path(attributes.old or {}, path)
         spec = template.get("spec") or {}
         if not spec or template == old or spec.get("runtimeClassName") in self._exempt.runtime_classes:
             return
@@ -212,7 +212,8 @@ def _security_fields(pod: JsonObject) -> tuple[Any, ...]:
     return containers, spec.get("securityContext"), profiles
 
 
-def _get_path(tree: Any, path: Sequence[str]) -> JsonObject:
+def get_path(tree: Any, path: Sequence[str]) -> JsonObject:
+    """Return the object at a path of keys, or {} if it is missing."""
     for step in path:
         tree = tree.get(step) or {}
     return dict(tree)

@@ -149,3 +149,11 @@ async def test_protect_names_the_restarts_and_covers_all_claims_of_the_pod(clien
     await served.edgekube("volume", "unprotect", "db", "--yes")
     assert not any(await consents())
     assert await copies() == ["1", "1", "1"]
+    # Converted volumes need no prompt. The server sends the same warning, which must not appear again.
+    for key in (VOLUME, Key("", "pvc-logs")):
+        await client.patch(
+            LOCAL_VOLUMES, key, {"spec": {"copies": 2, "isProtected": True, "allowsConversion": True}}
+        )
+    capsys.readouterr()
+    await served.edgekube("volume", "protect", "db")
+    assert "".join(capsys.readouterr()).count("deletes all of them") == 1
