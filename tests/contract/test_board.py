@@ -4,13 +4,17 @@ They run against `FakeBoard`, and against `LinuxBoard` on this machine and on fi
 Raspberry Pi 4 and 5.
 """
 
+import os
 import re
+from contextlib import ExitStack
+from subprocess import PIPE, Popen
 
 import pytest
 
 from edgekube.host.board.base import Board
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
 from edgekube.lib.problems import Problem
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER
 from edgekube.testing.board import FakeBoard
 from tests.support.boards import file_trees
 
@@ -77,3 +81,32 @@ def test_fake_board_returns_the_hardware_info_and_metrics_and_failed_checks_that
     assert board.facts().boot_id == "other"
     assert board.stats().temperature == 90.0
     assert board.condition_failures()[0].message == "cold"
+
+
+@pytest.mark.parametrize("is_fake", [True, False])
+def test_newest_expendable_programs_are_killed_and_counted_once(is_fake, tmp_path) -> None:
+    # The board sees only the processes that are linked here, and not those of other tests.
+    board = FakeBoard() if is_fake else LinuxBoard(tmp_path)
+    (tmp_path / "proc").mkdir()
+    with ExitStack() as stack:
+
+        def start(environment):
+            command = (*LAUNCHER, "sh", "-c", "echo; read line")
+            process = stack.enter_context(
+                Popen(command, env=os.environ | environment, stdin=PIPE, stdout=PIPE)
+            )
+            process.stdout.readline()
+            return process
+
+        *programs, other = map(start, (EXPENDABLE, EXPENDABLE, EXPENDABLE, {}))
+        for name in ("self", os.getpid(), other.pid, *(each.pid for each in programs)):
+            (tmp_path / f"proc/{name}").symlink_to(f"/proc/{name}")
+        if is_fake:
+            board.expendable = [0, 1, 2]
+        for limit, count, survivors in ((1, 1, [0, 1]), (None, 2, []), (None, 0, [])):
+            assert board.kill_expendable(limit=limit) == count
+            if is_fake:
+                assert board.expendable == survivors
+            else:
+                assert {each.wait(10) for each in programs[len(survivors) :]} == {KILLED}
+        assert other.poll() is None

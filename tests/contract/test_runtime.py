@@ -28,6 +28,7 @@ from edgekube.host.runtime.base import (
     RuntimeUnavailable,
 )
 from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.testing.runtime import FakeRuntime
@@ -162,7 +163,11 @@ async def fake_harness(_request: pytest.FixtureRequest, tmp_path: Path) -> Async
 
 def podman_harness(request: pytest.FixtureRequest, tmp_path: Path):
     machine: PodmanMachine = request.getfixturevalue("machine")
-    return service_harness(machine, tmp_path, lambda: open_runtime(machine.service.url))
+    return service_harness(
+        machine,
+        tmp_path,
+        lambda: open_runtime(machine.service.url, pulls=PullOptions(service=machine.service)),
+    )
 
 
 @asynccontextmanager

@@ -293,6 +293,7 @@ def _runtime(
         lan=lan,
         servers=servers,
         localhost_fallback=node.localhost_registry_fallback,
+        service=None if options.runtime else podman,
     )
     return open_runtime(url, pulls=pulls, problems=problems, is_idle=podman.is_idle), paths.podman
 

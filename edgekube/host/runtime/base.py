@@ -65,6 +65,12 @@ class NoRoomForImage(RegistryUnavailable):
     problem_reason = "ImageDiskFull"
 
 
+class NoMemoryForImage(RegistryUnavailable):
+    """The pull was stopped to keep the node's memory for its pods. A later pull may succeed."""
+
+    problem_reason = "ImageMemoryLow"
+
+
 class InvalidContainerSpec(ContainerRuntimeError):
     """The runtime cannot create a container with this spec (kubelet's CreateContainerError)."""
 

@@ -13,6 +13,8 @@ from types import MappingProxyType
 
 _VARIABLE = "EDGEKUBE_EXPENDABLE"
 EXPENDABLE = MappingProxyType({_VARIABLE: "1"})
+LAUNCHER = ("choom", "--adjust=1000", "--")
+"""The start of a command that sets the oom_score_adj."""
 KILLED = -signal.SIGKILL
 """The exit code of a program that the agent or the kernel has killed."""
 

@@ -3,7 +3,7 @@
 import shutil
 
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.process.expendable import EXPENDABLE
+from edgekube.lib.process.expendable import EXPENDABLE, LAUNCHER
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
 from edgekube.server.backups.settings import BackupError
 
@@ -18,7 +18,7 @@ def background_command(program: str, user: HelperUser) -> list[str]:
         raise BackupError(
             f"backups need the program {program}. Install it on each server: {install_command(program)}"
         )
-    return user.command("nice", "choom", "--adjust=1000", "--", path)
+    return user.command("nice", *LAUNCHER, path)
 
 
 def go_environment(**variables: str) -> dict[str, str]:

@@ -21,7 +21,8 @@ from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
 from edgekube.lib.process.children import Child, Program, ProgramFailed, running
-from edgekube.lib.process.helper_users import REGISTRY_USER
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.helper_users import REGISTRY_USER, helper_environment
 from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 
@@ -112,7 +113,8 @@ class RegistryProcess:
                 f"Install it on each server: {install_command(PROGRAM)}"
             )
         program = Program(
-            (PROGRAM, "serve", CONFIGURATION_FILE),
+            (*LAUNCHER, PROGRAM, "serve", CONFIGURATION_FILE),
+            env=helper_environment(**EXPENDABLE),
             user=REGISTRY_USER,
             cwd=self._folder,
             output=lambda _: None,  # The registry logs every request for a missing layer.
@@ -142,6 +144,10 @@ class RegistryProcess:
             ) as session:
                 failure = child.raise_on_exit(lambda: probe_connection(asyncio.open_unix_connection(path)))
                 await race(failure, offer(session))
+        except ProgramFailed as error:
+            if child.exit_code == KILLED:
+                raise HelperUnavailable(killed_message(PROGRAM, "server")) from error
+            raise
         finally:
             os.close(descriptor)
 

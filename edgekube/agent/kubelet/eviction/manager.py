@@ -40,7 +40,7 @@ EVICTION_WAIT_SECONDS = 30.0
 VOLUME_WAIT_SECONDS = 90.0
 """The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
 KILL_LIMITS = (1, 1, None)
-"""The number of backup and copy programs that each round kills before an eviction. None means all.
+"""The number of pull, backup and copy programs that each round kills before an eviction. None means all.
 
 The newest go first, so that the older of two jobs that do not fit together can finish.
 """
@@ -230,7 +230,7 @@ class EvictionManager:
         return thresholds
 
     def _unless_copies_free_memory(self, thresholds: list[Threshold]) -> list[Threshold]:
-        """Kill the programs of backups and copies if memory is low. Omit newly met thresholds meanwhile."""
+        """Kill pulls, backups and copies if memory is low. Omit newly met thresholds meanwhile."""
         now = asyncio.get_running_loop().time()
         low = [t for t in thresholds if t.condition == MEMORY and plan.is_met(t, self._observed)]
         new = [t for t in low if t not in self._state.met_since]

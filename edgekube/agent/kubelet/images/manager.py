@@ -38,6 +38,7 @@ from edgekube.host.runtime.base import (
     ImageManager,
     ImageNotFound,
     ImagePullError,
+    NoMemoryForImage,
     NoRoomForImage,
     PullTooLarge,
     RegistryUnavailable,
@@ -496,7 +497,7 @@ class NodeImages:
             )
             try:
                 identity = await self._guard(image, pull)
-            except NoRoomForImage as error:
+            except (NoRoomForImage, NoMemoryForImage) as error:
                 raise ImageUnavailable(
                     "ErrImagePull", str(error), retry_after=self._backoff.next(image)
                 ) from error

@@ -129,6 +129,16 @@ class ServicePaths:
         return self.run / "root"
 
     @property
+    def temporary(self) -> Path:
+        """Podman's TMPDIR. It is a short link to the disk, because conmon creates Unix sockets there."""
+        return self.storage / "tmp"
+
+    @property
+    def settings(self) -> Path:
+        """Podman's configuration file."""
+        return self.run / "containers.conf"
+
+    @property
     def log(self) -> Path:
         """The file with the output of the current or most recent podman service."""
         return self.run / "podman.log"
@@ -201,13 +211,12 @@ class PodmanService:
             else:
                 return
 
-    def command(self) -> list[str]:
+    def command(self, temporary: Path | None = None) -> list[str]:
         """Return podman's command line with its global options, to which the caller adds a subcommand."""
         paths = self.paths
         return [
-            # The default is /var/tmp. This short link is used because conmon creates Unix sockets there.
             "env",
-            f"TMPDIR={paths.storage / 'tmp'}",
+            f"TMPDIR={temporary or paths.temporary}",
             # The kernel kills the service when the agent exits for any reason (PR_SET_PDEATHSIG in prctl(2)).
             "setpriv",
             "--pdeathsig",
@@ -237,6 +246,25 @@ class PodmanService:
             "overlay.mountopt=nodev",
         ]
 
+    def program(
+        self,
+        listener: socket.socket,
+        *,
+        idle_seconds: int,
+        launcher: Sequence[str] = (),
+        temporary: Path | None = None,
+    ) -> Program:
+        """Describe an API service for `listener`. `launcher` starts podman. `temporary` is its TMPDIR."""
+        service = (*launcher, *self.command(temporary), "system", "service", f"--time={idle_seconds}")
+        return Program(
+            (*self._enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
+            cwd=self.paths.run / "work",
+            env=os.environ | {"CONTAINERS_CONF": str(self.paths.settings)},
+            stdin=listener.fileno(),
+            output=self.paths.log,
+            find_error=_fatal_error,
+        )
+
     def configure(self) -> Path:
         """Write podman's configuration and wrapper scripts, and return the path of containers.conf.
 
@@ -244,7 +272,7 @@ class PodmanService:
             OSError: A file could not be written.
         """
         paths = self.paths
-        settings = paths.run / "containers.conf"
+        settings = paths.settings
         seccomp = paths.run / RESTRICTED_PROFILE_NAME
         write_default_profile(seccomp)
         conmon = self._write_scripts()
@@ -268,10 +296,10 @@ class PodmanService:
         """Run podman's API service now and for each later client."""
         for message in await asyncio.to_thread(self.store.prepare):
             self._problems.repaired(REPAIRED, message)
-        settings = await asyncio.to_thread(self.configure)
-        with _listen(self.paths.socket) as listener:
+        await asyncio.to_thread(self.configure)
+        with listen(self.paths.socket) as listener:
             while True:
-                await self._run_once(listener, settings)
+                await self._run_once(listener)
                 self._supervisor.mark_working()
                 await self._wait_until_needed(listener)
                 await self._repair_scripts()
@@ -306,7 +334,7 @@ class PodmanService:
             await asyncio.sleep(self._check_interval)
             await self._repair_scripts()
 
-    async def _run_once(self, listener: socket.socket, settings: Path) -> None:
+    async def _run_once(self, listener: socket.socket) -> None:
         """Run podman's API service until it exits. Raise ProgramFailed unless it exited when idle."""
         paths = self.paths
         loop = asyncio.get_running_loop()
@@ -316,16 +344,7 @@ class PodmanService:
             folder.mkdir(parents=True, exist_ok=True)
         started_at = loop.time()
         paths.log.write_bytes(b"")
-        service = (*self.command(), "system", "service", f"--time={self._idle_seconds}")
-        program = Program(
-            (*self._enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
-            cwd=work,
-            env=os.environ | {"CONTAINERS_CONF": str(settings)},
-            stdin=listener.fileno(),
-            output=paths.log,
-            find_error=_fatal_error,
-        )
-        async with running(program) as child:
+        async with running(self.program(listener, idle_seconds=self._idle_seconds)) as child:
             self.pid = child.pid
             try:
                 await race(child.wait_for_success(), self._require_first_response(child))
@@ -350,7 +369,7 @@ class PodmanService:
 
 
 @contextlib.contextmanager
-def _listen(path: Path) -> Iterator[socket.socket]:
+def listen(path: Path) -> Iterator[socket.socket]:
     """Yield a listening socket at `path`. Closing it resets the waiting connections and deletes the file."""
     path.unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:

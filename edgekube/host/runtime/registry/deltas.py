@@ -26,7 +26,7 @@ from edgekube.lib.aio import open_in_thread
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.manifests import Digest
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 
@@ -120,7 +120,7 @@ async def _run(
     flags: tuple[str, ...], base: IO[bytes], *, source: IO[bytes], output: IO[bytes], max_bytes: int
 ) -> None:
     """Run xdelta3 without privileges, with a reduced CPU priority and as the OOM killer's first victim."""
-    priorities = ("-n", str(NICENESS), "choom", "-n", "1000", "--")
+    priorities = ("-n", str(NICENESS), *LAUNCHER)
     # The soft limit sends SIGXCPU. The hard limit sends SIGKILL, as the OOM killer does.
     limits = ("--core=0", f"--fsize={max_bytes}", f"--cpu={MAX_CPU_SECONDS}:{MAX_CPU_SECONDS + 5}")
     arguments = (*flags, *COMMON_FLAGS, "-s", f"/dev/fd/{base.fileno()}")

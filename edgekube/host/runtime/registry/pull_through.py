@@ -28,6 +28,7 @@ from edgekube.host.runtime.registry.client import (
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, release_frames
+from edgekube.lib.formats.decoding import has_more_values
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
 from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, digest_of
 from edgekube.lib.oci.reference import ImageReference
@@ -42,6 +43,8 @@ MANIFEST_DEADLINE_SECONDS = 10.0
 """No manifest request is retried after this time, because an unresponsive registry delays pulls from others.
 """
 MAX_MANIFEST_BYTES = 4 << 20
+MAX_JSON_VALUES = 50_000
+"""The limit for a manifest or a configuration. A decoded value can be 30 times as large as its text."""
 MANIFEST_TYPES = (
     INDEX_TYPE,
     MANIFEST_TYPE,
@@ -225,6 +228,7 @@ class PullThroughRegistry:
                     if request.method == "HEAD":
                         return 200, headers, b""
                     body = await response.read(MAX_MANIFEST_BYTES)
+                    _check_complexity(body)
                     # Podman cannot verify a manifest after its conversion.
                     is_authentic = ":" not in path or path.endswith(digest_of(body))
                     self.manifest = body if is_authentic else b""
@@ -242,3 +246,9 @@ class PullThroughRegistry:
         if request.method == "GET":
             self.refusal = failure_of_all(errors)
         return status, {}, b""
+
+
+def _check_complexity(manifest: bytes) -> None:
+    if has_more_values(manifest, MAX_JSON_VALUES):
+        # After a RegistryRefusal, podman would try the pull directly.
+        raise RegistryConnectionError(f"the image's manifest has more than {MAX_JSON_VALUES} values")

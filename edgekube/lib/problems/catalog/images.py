@@ -77,6 +77,13 @@ ENTRIES = {
         command="kubectl get boards {node}",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
+    "ImageMemoryLow": Entry(
+        summary="has too little memory to unpack its image",
+        remedy="Move other pods off the node, or build the image with gzip and fewer files. "
+        "Show the pod's events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
     "RegistryRateLimited": Entry(
         summary="has reached the pull limit of its registry",
         remedy="Wait until the limit resets, log in to the registry with a pull Secret, or use a mirror. "

@@ -33,7 +33,7 @@ EXCUSE_SECONDS = 120.0
 RESTORE_SECONDS = 45.0
 """The time after the server's start in which a node may restart a pod because a snapshot was restored."""
 _DELAYED_PULLS = frozenset(
-    {"RegistryUnreachable", "RegistryRateLimited", "ImagePullDeferred", "ImageDiskFull"}
+    {"RegistryUnreachable", "RegistryRateLimited", "ImagePullDeferred", "ImageDiskFull", "ImageMemoryLow"}
 )
 
 

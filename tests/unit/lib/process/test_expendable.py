@@ -1,10 +1,18 @@
 """Tests which processes are killed when memory is low, with a simulated /proc."""
 
 import os
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from edgekube.agent.kubelet.local_volumes import archives, sandbox
+from edgekube.agent.kubelet.local_volumes.disk_images import btrfs
+from edgekube.host.runtime.registry import deltas
 from edgekube.lib.process.expendable import kill_expendable
+from edgekube.lib.process.helper_users import BACKUP_USER
+from edgekube.lib.process.programs import run_program
+from edgekube.server.backups.programs import background_command, go_environment
+from edgekube.server.images import process as registry
 
 
 @pytest.fixture
@@ -43,3 +51,36 @@ def test_programs_that_another_user_has_started_are_spared(tmp_path, killed, mon
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     kill_expendable(tmp_path, limit=None)
     assert not killed
+
+
+class Started(BaseException):
+    """Ends a job as soon as its program is expendable."""
+
+
+JOBS = {
+    "btrfs": lambda path, _: btrfs.BtrfsImages(path).send(path, None, write=AsyncMock()),
+    "cp": lambda path, _: btrfs.BtrfsImages(path).fill(path, path / "new"),
+    "tar": lambda path, _: archives._run_tar(path, AsyncMock(), extracts=True),
+    "xdelta3": lambda _, file: deltas.apply_delta(file, file, output=file, max_bytes=1),
+    "docker-registry": lambda *_: registry.RegistryProcess._serve(Mock(), Mock()),
+    "rclone": lambda *_: run_program(*background_command("rclone", BACKUP_USER), env=go_environment()),
+}
+
+
+@pytest.mark.parametrize("program", JOBS)
+async def test_background_program_has_the_marker_and_the_oom_score(program, tmp_path, monkeypatch):
+    def start(*command, env, **_options):
+        assert program in command
+        assert env["EDGEKUBE_EXPENDABLE"] == "1"
+        if "choom --adjust=1000" in " ".join(map(str, command)):
+            raise Started
+        assert program in {"btrfs", "tar"}, "only a sandbox lacks the /proc that choom needs"
+        return AsyncMock(kill=Mock(), **{"stdout.read.return_value": b"", "stderr.read.return_value": b""})
+
+    monkeypatch.setattr("asyncio.create_subprocess_exec", AsyncMock(side_effect=start))
+    monkeypatch.setattr("subprocess.run", lambda command, **options: start(*command, **options))
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr(sandbox, "open_sandbox", Mock())
+    monkeypatch.setattr(sandbox, "kill_first_without_memory", Mock(side_effect=Started))
+    with (tmp_path / "file").open("wb") as file, pytest.raises(Started):
+        await JOBS[program](tmp_path, file)

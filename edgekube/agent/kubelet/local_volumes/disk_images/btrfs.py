@@ -30,7 +30,7 @@ from edgekube.lib.filesystem import mounts
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
 from edgekube.lib.filesystem.files import closing_descriptor, opened_folder, private_folder, sync_file_system
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.process.programs import run_program
 
@@ -153,7 +153,7 @@ class BtrfsImages:
 
     def fill(self, data: Path, source: Path) -> None:
         """Clone the files, because they cannot be renamed into another subvolume."""
-        _run("cp", "--archive", "--reflink=auto", "--no-target-directory", source, data)
+        _run("cp", "--archive", "--reflink=auto", "--no-target-directory", source, data, is_expendable=True)
         remove_path(source)
         sync_file_system(data)
 
@@ -384,18 +384,20 @@ def _subvolume(path: Path) -> _Subvolume:
     return _Subvolume(*_SUBVOLUME_INFO.unpack(info))
 
 
-def _run(program: str, *arguments: str | Path) -> str:
+def _run(program: str, *arguments: str | Path, is_expendable: bool = False) -> str:
     try:
         result = subprocess.run(  # noqa: S603 - no shell
-            (program, *arguments),
+            (*(LAUNCHER if is_expendable else ()), program, *arguments),
             capture_output=True,
             errors="replace",
-            env={"PATH": SEARCH_PATH},
+            env={"PATH": SEARCH_PATH, **(EXPENDABLE if is_expendable else {})},
             check=False,
         )
     except FileNotFoundError as error:
         remedy = install_command("btrfs-progs")
         raise DiskImageError(f"{program} is not installed. Run on the node: {remedy}") from error
+    if is_expendable and result.returncode == KILLED:
+        raise OSError(killed_message(program))
     if result.returncode:
         raise DiskImageError(
             f"{program} failed: {' '.join(result.stderr.split())[: sandbox.MAX_ERROR_BYTES]}"

@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import TaskGroup
 
@@ -92,7 +92,7 @@ def require_rsync(role: str) -> None:
 
 async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> Exited:
     process = await asyncio.create_subprocess_exec(
-        *("choom", "--adjust=1000", "--"),
+        *LAUNCHER,
         *_ISOLATED,
         *command,
         stdin=asyncio.subprocess.PIPE,

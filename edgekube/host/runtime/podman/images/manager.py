@@ -198,6 +198,7 @@ class PodmanImages:
 
         The load method of podman-py is not used, because it reads the whole file into memory.
         """
+        from edgekube.host.runtime.podman.images.worker import run_in_worker  # noqa: PLC0415 - rarely needed
         from edgekube.lib.oci.saved_images import read_decompressed  # noqa: PLC0415 - rarely needed
 
         def send(client: Any) -> Any:
@@ -214,7 +215,10 @@ class PodmanImages:
             raise ContainerRuntimeError(f"cannot load the image archive {archive}: no such file")
         try:
             async with self._changing():
-                result = await self._podman.call(send)
+                if service := self._pull_options.service:
+                    result = await run_in_worker(service, lambda podman: podman.call(send))
+                else:
+                    result = await self._podman.call(send)
                 # For an image without a name, podman returns the ID.
                 names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
                 return await self._restore_docker_hub_names(archive, names)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.host.runtime.base import ClusterServers
+from edgekube.host.runtime.podman.service import PodmanService
 from edgekube.host.runtime.registry.lan import Lan
 
 
@@ -24,3 +25,5 @@ class PullOptions:
     """The nodes on the same LAN with which layers are shared."""
     servers: ClusterServers | None = None
     """The servers that store pushed images."""
+    service: PodmanService | None = None
+    """The agent's own podman service. Without it, the memory of pulls and loads cannot be limited."""

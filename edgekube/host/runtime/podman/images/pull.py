@@ -7,7 +7,9 @@ import logging
 import math
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -18,6 +20,7 @@ from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.host.runtime.base import (
     ImageInfo,
     ImagePullError,
+    NoMemoryForImage,
     PullTooLarge,
     RegistryCredentials,
     RegistryUnavailable,
@@ -26,6 +29,7 @@ from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.images.worker import run_in_worker
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.registry.blobs import remove_older_than
 from edgekube.host.runtime.registry.client import RegistryClient, RegistryConnectionError
@@ -39,11 +43,12 @@ from edgekube.host.runtime.registry.configuration import (
 from edgekube.host.runtime.registry.http_proxy import ProxySettings
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
-from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
+from edgekube.host.runtime.registry.pull_through import MAX_JSON_VALUES, PullThroughRegistry
 from edgekube.host.runtime.registry.rate_limits import RateLimits
 from edgekube.host.runtime.registry.registries_yaml import configured_endpoints
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import combine_attempts
+from edgekube.lib.formats.decoding import has_more_values
 from edgekube.lib.oci.manifests import convert_zstd_manifest, platforms_of
 from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, ImageReference, is_local_registry, parse_reference
 
@@ -169,7 +174,7 @@ class ImagePuller:
             try:
                 image_id = await self._pull_through_relay(relay, reference)
             except ImagePullError as error:
-                if relay.failed.is_set():
+                if relay.failed.is_set() or isinstance(error, NoMemoryForImage):
                     raise
                 report(f"podman cannot use the node's layers: {error}")
         relay.replace_manifest(None)
@@ -224,10 +229,13 @@ class ImagePuller:
                 named = reference.as_tag if needs_relay or relay.replacement else reference
                 image_id = await self._apply_real_name(relay, named, credentials) or image_id
         except ImagePullError as first:
-            if relay.failed.is_set() or max_bytes is not None or (relay.refusal and needs_relay):
+            is_final = relay.failed.is_set() or isinstance(first, NoMemoryForImage)
+            if is_final or max_bytes is not None or (relay.refusal and needs_relay):
                 raise
             try:
                 return await self._pull_directly(reference, credentials_for_podman)
+            except NoMemoryForImage:
+                raise
             except ImagePullError as second:
                 raise combine_attempts((first, second), type(first)) from first
         relay.blobs.remove()
@@ -371,10 +379,17 @@ class ImagePuller:
         """
         query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
         request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
+        work = partial(self._send_pull, request=request, image=image, stall=stall)
+        service = self._options.service
+        return await (run_in_worker(service, work) if service else work(self._podman))
+
+    async def _send_pull(
+        self, podman: PodmanClientPool, *, request: ApiRequest, image: str, stall: float | None
+    ) -> str:
         image_id = ""
         failure = ""
         try:
-            async for line in self._podman.lines(request, stall=stall):
+            async for line in podman.lines(request, stall=stall):
                 report: dict[str, Any] = msgspec.json.decode(line)
                 failure = report.get("error") or failure
                 image_id = report.get("id") or image_id
@@ -382,7 +397,20 @@ class ImagePuller:
             raise pull_error(image, str(error)) from error
         if failure or not image_id:
             raise pull_error(image, failure or "podman returned no image ID")
+        paths = self._storage
+        if paths is not None and await asyncio.to_thread(_is_too_complex, paths.configuration(image_id)):
+            with suppress(EngineApiError):
+                await podman.request(ApiRequest("DELETE", f"/images/{image_id}", {"force": "false"}))
+            raise NoMemoryForImage(f"the image's configuration has more than {MAX_JSON_VALUES} values")
         return image_id
+
+
+def _is_too_complex(configuration: Path) -> bool:
+    """Check a file that the agent and the main service would decode. Podman limits it to 4 MiB."""
+    try:
+        return has_more_values(configuration.read_bytes(), MAX_JSON_VALUES)
+    except OSError:
+        return False
 
 
 def _original_error(error: ImagePullError, relay: PullThroughRegistry, *, image: str) -> ImagePullError:

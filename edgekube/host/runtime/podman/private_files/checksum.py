@@ -18,6 +18,7 @@ from edgekube.lib.filesystem.files import closing_descriptor
 
 CHUNK_BYTES = 1 << 18
 CHECKSUM_BYTES = 8
+MAX_CACHED_LINKS = 20_000
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_CLOEXEC
 """O_NOATIME avoids a write to the disk for each file that is read."""
 
@@ -43,6 +44,8 @@ def layer_checksum(folder: Path, stop: threading.Event | None = None) -> str:
             elif stat.S_ISREG(about.st_mode):
                 content = _crc32(root, path, stop=stop)
                 if about.st_nlink > 1:
+                    if len(linked) >= MAX_CACHED_LINKS:
+                        linked.clear()
                     linked[about.st_ino] = content
             size = about.st_size if stat.S_ISREG(about.st_mode) else 0
             text = f"{path}\0{about.st_mode} {about.st_uid} {about.st_gid} {size} {content}"
@@ -61,9 +64,7 @@ def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
     while folders:
         folder = "".join(folders.pop())
         prefix = f"{folder}/"
-        with closing_descriptor(os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)) as descriptor:
-            names = os.listdir(descriptor)  # noqa: PTH208 - pathlib does not take a descriptor
-        for name in names:
+        for name in _names(root, folder):
             path = prefix + name
             try:
                 about = os.lstat(path, dir_fd=root)
@@ -74,6 +75,15 @@ def _entries(root: int) -> Iterator[tuple[str, os.stat_result]]:
             if stat.S_ISDIR(about.st_mode):
                 folders.append((prefix, name))
             yield path, about
+
+
+def _names(root: int, folder: str) -> Iterator[str]:
+    """Yield the names in a directory one at a time, because an image can have millions of them."""
+    with (
+        closing_descriptor(os.open(folder, READ_FLAGS | os.O_DIRECTORY, dir_fd=root)) as descriptor,
+        os.scandir(descriptor) as entries,
+    ):
+        yield from (entry.name for entry in entries)
 
 
 def _crc32(root: int, path: str, *, stop: threading.Event | None) -> int:

@@ -68,6 +68,13 @@ class Index:
             },
         )
 
+    def unfinished(self) -> Selection:
+        """Return the layers and images that podman has begun to write."""
+        layers = (key for key, layer in self.layers.items() if (layer.get("flags") or {}).get("incomplete"))
+        return Selection(
+            layers=frozenset(layers), images=frozenset(self.images.keys() - self.finished().images.keys())
+        )
+
     def chain(self, layer: str) -> list[str]:
         """Return the ID of a layer and those of all layers below it, from the top down."""
         found = []

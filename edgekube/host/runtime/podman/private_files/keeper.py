@@ -66,6 +66,8 @@ class ImageKeeper:
         self._on_discarded = on_discarded
         self._additions = 0
         self._changes = 0
+        self._interruptions = 0
+        """The number of failed or canceled additions whose unfinished data may still exist."""
         self._repairing = asyncio.Lock()
         self._stop = threading.Event()
         self._saved_version: object = None
@@ -99,6 +101,9 @@ class ImageKeeper:
                 await asyncio.to_thread(self._store.save)
             except OSError as error:
                 raise error_type(f"cannot save the image to the disk: {error}") from error
+        except BaseException:
+            self._interruptions += 1
+            raise
         finally:
             self._additions -= 1
             self._changes += 1
@@ -190,6 +195,9 @@ class ImageKeeper:
 
     async def save_changes(self) -> None:
         """Save what podman has changed by itself, such as the finished layers of a pull in progress."""
+        count = self._interruptions
+        if count and await asyncio.to_thread(self._store.discard_unfinished, lambda: self._additions > 0):
+            self._interruptions -= count
         layers = self.paths.layer_index.stat()
         version = (self.version(), layers.st_ino, layers.st_ctime_ns)
         if version != self._saved_version:

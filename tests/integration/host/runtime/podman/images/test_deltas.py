@@ -75,7 +75,9 @@ def run_on_node(tmp_path, monkeypatch):
             for name, file in files.items():
                 file.write_bytes(getattr(config, name))
             servers = ClusterServers(urls=lambda: [server.url], **files)
-            runtime = open_runtime(machine.service.url, pulls=PullOptions(servers=servers))
+            runtime = open_runtime(
+                machine.service.url, pulls=PullOptions(servers=servers, service=machine.service)
+            )
             try:
                 await test(Node(server, runtime, machine.paths.data, tmp_path))
             finally:

@@ -25,10 +25,18 @@ from edgekube.api.edge.image_pins import ImagePin
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.network.netns import run_inside
-from edgekube.host.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
+from edgekube.host.runtime.base import (
+    ImageNotFound,
+    ImagePullError,
+    NoMemoryForImage,
+    PullTooLarge,
+    RegistryCredentials,
+)
 from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman.images import worker
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.pull import owner_of
+from edgekube.host.runtime.podman.private_files.index import Index, locked_index, write_index
 from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.registry import blobs
 from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusal, basic_authorization
@@ -144,7 +152,14 @@ def run_in_machine(registry, tmp_path):
     def runtime(lan=None):
         return PodmanRuntime(
             registry.paths.socket,
-            pulls=PullOptions(insecure=("127.0.0.1:5001",), downloads=tmp_path / "downloads", lan=lan),
+            pulls=PullOptions(
+                insecure=("127.0.0.1:5001",),
+                downloads=tmp_path / "downloads",
+                lan=lan,
+                service=registry.service,
+            ),
+            storage=registry.paths.storage,
+            data=registry.paths.data,
         )
 
     def run(test):
@@ -539,5 +554,90 @@ def test_pin_names_all_architectures_and_outlives_a_moved_tag(run_in_machine, tm
         with pytest.raises(ImageUnavailable, match="the tag has moved"):
             await ensure(digest=first)
         assert await ensure(digest=first, source="Digest") == (first_id, first)
+
+    run_in_machine(test)
+
+
+def upload_hostile_image(layer, **settings):
+    """Upload an image with a compressed layer, and return its name."""
+    rootfs = {"type": "layers", "diff_ids": [digest_of(layer)]}
+    text = json.dumps({"os": "linux", "architecture": goarch(), "rootfs": rootfs, **settings})
+    config = upload(text.encode(), "application/vnd.oci.image.config.v1+json")
+    layers = [upload(layer, "application/vnd.oci.image.layer.v1.tar+zstd")]
+    upload({"config": config, "layers": layers}, "application/vnd.oci.image.manifest.v1+json", tag="hostile")
+    return f"{EXPORTER}:hostile"
+
+
+def layer_of_zeros(window_bits):
+    """Return a zstd frame (RFC 8878) of 16 kB that holds a file of 511 MiB."""
+    file = tarfile.TarInfo("zeros")
+    file.size = 511 * MB
+    raw_block = (512 << 3).to_bytes(3, "little") + file.tobuf()
+    zeros_block = (1 << 20 | 2).to_bytes(4, "little")
+    return (
+        bytes.fromhex("28b52ffd00")
+        + bytes([window_bits - 10 << 3])
+        + raw_block
+        + zeros_block * 4096
+        + b"\1\0\0"
+    )
+
+
+def expendable_processes(machine):
+    """Return the process IDs of the machine's expendable programs, by the first word of their commands."""
+    found = {}
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (
+                (folder / "ns/pid").samefile(f"/proc/{machine.pid1}/ns/pid")
+                and (folder / "oom_score_adj").read_text() == "1000\n"
+                and b"EDGEKUBE_EXPENDABLE=1" in (folder / "environ").read_bytes()
+            ):
+                found[(folder / "cmdline").read_text().partition("\0")[0]] = int(folder.name)
+    return found
+
+
+@pytest.mark.parametrize("victim", [None, "podman", "storage-untar"])
+def test_pull_gives_up_its_memory_and_leaves_nothing_behind(run_in_machine, registry, monkeypatch, victim):
+    monkeypatch.setattr(worker, "machine_memory_bytes", lambda: 0)
+    monkeypatch.setattr(worker, "MIN_LIMIT_BYTES", 100 * MB)
+    layers = registry.paths.data / "layers"
+
+    async def test(runtime):
+        node = runtime()
+        before = set(layers.glob("*/diff"))
+        pull = asyncio.create_task(
+            node.images.pull(upload_hostile_image(layer_of_zeros(20 if victim else 29)), CREDENTIALS)
+        )
+        while victim and not pull.done():
+            if any(layers.glob("*/diff/zeros")):
+                os.kill(expendable_processes(registry)[victim], signal.SIGKILL)
+                break
+            await asyncio.sleep(0.01)
+        with pytest.raises(NoMemoryForImage, match="low on memory" if victim else "more than 100 MiB"):
+            await pull
+        # Podman can also be killed after it has listed the image, and before it has stored the manifest.
+        with locked_index(node.keeper.paths) as index:
+            write_index(node.keeper.paths, Index(index.layers, {"a" * 64: {"id": "a" * 64}}))
+        await node.keeper.save_changes()
+        assert node.keeper.paths.image_index.read_text() == "[]"
+        assert set(layers.glob("*/diff")) == before
+        assert not any(registry.paths.temporary.iterdir())
+        assert await node.images.pull("127.0.0.1:5000/big:1", CREDENTIALS)
+
+    run_in_machine(test)
+
+
+def test_image_with_a_huge_configuration_or_manifest_is_refused(run_in_machine):
+    async def test(runtime):
+        images = runtime().images
+        name = upload_hostile_image(bytes(1024), history=[{}] * 30_000)
+        with pytest.raises(NoMemoryForImage, match="configuration has more than 50000 values"):
+            await images.pull(name, CREDENTIALS)
+        assert not await images.list()
+        index = {"manifests": [], "padding": [0] * 60_000}
+        upload(index, "application/vnd.oci.image.index.v1+json", tag="hostile")
+        with pytest.raises(ImagePullError, match="manifest has more than 50000 values"):
+            await images.pull(name, CREDENTIALS)
 
     run_in_machine(test)

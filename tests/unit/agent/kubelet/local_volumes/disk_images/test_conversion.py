@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.agent.kubelet.local_volumes import manager
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError
 from edgekube.agent.kubelet.local_volumes.standby import directories, space
 from tests.support.disk_operations import record_disk_operations
@@ -28,6 +29,7 @@ async def node(tmp_path, monkeypatch):
             raise OSError("no space")
 
     monkeypatch.setattr(directories, "copy_locally", copy_locally)
+    monkeypatch.setattr(manager, "EXCLUSIVE_CONVERSION_SECONDS", 200)
     async with volume_node(tmp_path, monkeypatch) as node:
         node.operations = record_disk_operations(monkeypatch)
         node.passes = []
@@ -142,7 +144,7 @@ async def test_pod_that_arrives_during_the_first_pass_is_not_stopped(node):
     assert [each.name for each in node.private.iterdir()] == ["identity"]
 
 
-async def protect_two_volumes(node):
+async def protect_two_volumes(node, **second):
     """Give the pod a second volume, and protect both. Only the first has the consent."""
     cache = node.harness.cache
     path = str(node.disk / "large")
@@ -162,7 +164,7 @@ async def protect_two_volumes(node):
     for spec in ({"source": "Empty"}, {}, {"isProtected": True, "allowsConversion": True}):
         await node.assign(**spec)
         placement = replace(next(iter(cache.local_volumes)).spec.placements[0], path=path)
-        clone(cache.local_volumes, "pv2", placements=(placement,), allows_conversion=False)
+        clone(cache.local_volumes, "pv2", placements=(placement,), allows_conversion=False, **second)
 
 
 async def test_pod_stops_once_for_all_its_volumes(node):
@@ -213,3 +215,21 @@ async def test_pod_with_a_host_path_into_the_volume_stops_too(node, path, keeps_
     assert (len(node.passes), bool(node.running())) == (2, keeps_running)
     await asyncio.sleep(30)
     assert (node.report["hasSnapshots"], len(node.running())) == (True, 2)
+
+
+async def test_endless_retry_does_not_block_the_conversions_of_another_namespace(node, monkeypatch):
+    retries = []
+
+    async def copy_locally(source, *_paths, **_options):
+        if source not in node.passes:
+            node.passes.append(source)
+            raise OSError("no space")
+        retries.append(source)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(directories, "copy_locally", copy_locally)
+    await protect_two_volumes(node, claim_namespace="other")
+    await asyncio.sleep(60)
+    assert len(retries) == 1
+    await asyncio.sleep(200)
+    assert len(set(retries)) == 2

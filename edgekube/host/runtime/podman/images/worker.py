@@ -1,0 +1,136 @@
+"""Runs each pull or load of an image in a podman service of its own, which can be killed at any time.
+
+The image determines how much memory podman needs, through its compression windows, tar headers and number of
+files. A canceled request does not stop podman from unpacking a layer, and the main service must keep managing
+the containers. Both services use the same storage, which podman protects with file locks.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, closing, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn, TypeVar
+
+from edgekube.host.runtime.base import (
+    ContainerRuntimeError,
+    ImagePullError,
+    NoMemoryForImage,
+    RuntimeUnavailable,
+)
+from edgekube.host.runtime.engine.messages import pull_error
+from edgekube.host.runtime.podman.client import PodmanClientPool
+from edgekube.host.runtime.podman.service import PodmanService, listen
+from edgekube.lib.aio import finish_in_thread, race
+from edgekube.lib.filesystem.beneath import remove_path
+from edgekube.lib.process.children import Child, ProgramFailed, running
+from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.machine_memory import machine_memory_bytes
+
+T = TypeVar("T")
+Work = Callable[[PodmanClientPool], Coroutine[Any, Any, T]]
+
+MIN_LIMIT_BYTES = 256 << 20
+MEMORY_POLL_SECONDS = 0.2
+PING_INTERVAL_SECONDS = 0.5
+PING_TIMEOUT_SECONDS = 30.0
+START_TIMEOUT_SECONDS = 600.0
+"""Podman cannot start while another worker unpacks a layer."""
+EXIT_WAIT_SECONDS = 2.0
+
+
+async def run_in_worker(service: PodmanService, work: Work[T]) -> T:
+    """Call `work` with the client of a new podman service, and kill that service afterward.
+
+    Raises:
+        NoMemoryForImage: The worker has exceeded its memory limit, or the node has needed its memory.
+        ImagePullError: The worker could not start, or has crashed.
+        RuntimeUnavailable: The main service does not respond.
+    """
+    await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
+    name = f"pull-{secrets.token_hex(3)}"
+    socket = service.paths.run / name
+    temporary = service.paths.temporary / name
+    limit_bytes = max(MIN_LIMIT_BYTES, machine_memory_bytes() // 4)
+    # Go collects its garbage more often above GOMEMLIMIT, so garbage alone does not reach the limit.
+    variables = {**EXPENDABLE, "GOMEMLIMIT": str(limit_bytes // 2)}
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
+        try:
+            await finish_in_thread(temporary.mkdir)
+            listener = stack.enter_context(listen(socket))
+            program = service.program(listener, idle_seconds=0, launcher=LAUNCHER, temporary=temporary)
+            # The log file is in memory, and an image can cause a warning for each of its files.
+            program = replace(
+                program, env={**program.env, **variables}, output=lambda _: None, has_own_session=True
+            )
+            child = await stack.enter_async_context(running(program))
+        except (OSError, ProgramFailed) as error:
+            raise pull_error("podman cannot start", str(error)) from error
+        stack.callback(_kill_group, child.pid)
+        podman = stack.enter_context(closing(PodmanClientPool(socket, timeout=START_TIMEOUT_SECONDS)))
+        return await race(
+            _call(work, podman), _raise_on_exit(child), _raise_above(child, limit_bytes), _keep_alive(service)
+        )
+
+
+async def _call(work: Work[T], podman: PodmanClientPool) -> T:
+    try:
+        return await work(podman)
+    except RuntimeUnavailable:
+        await asyncio.sleep(EXIT_WAIT_SECONDS)  # The connection closes before the exit code is known.
+        raise
+    except ContainerRuntimeError as error:
+        if "signal: killed" in str(error):  # Podman unpacks each layer in a child process.
+            raise NoMemoryForImage(killed_message("podman")) from error
+        raise
+
+
+async def _raise_on_exit(child: Child) -> NoReturn:
+    try:
+        await child.raise_on_exit()
+    except ProgramFailed as error:
+        if child.exit_code == KILLED:
+            raise NoMemoryForImage(killed_message("podman")) from error
+        raise ImagePullError(f"podman failed: {error}") from error
+
+
+async def _raise_above(child: Child, limit_bytes: int) -> NoReturn:
+    while _anonymous_bytes(child.pid) <= limit_bytes:  # noqa: ASYNC110 - the worker has no cgroup of its own
+        await asyncio.sleep(MEMORY_POLL_SECONDS)
+    raise NoMemoryForImage(
+        f"unpacking the image needs more than {limit_bytes >> 20} MiB of memory. "
+        "Compress its layers with gzip, or reduce their number of files"
+    )
+
+
+async def _keep_alive(service: PodmanService) -> NoReturn:
+    """Keep the main service running. It would seem to hang if it had to start while a layer is unpacked."""
+    while True:
+        await asyncio.sleep(PING_INTERVAL_SECONDS)
+        await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
+
+
+def _anonymous_bytes(pid: int) -> int:
+    """Return the resident memory of a process and its descendants, without files. See proc_pid_statm(5)."""
+    total = 0
+    with suppress(OSError):
+        _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_bytes().split())
+        total = (resident - shared) * os.sysconf("SC_PAGE_SIZE")
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            total += sum(_anonymous_bytes(int(each)) for each in (thread / "children").read_bytes().split())
+    return total
+
+
+def _kill_group(pid: int) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
+
+
+def _remove(folder: Path) -> None:
+    with suppress(OSError):  # The next start of the agent removes it too.
+        remove_path(folder)
