@@ -378,6 +378,10 @@ def node_goes_back_by_itself(world, app):
             continue
         limit = app.policy.ready_timeout + 2 * UNDO_SECONDS
         since = max(run.failed_at, node.last_fault("power", "agent"), app.attempt_at)
+        is_stopped = not any(each.is_running for each in app.runs if each.node == node.name)
+        if is_stopped and app.storage and app.storage.is_fenced:
+            # With `when-offline: stop`, the old version must not start until the node is online.
+            since = max(since, evidence.calm_since(node))
         if now() - since > limit and run.previous.pod_uid in app.bound_pods(node.name):
             yield f"{node.name} has not left {run.culprit} ({run.culprit.behavior}) after {limit} s."
 
