@@ -6,7 +6,6 @@ The spec of such a pod still names the originals, so admission and all messages 
 """
 
 from collections.abc import Sequence
-from functools import lru_cache
 from typing import TypeVar
 
 import msgspec
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION
 from edgekube.api.names import with_suffix
 from edgekube.api.types import core_v1
+from edgekube.lib.text_cache import cache_short_texts
 
 CONFIG_ANNOTATION = "edgekube.io/config"
 """The annotation of a pod that holds a `PodConfig` as JSON."""
@@ -89,7 +89,7 @@ def merged(layers: Sequence[C]) -> C | None:
     return replace(result, binary_data=binary) if isinstance(result, core_v1.ConfigMap) else result
 
 
-@lru_cache(maxsize=128)
+@cache_short_texts(128, max_length=8192)
 def _decode(text: str) -> PodConfig:
     try:
         return msgspec.json.decode(text, type=PodConfig)

@@ -8,13 +8,13 @@ from the image name, so every component finds it without a search.
 import hashlib
 import re
 from collections.abc import Iterable
-from functools import lru_cache
 
 import msgspec
 
 from edgekube.api.edge.pod_rollouts import in_place_update_of, update_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.text_cache import cache_short_texts
 
 PUSHED_IMAGES_PATH = "edgekube.io/v1/pushedimages"
 REGISTRY_SUBRESOURCE = "registry"
@@ -81,7 +81,7 @@ class PushedImage(_Value, frozen=True, kw_only=True):
     status: PushedImageStatus = PushedImageStatus()
 
 
-@lru_cache(maxsize=32)
+@cache_short_texts(32)
 def short_image_name(image: str) -> str:
     """Return the form in which image names are compared, or "" for a reference with a digest.
 
@@ -93,7 +93,7 @@ def short_image_name(image: str) -> str:
     return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
-@lru_cache(maxsize=32)
+@cache_short_texts(32)
 def pushed_image_name(image: str) -> str:
     """Return the name of the PushedImage for an image, or "" for a reference with a digest.
 

@@ -1,13 +1,13 @@
 """Encodes the contents of revisions in annotations. The functions in this module do no I/O."""
 
 from collections.abc import Mapping
-from functools import lru_cache
 
 import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.text_cache import cache_short_texts
 
 STAMP_ANNOTATION = "edgekube.io/contents"
 """The annotation of a pod template that holds its `Contents` as JSON."""
@@ -37,7 +37,7 @@ def is_config(entry: str) -> bool:
     return entry.startswith(("ConfigMap/", "Secret/"))
 
 
-@lru_cache(maxsize=64)
+@cache_short_texts(64, max_length=8192)
 def source_of(entry: str) -> str:
     """Return the source that an entry overrides, or the entry itself if it is not an override."""
     return "/".join(entry.split("/")[:2]) if is_config(entry) else entry
@@ -77,7 +77,7 @@ def encode(value: Contents | Record) -> str:
     return msgspec.json.encode(value, order="deterministic").decode()
 
 
-@lru_cache(maxsize=32)
+@cache_short_texts(32, max_length=8192)
 def _decode_stamp(text: str) -> Contents:
     try:
         return msgspec.json.decode(text, type=dict[str, str])

@@ -5,10 +5,10 @@ requests a Table in JSON.
 """
 
 from dataclasses import dataclass
-from functools import lru_cache
 
 from edgekube.api.errors import NotAcceptable
 from edgekube.apiserver.base.request import JSON
+from edgekube.lib.text_cache import cache_short_texts
 
 YAML = "application/yaml"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
@@ -62,7 +62,7 @@ def offers(accept: str) -> list[_Offer]:
     return sorted(parsed, key=lambda offer: -offer.quality)
 
 
-@lru_cache(maxsize=256)
+@cache_short_texts(256)
 def choose(accept: str) -> MediaType:
     """Select the media type for a response. Raise NotAcceptable if no supported type is accepted."""
     if len(accept) > MAX_ACCEPT_LENGTH:

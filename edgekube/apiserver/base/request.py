@@ -27,6 +27,12 @@ class Event(RawWatchEvent, frozen=True, gc=False):
 
     line: bytes | SharedFrame | None = None
     """The encoded event or its source. None means that it is encoded on demand."""
+    source_bytes: int = 0
+    """The size of the object from which the event was made. It stays in memory until the event is sent."""
+
+    def converted(self, tree: object) -> "Event":
+        """Return this event with another form of its object, such as a table row."""
+        return Event(self.type, msgspec.json.encode(tree), None, self.source_bytes)
 
     @property
     def frame(self) -> bytes:

@@ -7,12 +7,15 @@ inserts the resourceVersion as the first field of `metadata`, without decoding t
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from sys import getsizeof
 from typing import Any
 
 import msgspec
 
 from edgekube.api.resource import Key
+from edgekube.apiserver.cache.footprint import LABEL_BYTES, footprint_of
 from edgekube.apiserver.store.base import Record
+from edgekube.lib.text_cache import cache_short_texts
 
 METADATA = b'"metadata":'
 VERSION = b'"resourceVersion":"'
@@ -35,6 +38,13 @@ class CacheEntry(msgspec.Struct, frozen=True, gc=False):
     """The JSON before metadata, which holds kind and apiVersion. List items omit this part."""
     members: bytes
     """The rest of the JSON, starting with metadata."""
+    footprint: int
+    """The memory for the object in the whole server, in bytes."""
+
+    @property
+    def weight(self) -> int:
+        """The memory for this entry's content, in bytes. It is what an outdated version still occupies."""
+        return len(self.members) + len(self.labels) * LABEL_BYTES + sum(map(getsizeof, self.fields.values()))
 
     @property
     def raw(self) -> bytes:
@@ -100,7 +110,8 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
         _partial_struct(tuple(tuple(path) for path in paths if path[0] != "metadata"))
     )
 
-    intern = lru_cache(256)(lambda value: value)
+    intern_type = lru_cache(8)(bytes)
+    intern = cache_short_texts(256)(str)
     """Interns values to save memory, because most of them occur in many objects."""
     last_labels: Mapping[str, str] = {}
 
@@ -123,8 +134,9 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
             fields=fields,
             revision=record.revision,
             created=record.create_revision,
-            type_meta=intern(raw[:start]),
+            type_meta=intern_type(raw[:start]),
             members=raw[start:],
+            footprint=footprint_of(raw),
         )
 
     return decode

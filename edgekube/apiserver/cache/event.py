@@ -39,6 +39,11 @@ class WatchEvent:
         self._custom_frame: tuple[Framing, bytes] | None = None
 
     @property
+    def size(self) -> int:
+        """The size of the larger of the object's two states, in bytes."""
+        return max(len(self.entry.members), len(self.previous.members) if self.previous else 0)
+
+    @property
     def raw(self) -> bytes:
         """The object as JSON. All watchers share one copy, so slow watchers use no extra memory."""
         self._raw = self._raw or self.entry.raw
@@ -67,19 +72,16 @@ class CacheEvent:
     `entry` is the new state. For a deletion, it is the last state with the revision of the deletion.
     """
 
-    __slots__ = ("_shared", "deleted", "entry", "previous", "revision")
+    __slots__ = ("_shared", "deleted", "entry", "previous", "revision", "weight")
 
     def __init__(self, entry: CacheEntry, previous: CacheEntry | None, *, deleted: bool = False) -> None:
         self.entry = entry
         self.previous = previous
         self.deleted = deleted
         self.revision = entry.revision
-        self._shared: dict[EventType, WatchEvent] = {}
-
-    @property
-    def weight(self) -> int:
+        self.weight = entry.weight + (previous.weight if previous else 0)
         """The approximate memory that the event uses, in bytes."""
-        return len(self.entry.members) + (len(self.previous.members) if self.previous else 0)
+        self._shared: dict[EventType, WatchEvent] = {}
 
     def drop_encoded(self) -> None:
         """Free the cached encodings of this event to save memory.

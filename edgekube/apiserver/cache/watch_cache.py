@@ -116,7 +116,7 @@ class WatchCache:
 
     `model` is the type as which clients in this process decode the objects. A listed object that does not
     have this type is quarantined, because it would make their whole list fail. `on_quarantine_change` is
-    called after a list that has changed `quarantined`.
+    called after a list that has changed `quarantined`. `on_changes` receives the weight of new events.
     """
 
     def __init__(
@@ -127,6 +127,7 @@ class WatchCache:
         *,
         model: type = dict,
         on_quarantine_change: Callable[[], None] = lambda: None,
+        on_changes: Callable[[int], None] = lambda _weight: None,
         window: int = HISTORY_EVENTS,
         window_bytes: int = HISTORY_BYTES,
         buffer: int = WATCHER_QUEUE_LIMIT,
@@ -146,10 +147,11 @@ class WatchCache:
         self.quarantined: Mapping[Key, Record] = {}
         """The stored objects that cannot be read. The `damage` of each record gives the reason."""
         self.namespace_bytes: dict[str, int] = {}
-        """The total size of the objects' JSON in each namespace."""
+        """The total footprint of the objects in each namespace."""
         self._store = store
         self._model = model
         self._on_quarantine_change = on_quarantine_change
+        self._on_changes = on_changes
         self._decode = decode
         self._window = window
         self._window_bytes = window_bytes
@@ -160,7 +162,7 @@ class WatchCache:
         self._paths_by_node: dict[str, set[str]] = {}
         """The paths by `spec.nodeName`. The Node authorizer lists a node's pods after every pod change."""
         self._history: deque[CacheEvent] = deque()
-        self._history_bytes = 0
+        self.history_bytes = 0
         self._watchers = WatcherIndex()
         self._fanout = WatcherQueue()
         self._revision_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -464,7 +466,7 @@ class WatchCache:
             self._count_bytes(entry, 1)
             self._index_by_node(path, old=None, new=entry)
         self._history.clear()
-        self._history_bytes = 0
+        self.history_bytes = 0
         self.floor = revision
         for watcher in self._watchers.all():
             watcher.expire()
@@ -472,10 +474,11 @@ class WatchCache:
         self.ready.set()
 
     def _publish(self, cache_events: Iterable[CacheEvent], revision: int) -> None:
+        before = self.history_bytes
         for cache_event in cache_events:
             self._store_entry(cache_event)
             self._history.append(cache_event)
-            self._history_bytes += cache_event.weight
+            self.history_bytes += cache_event.weight
             for watch_filter, watchers in self._watchers.candidates(cache_event.entry, cache_event.previous):
                 if (event := watch_filter.event(cache_event)) is not None:
                     self.events_sent += len(watchers)
@@ -483,8 +486,10 @@ class WatchCache:
                         watcher.offer(event)
             cache_event.drop_encoded()
         self._fanout.start()
+        added = self.history_bytes - before
         self._trim()
         self.revision = revision
+        self._on_changes(added)
         still_waiting = []
         for awaited_revision, future in self._revision_waiters:
             if awaited_revision > revision:
@@ -508,10 +513,10 @@ class WatchCache:
         self._entries[path] = cache_event.entry
 
     def _count_bytes(self, entry: CacheEntry | None, sign: int) -> None:
-        if entry is not None:
-            size = len(entry.type_meta) + len(entry.members)
-            if total := self.namespace_bytes.pop(entry.namespace, 0) + sign * size:
-                self.namespace_bytes[entry.namespace] = total
+        if entry is not None and (
+            total := self.namespace_bytes.pop(entry.namespace, 0) + sign * entry.footprint
+        ):
+            self.namespace_bytes[entry.namespace] = total
 
     def _index_by_node(self, path: str, *, old: CacheEntry | None, new: CacheEntry | None) -> None:
         old_node = old.fields.get(NODE_NAME) if old else None
@@ -527,8 +532,17 @@ class WatchCache:
 
     def _trim(self) -> None:
         while len(self._history) > self._window or (
-            self._history_bytes > self._window_bytes and len(self._history) > 1
+            self.history_bytes > self._window_bytes and len(self._history) > 1
         ):
-            dropped = self._history.popleft()
-            self._history_bytes -= dropped.weight
-            self.floor = dropped.revision
+            self.drop_oldest_event()
+
+    def drop_oldest_event(self) -> None:
+        """Shorten the history by one event."""
+        dropped = self._history.popleft()
+        self.history_bytes -= dropped.weight
+        self.floor = dropped.revision
+
+    def expire_stalled_watchers(self) -> None:
+        """End the watches that have not taken the events that were queued at the previous call."""
+        for watcher in self._watchers.all():
+            watcher.expire_if_stalled()

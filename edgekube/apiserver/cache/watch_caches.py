@@ -27,6 +27,11 @@ from edgekube.lib.tasks import time_limit
 Path = tuple[str, str]
 FRESH_TIMEOUT_SECONDS = 10.0
 """The longest time that a request waits for the cache to catch up with the store."""
+ALL_HISTORY_BYTES = 16 << 20
+"""The limit on the histories of all resources together."""
+HISTORY_CHECK_BYTES = 1 << 20
+BACKLOG_CHECK_BYTES = 16 << 20
+"""Stalled watches are ended after each such amount of changes. Together, they hold at most twice as much."""
 
 
 async def _wait_with_timeout(wait: Awaitable[object]) -> None:
@@ -118,6 +123,7 @@ class WatchCaches:
         self._group: LoopGroup | None = None
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._decoders: dict[Path, _EntryDecoders] = {}
+        self._changed_bytes = 0
         for resource in resources:
             self._add(resource)
 
@@ -131,8 +137,22 @@ class WatchCaches:
             decoders.decoder(resource),
             model=resource.type,
             on_quarantine_change=self._collect_quarantined,
+            on_changes=self._limit_old_versions,
         )
         return cache
+
+    def _limit_old_versions(self, weight: int) -> None:
+        """Limit the outdated versions of objects that histories and the queues of watches keep in memory."""
+        before = self._changed_bytes
+        self._changed_bytes += weight
+        caches = self._caches.values()
+        if before // HISTORY_CHECK_BYTES < self._changed_bytes // HISTORY_CHECK_BYTES:
+            while sum(cache.history_bytes for cache in caches) > ALL_HISTORY_BYTES:
+                max(caches, key=lambda cache: cache.history_bytes).drop_oldest_event()
+        if self._changed_bytes >= BACKLOG_CHECK_BYTES:
+            self._changed_bytes = 0
+            for cache in caches:
+                cache.expire_stalled_watchers()
 
     def _collect_quarantined(self) -> None:
         self.quarantined = {name: cache.quarantined for name, cache in self if cache.quarantined}
@@ -175,8 +195,19 @@ class WatchCaches:
         return self._caches[resource.group, resource.plural]
 
     def bytes_in(self, namespace: str) -> int:
-        """Return the total size of a namespace's objects of all kinds."""
+        """Return the total footprint of a namespace's objects of all kinds."""
         return sum(cache.namespace_bytes.get(namespace, 0) for cache in self._caches.values())
+
+    def bytes_at(self, resource: AnyResource, key: Key) -> int:
+        """Return the footprint of an object. An empty name or namespace selects all."""
+        cache = self._caches.get((resource.group, resource.plural))
+        if cache is None:
+            return 0
+        if key.name:
+            entry = cache.get(key.namespace, key.name)
+            return entry.footprint if entry else 0
+        sizes = cache.namespace_bytes
+        return sizes.get(key.namespace, 0) if key.namespace else sum(sizes.values())
 
     def record_write(self, resource: AnyResource, revision: int) -> None:
         """Record the store revision of a write, so that later reads wait until the cache has it."""

@@ -4,7 +4,7 @@ See "API Concepts" in the Kubernetes documentation.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -15,11 +15,10 @@ from edgekube.apiserver.base.request import Event, Events
 from edgekube.apiserver.cache import Watcher
 from edgekube.apiserver.cache import WatchEvent as Shared
 from edgekube.apiserver.cache.event import Framing
+from edgekube.apiserver.cache.watcher import BATCH_BYTES
 from edgekube.lib.time_budget import TimeBudget
 
 BOOKMARK_SECONDS = 60.0
-BATCH_BYTES = 128 * 1024
-"""A backlog is split into batches of this size, because each watch may convert its own copy of a batch."""
 LARGE_BATCH_BYTES = 2 * BATCH_BYTES
 """Watches take larger batches one after another."""
 INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
@@ -152,7 +151,7 @@ async def reframed(events: Events, framing: Framing) -> Events:
             framed = []
             for item in batch:
                 await budget.checkpoint()
-                framed.append(Event(item.type, item.raw, frame(item)))
+                framed.append(Event(item.type, item.raw, frame(item), item.source_bytes))
             yield framed
             del batch, framed, item  # An idle watch must not keep its last events in memory.
     finally:
@@ -176,11 +175,9 @@ async def follow(resource: AnyResource, watcher: Watcher, options: WatchOptions)
                 yield (bookmark(resource, watcher.revision, initial=True),)
             batch = await watcher.batch()
             if batch:
-                for piece, size in _split(batch):
-                    if size > LARGE_BATCH_BYTES:
-                        await watcher.pace()
-                    yield [Event(item.type.value, item.raw, item) for item in piece]
-                    del piece
+                if sum(item.size for item in batch) > LARGE_BATCH_BYTES:
+                    await watcher.pace()
+                yield [Event(item.type.value, item.raw, item, item.size) for item in batch]
                 del batch  # An idle watch must not keep its last events in memory.
                 continue
             if watcher.closed or loop.time() >= deadline:
@@ -192,18 +189,6 @@ async def follow(resource: AnyResource, watcher: Watcher, options: WatchOptions)
     finally:
         timer.cancel()
         watcher.close()
-
-
-def _split(batch: Sequence[Shared]) -> Iterator[tuple[Sequence[Shared], int]]:
-    """Yield pieces of a batch with their sizes. A piece exceeds `BATCH_BYTES` by at most one event."""
-    start = 0
-    size = 0
-    for end, item in enumerate(batch, 1):
-        size += len(item.entry.members)
-        if size >= BATCH_BYTES or end == len(batch):
-            yield batch[start:end], size
-            start = end
-            size = 0
 
 
 async def error_stream(error: StatusError) -> Events:

@@ -17,10 +17,8 @@ from edgekube.apiserver.cache.fanout import WatcherQueue
 
 INITIAL_BATCH = 64
 """The maximum number of initial objects per batch, so that a large list is not encoded at once."""
-INITIAL_BATCH_BYTES = 128 * 1024
-"""The maximum size of a batch of initial objects."""
-PENDING_BYTES = 32 << 20
-"""The maximum size of the objects queued for one watcher. A watch that exceeds it is terminated."""
+BATCH_BYTES = 128 * 1024
+"""A batch exceeds this size by at most one event, because each watch may convert its own copy of it."""
 
 
 Sink = Callable[[Sequence[WatchEvent]], Sequence[WatchEvent] | None]
@@ -93,8 +91,8 @@ class Watcher:
         "_initial",
         "_limit",
         "_on_overflow",
+        "_overdue",
         "_pending",
-        "_pending_bytes",
         "_sink",
         "_wake",
         "_wake_requested",
@@ -114,7 +112,8 @@ class Watcher:
         self.filter = watch_filter
         self._initial = deque(initial)
         self._pending: list[WatchEvent] = []
-        self._pending_bytes = 0
+        self._overdue = -1
+        """The revision up to which events must be taken before the next call of `expire_if_stalled`."""
         self._limit = limit
         self._fanout = fanout
         self._current = current
@@ -131,7 +130,7 @@ class Watcher:
     @property
     def synced(self) -> bool:
         """Whether the watch has delivered the initial events for all objects that already existed."""
-        return not self._initial
+        return not (self._initial or self._expired)
 
     @property
     def revision(self) -> int:
@@ -149,11 +148,8 @@ class Watcher:
         """Queue an event that matches the client's selectors. Only the watch cache calls this."""
         if self._expired:
             return
-        self._pending_bytes = self._pending_bytes + len(event.entry.members) if self._pending else 0
-        if len(self._pending) >= self._limit or self._pending_bytes > PENDING_BYTES:
+        if len(self._pending) >= self._limit:
             self.expire()
-            if self._on_overflow is not None and self._pending_bytes > PENDING_BYTES and not self._idle:
-                self._on_overflow()
             return
         self._pending.append(event)
         if self._sink is None:
@@ -165,7 +161,7 @@ class Watcher:
         """Pass future watch events directly to the callback `sink`.
 
         This avoids waking, for every event, the asyncio task that reads this watch. The callback
-        `on_overflow` is called if the queue exceeds `PENDING_BYTES` while that task is busy.
+        `on_overflow` is called if `expire_if_stalled` ends the watch.
         """
         self._on_overflow = on_overflow
         self._sink = sink
@@ -182,11 +178,20 @@ class Watcher:
     def expire(self) -> None:
         """End the watch with an Expired error, because the client has missed events."""
         self._expired = True
+        self._initial.clear()
         self._pending.clear()
         self._wake.set()
 
+    def expire_if_stalled(self) -> None:
+        """End the watch if an event that was queued at the previous call is still waiting for the client."""
+        if self._pending and not self._idle and self._pending[0].entry.revision <= self._overdue:
+            self.expire()
+            if self._on_overflow is not None:
+                self._on_overflow()
+        self._overdue = self._current()
+
     async def batch(self) -> Sequence[WatchEvent]:
-        """Return the queued watch events, or wait for some if there are none.
+        """Return the next queued watch events, or wait for some if there are none.
 
         Canceling the call loses no events.
 
@@ -207,8 +212,13 @@ class Watcher:
             raise Expired("too old resource version: the watch fell too far behind")
         if self._initial:
             return self._initial_batch()
-        events = self._pending
-        self._pending = []
+        count = 0
+        size = 0
+        while count < len(self._pending) and size < BATCH_BYTES:
+            size += self._pending[count].size
+            count += 1
+        events = self._pending[:count]
+        del self._pending[:count]
         if not events:
             self._wake_requested = False
         return events
@@ -225,7 +235,7 @@ class Watcher:
     def _initial_batch(self) -> Sequence[WatchEvent]:
         events: list[WatchEvent] = []
         size = 0
-        while self._initial and len(events) < INITIAL_BATCH and size < INITIAL_BATCH_BYTES:
+        while self._initial and len(events) < INITIAL_BATCH and size < BATCH_BYTES:
             size += len(self._initial[0].members)
             events.append(WatchEvent(EventType.ADDED, self._initial.popleft()))
         return events

@@ -108,7 +108,11 @@ class ConvertedSelection:
         matches = await self._matches([msgspec.json.decode(form) for form in states])
         if not any(matches):
             return None
-        return item if all(matches) else Event("ADDED" if matches[-1] else "DELETED", item.raw)
+        return (
+            item
+            if all(matches)
+            else Event("ADDED" if matches[-1] else "DELETED", item.raw, None, item.source_bytes)
+        )
 
     async def _matches(self, stored: list[JsonObject]) -> Sequence[bool]:
         paths = field_selectors.paths_of(self.view.resource)

@@ -54,6 +54,7 @@ from edgekube.apiserver.endpoints.request_context import (
 from edgekube.apiserver.endpoints.request_filters import InFlightRequest, RequestFilters, access_of
 from edgekube.apiserver.endpoints.subresources import subresource_of
 from edgekube.apiserver.endpoints.verbs import VERBS
+from edgekube.apiserver.flowcontrol.working_memory import WorkingMemory, body_cost
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.apiserver.store.base import StoreUnavailable
@@ -136,6 +137,7 @@ class ApiHandler:
         self.services = services
         self._transformer = transformer
         self._paths = paths
+        self._working_memory = WorkingMemory()
         self._conversions = ConversionQueue()
         self._protobuf: ProtobufConverter | None = None
         self.routes = RouteTable()
@@ -180,6 +182,20 @@ class ApiHandler:
             )
         context = self.context_of(request, address, access)
         serve = self._handler_for(context, address)
+        async with self._working_memory.reserve(_lane_of(context), partial(self._cost_of, context)):
+            return await self._serve_resource(context, serve)
+
+    def _cost_of(self, context: RequestContext) -> int:
+        """Return the memory for a request's body and for the stored objects that it addresses."""
+        target = context.target
+        cost = body_cost(context.request.body, context.request.headers.get("content-type", ""))
+        if context.verb == "watch" or (context.verb == "create" and not target.name):
+            return cost
+        stored = self.services.versions.stored(target.resource)
+        return cost + self.services.registry.storage.caches.bytes_at(stored, target.key)
+
+    async def _serve_resource(self, context: RequestContext, serve: VerbHandler) -> Response:
+        request = context.request
         if request.body:
             virtual_resources.check_review_size(context.target.resource, len(request.body))
             large = is_large(request.body, request.headers.get("content-type", ""))
@@ -323,6 +339,19 @@ class ApiHandler:
         if handler is None:
             raise NotFound("the server could not find the requested resource")
         return await handler(request)
+
+
+def _lane_of(context: RequestContext) -> tuple[str, ...]:
+    """Return the key of the requests that share their working memory with this one.
+
+    A controller's work for one namespace does not delay its work for another. Reads do not wait for writes,
+    because the webhook that a write waits for may read with the same identity.
+    """
+    target = context.target
+    owner = owner_of(context.request.user)
+    if context.verb in {"create", "update", "patch", "delete"}:
+        return (owner, target.namespace)
+    return (owner, target.namespace, context.verb, target.resource.plural)
 
 
 def _check_timeout(request: Request, access: AccessRequest) -> None:

@@ -114,7 +114,7 @@ class ResponseTransformer:
                         headers = headers and item.type == "BOOKMARK"
                     else:
                         tree = partial_of(tree)
-                    shaped.append(Event(item.type, msgspec.json.encode(_in_version(tree, version))))
+                    shaped.append(item.converted(_in_version(tree, version)))
                 tree = None
                 yield shaped
                 del batch, shaped, item  # An idle watch must not keep its last events in memory.

@@ -11,10 +11,8 @@ EVENT_TTL_SECONDS = 3600.0
 
 Expired Events are deleted only when a new Event is written to their namespace.
 """
-EVENT_BYTES = 16 * 1024 * 1024
-"""The maximum total size of all Events."""
-OVERHEAD_BYTES = 3072
-"""The memory that an Event uses besides its JSON, for the watch cache copy, selectable fields and keys."""
+EVENT_BYTES = 24 * 1024 * 1024
+"""The maximum total footprint of all Events."""
 
 
 class RetainedEvent(NamedTuple):
@@ -48,7 +46,7 @@ class EventRetention:
         """Record a written Event and return the Events to delete.
 
         Args:
-            size: The size of the Event's JSON, in bytes.
+            size: The footprint of the Event, in bytes.
 
         Returns:
             The revision of each Event to delete, by key.
@@ -56,7 +54,7 @@ class EventRetention:
         now = self._clock()
         self.discard(key)
         events = self._namespaces.setdefault(key.namespace, {})
-        events[key] = RetainedEvent(revision, size + OVERHEAD_BYTES, now)
+        events[key] = RetainedEvent(revision, size, now)
         self._sizes[key.namespace] = self._sizes.get(key.namespace, 0) + events[key].size
         self._size += events[key].size
         evicted: dict[Key, int] = {}

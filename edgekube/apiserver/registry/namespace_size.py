@@ -1,4 +1,4 @@
-"""Limits the total size of a namespace's objects, because all namespaces share the store and its snapshots.
+"""Limits the total footprint of a namespace's objects, because all share the server's memory and store.
 
 The watch caches count the bytes, so the usage needs no scan and no stored state. This is not an admission
 plugin, because the size of an object is known only after its managed fields are set.
@@ -15,25 +15,27 @@ from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import EVENTS, NAMESPACES, NODES
 from edgekube.api.quantity import parse_size
 from edgekube.api.resource import AnyResource
+from edgekube.api.validation.cluster.namespace import MAX_STORED_BYTES
 from edgekube.apiserver.base.user import MASTERS
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.problems import Problem, Subject
 
-ANNOTATION = "edgekube.io/max-stored-bytes"
-BASE_BYTES = 64 << 20
-BYTES_PER_NODE = 256 << 10
-LARGE_GROWTH_BYTES = 32 << 10
+BASE_BYTES = 128 << 20
+BYTES_PER_NODE = 512 << 10
+MEMORY_DIVISOR = 8
+"""At its highest ceiling, a namespace with the default limit occupies a quarter of the memory."""
+LARGE_GROWTH_BYTES = 128 << 10
 UNLIMITED = "kube-system"
 """The server keeps its own state in kube-system, including the objects of deleted namespaces."""
 
 
-def plan_limit(annotations: Mapping[str, str], node_count: int) -> int:
-    """Return the limit of a namespace in bytes. An invalid annotation is ignored."""
+def plan_limit(annotations: Mapping[str, str], node_count: int, *, memory_bytes: int) -> int:
+    """Return the limit of a namespace in bytes."""
     with suppress(KeyError, ValueError):
-        return parse_size(annotations[ANNOTATION])
-    return BASE_BYTES + node_count * BYTES_PER_NODE
+        return parse_size(annotations[MAX_STORED_BYTES])
+    return min(BASE_BYTES + node_count * BYTES_PER_NODE, memory_bytes // MEMORY_DIVISOR)
 
 
 def plan_ceiling(request: WriteRequest, meta: JsonObject, *, growth: int, is_new: bool) -> int | None:
@@ -64,7 +66,8 @@ class _Write(NamedTuple):
 class NamespaceSizes:
     """Refuses the writes for which a namespace has no room, and reports the full namespaces."""
 
-    def __init__(self, caches: WatchCaches) -> None:
+    def __init__(self, caches: WatchCaches, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
         self._caches = caches
         self._pending = Counter[str]()
         self._uncached: list[_Write] = []
@@ -82,7 +85,7 @@ class NamespaceSizes:
             raise Forbidden(
                 f"the namespace {namespace} is full. {problem.message} Delete objects, or have an "
                 f"administrator run: kubectl annotate --overwrite namespace {namespace} "
-                f"{ANNOTATION}={problem.values['size']}"
+                f"{MAX_STORED_BYTES}={problem.values['size']}"
             )
         self._pending[namespace] += growth
         try:
@@ -102,9 +105,11 @@ class NamespaceSizes:
     def _problem(self, namespace: str, percent: int) -> Problem | None:
         caches = self._caches
         entry = caches.of(NAMESPACES).get("", namespace)
-        has_setting = entry and ANNOTATION.encode() in entry.members
+        has_setting = entry and MAX_STORED_BYTES.encode() in entry.members
         meta = msgspec.json.decode(entry.raw)["metadata"] if entry and has_setting else {}
-        limit = plan_limit(meta.get("annotations") or {}, len(caches.of(NODES)))
+        limit = plan_limit(
+            meta.get("annotations") or {}, len(caches.of(NODES)), memory_bytes=self._memory_bytes
+        )
         # Events are not in snapshots, and have their own retention.
         events = caches.of(EVENTS).namespace_bytes.get(namespace, 0)
         self._uncached = [each for each in self._uncached if caches.is_behind(each.resource, each.revision)]

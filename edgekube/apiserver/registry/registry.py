@@ -23,9 +23,11 @@ from edgekube.api.errors import BadRequest, Cause, NotFound, RequestEntityTooLar
 from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalized
 from edgekube.apiserver.base.admission import AdmissionChain, Attributes
+from edgekube.apiserver.base.body_limits import MAX_VALUES
 from edgekube.apiserver.base.codec import Codec, encode
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
+from edgekube.apiserver.cache.footprint import footprint_of
 from edgekube.apiserver.registry import deletion, errors, metadata, quarantine
 from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -44,8 +46,9 @@ from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
 from edgekube.apiserver.store.base import KeyExists, RevisionMismatch
 from edgekube.lib.clock import format_time, utcnow
-from edgekube.lib.formats.decoding import is_nested_deeper
+from edgekube.lib.formats.decoding import has_more_values, is_nested_deeper, separators_of
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.tasks import time_limit
 
 NAME_TRIES = 8
@@ -58,6 +61,8 @@ The function receives the stored object with its resourceVersion, and may change
 """
 OBJECT_BYTES = 3 * 1024 * 1024
 """The maximum size of an object's JSON. It equals the limit for a request body."""
+OBJECT_VALUES = MAX_VALUES
+"""The maximum number of values in an object. A client could not send a larger object back."""
 OBJECT_LEVELS = 200
 """The maximum nesting depth of arrays and objects. All code that reads objects supports this depth."""
 T = TypeVar("T")
@@ -128,7 +133,7 @@ class Registry:
         self.admission = admission
         self.now = now
         self.fields = FieldManager(codec.schemas, versions)
-        self.sizes = NamespaceSizes(storage.caches)
+        self.sizes = NamespaceSizes(storage.caches, machine_memory_bytes())
         self._retry = ConflictRetry()
 
     async def get(self, target: RequestTarget) -> bytes:
@@ -200,7 +205,7 @@ class Registry:
             key = Key(request.target.namespace, fields["name"])
             value = encode(obj)
             check_object(value)
-            with self.sizes.reserve(request, obj, growth=len(value), is_new=True):
+            with self.sizes.reserve(request, obj, growth=footprint_of(value), is_new=True):
                 if request.dry_run:
                     if await self.storage.read(resource, key) is None:
                         return StoredObject(value, 0)
@@ -387,7 +392,7 @@ class Registry:
             return WriteResult(stored.body)
         await self._update_managed_fields(request, new, old, sent=sent)
         value = encode(new)
-        check_object(value, stored_bytes=len(stored.body))
+        check_object(value, stored=stored.body)
         if gone and not request.dry_run:
             removed = await self.storage.remove(resource, key, expected=stored.revision)
             return WriteResult(with_revision(value, removed), gone=True)
@@ -396,7 +401,7 @@ class Registry:
             durability = Durability.DEFERRED
         body = with_revision(value, stored.revision)
         with self.sizes.reserve(
-            request, new, growth=0 if gone else len(body) - len(stored.body), is_new=False
+            request, new, growth=0 if gone else footprint_of(body) - footprint_of(stored.body), is_new=False
         ):
             if request.dry_run:
                 return WriteResult(body, gone=gone)
@@ -570,16 +575,20 @@ class Registry:
             raise errors.invalid(resource.kind, resource.group, name, blocking)
 
 
-def check_object(value: bytes, *, stored_bytes: int = 0) -> None:
+def check_object(value: bytes, *, stored: bytes = b"") -> None:
     """Raise an error if an object is too large or too deeply nested to store.
 
     An object over the size limit is still accepted if the update does not make it larger.
 
     Without these limits, a series of small requests could grow an object indefinitely.
     """
-    if len(value) > max(OBJECT_BYTES, stored_bytes):
+    if len(value) > max(OBJECT_BYTES, len(stored)):
         raise RequestEntityTooLarge(
             f"the object is too large: it would have {len(value)} bytes, and the limit is {OBJECT_BYTES}"
+        )
+    if has_more_values(value, OBJECT_VALUES) and has_more_values(value, len(separators_of(stored))):
+        raise RequestEntityTooLarge(
+            f"the object is too large: it would have more than {OBJECT_VALUES} values with its managed fields"
         )
     if is_nested_deeper(value, OBJECT_LEVELS):
         raise BadRequest(f"the object is nested too deeply: the limit is {OBJECT_LEVELS} levels")

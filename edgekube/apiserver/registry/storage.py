@@ -10,6 +10,7 @@ from edgekube.api.edge.quarantine import quarantined_error
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.cache import CacheEntry, WatchCache, with_revision
+from edgekube.apiserver.cache.footprint import footprint_of
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
@@ -82,8 +83,12 @@ class ObjectStorage:
         return None if stored is None else msgspec.json.decode(stored.body, type=shape)
 
     async def list(self, resource: AnyResource, namespace: str) -> Sequence[JsonObject]:
-        """Return the decoded objects in a namespace, without their resourceVersion."""
-        return [stored.tree() for stored in await self.list_stored(resource, namespace)]
+        """Return the decoded objects in a namespace, without their resourceVersion.
+
+        Namespaced objects also lack their managed fields, which their footprint does not cover.
+        """
+        cache = await self.caches.fresh(resource)
+        return [_listed(entry) for entry in cache.page(namespace).entries] if len(cache) else []
 
     async def iterate(
         self, resource: AnyResource, namespace: str, *, limit: int = 0
@@ -97,7 +102,7 @@ class ObjectStorage:
         budget = TimeBudget()
         for entry in cache.page(namespace, limit=limit).entries:
             await budget.checkpoint()
-            yield StoredObject(entry.raw, entry.revision).tree()
+            yield _listed(entry)
 
     async def list_stored(self, resource: AnyResource, namespace: str) -> Sequence[StoredObject]:
         """Return the objects in a namespace as JSON."""
@@ -128,7 +133,7 @@ class ObjectStorage:
             raise
         self.caches.record_write(resource, record.revision)
         if resource is EVENTS:
-            await self._retain_event(key, record.revision, size=len(value))
+            await self._retain_event(key, record.revision, size=footprint_of(value))
         return StoredObject(with_revision(value, record.revision), record.revision)
 
     async def remove(self, resource: AnyResource, key: Key, *, expected: int) -> int:
@@ -158,7 +163,7 @@ class ObjectStorage:
         """
         for entry in sorted((await self.caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision):
             if entry.key not in self._events:
-                await self._retain_event(entry.key, entry.revision, size=len(entry.raw))
+                await self._retain_event(entry.key, entry.revision, size=entry.footprint)
 
     async def _retain_event(self, key: Key, revision: int, *, size: int) -> None:
         for evicted, expected in self._events.add(key, revision, size).items():
@@ -171,9 +176,15 @@ class ObjectStorage:
             self.caches.record_write(resource, current.revision)
 
     async def all(self, resource: AnyResource) -> Iterable[JsonObject]:
-        """Return every object of a resource."""
-        cache = await self.caches.fresh(resource)
-        return [StoredObject(entry.raw, entry.revision).tree() for entry in cache.page().entries]
+        """Return every object of a resource, in the same form as `list`."""
+        return await self.list(resource, "")
+
+
+def _listed(entry: CacheEntry) -> JsonObject:
+    tree = StoredObject(entry.raw, entry.revision).tree()
+    if entry.namespace:
+        tree["metadata"].pop("managedFields", None)
+    return tree
 
 
 def _entry(cache: WatchCache, resource: AnyResource, key: Key) -> CacheEntry | None:

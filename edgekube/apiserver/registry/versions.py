@@ -93,7 +93,7 @@ class ServedVersion:
             tree = {**tree, "kind": self.resource.kind, "apiVersion": self.resource.api_version}
         else:
             tree = await self.to_served(tree)
-        return Event(item.type, msgspec.json.encode(tree))
+        return item.converted(tree)
 
 
 class VersionRegistry:

@@ -7,13 +7,13 @@ A watcher that does not read its events is disconnected, so that events cannot a
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from aiohttp import web
 from multidict import CIMultiDict
 
-from edgekube.apiserver.base.request import Events, Response
+from edgekube.apiserver.base.request import Event, Events, Response
 from edgekube.apiserver.cache.watch_stream import WatchStream
 from edgekube.lib.aio import abort
 from edgekube.lib.problems import EXPECTED
@@ -91,7 +91,7 @@ async def send_events(
     if isinstance(events, WatchStream):
         events.deliver_to(writer.write_small, on_overflow=writer.disconnect)
     async for batch in events:
-        await writer.write([event.frame for event in batch])
+        await writer.write(batch)
         del batch  # An idle watch must not keep its last events in memory.
         if transport.is_closing():
             break
@@ -130,12 +130,12 @@ class _EventWriter:
                 self._hold(unsent)
         return True
 
-    async def write(self, frames: Sequence[bytes]) -> None:
+    async def write(self, batch: Sequence[Event]) -> None:
         """Write a batch of any size, and wait until the client has read most of it."""
-        self._hold(sum(map(len, frames)))
+        self._hold(held_bytes(batch))
         try:
             async with time_limit(DRAIN_TIMEOUT_SECONDS):
-                for piece in pieces_of(frames):
+                for piece in pieces_of(event.frame for event in batch):
                     if self._transport.is_closing():
                         break
                     self._write_chunk(piece)
@@ -149,7 +149,12 @@ class _EventWriter:
         self._transport.write(b"%x\r\n%b\r\n" % (len(data), data))
 
 
-def pieces_of(frames: Sequence[bytes]) -> Iterator[bytes]:
+def held_bytes(batch: Sequence[Event]) -> int:
+    """Return the size of a batch that waits for its client. A table row counts as its whole object."""
+    return sum(max(len(event.frame), event.source_bytes) for event in batch)
+
+
+def pieces_of(frames: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the concatenated frames in pieces of at most `WRITE_BYTES`.
 
     A TLS transport passes each write to the TCP transport, whose buffer it neither reports nor waits for.
@@ -177,26 +182,28 @@ def _headers_of(response: Response) -> CIMultiDict[str]:
     return headers
 
 
-def _body_pieces(response: Response, size: int) -> Iterator[bytes | memoryview]:
-    """Yield a body in pieces that exceed `size` bytes by at most one of its parts.
+def _body_pieces(response: Response, size: int) -> Iterator[bytes]:
+    """Yield a body in pieces of at most about twice `size` bytes.
 
-    Pieces with equal numbers of parts would not be bounded, because a list's large items can be adjacent.
+    The last piece stays in the connection's buffer after the response has stopped counting as unread.
     """
-    parts = response.parts
-    if len(parts) == 1:
-        body = memoryview(parts[0])
-        yield from (body[start : start + size] for start in range(0, len(body), size))
-        return
     batch: list[bytes] = []
     batch_bytes = 0
-    for part in parts:
-        if batch_bytes >= size:
+    for part in response.parts:
+        if len(part) > size:
+            if batch:
+                yield response.separator.join([*batch, b""])
+            yield from (part[start : start + size] for start in range(0, len(part), size))
+        else:
+            batch.append(part)
+            batch_bytes += len(part)
+            if batch_bytes < size:
+                continue
             yield response.separator.join(batch)
-            batch = [b""]
-            batch_bytes = 0
-        batch.append(part)
-        batch_bytes += len(part)
-    yield response.separator.join(batch)
+        batch = [b""]
+        batch_bytes = 0
+    if rest := response.separator.join(batch):
+        yield rest
 
 
 async def _gzip(response: Response) -> Sequence[bytes]:

@@ -17,7 +17,7 @@ from aiohttp import WSMsgType, web
 from edgekube.api.errors import BadRequest
 from edgekube.apiserver.authn.authenticator import TOKEN_SUBPROTOCOL
 from edgekube.apiserver.base.request import Events
-from edgekube.apiserver.serving.responses import DRAIN_TIMEOUT_SECONDS, WRITE_BYTES
+from edgekube.apiserver.serving.responses import DRAIN_TIMEOUT_SECONDS, WRITE_BYTES, held_bytes
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.aio import abort, cancel_and_wait
 from edgekube.lib.net.metered_server import limit_after_upgrade, renew_allowance
@@ -191,7 +191,7 @@ async def _send_messages(
 ) -> None:
     with contextlib.suppress(ConnectionResetError):
         async for batch in events:
-            hold(sum(len(event.frame) for event in batch))
+            hold(held_bytes(batch))
             async with _drain_timeout(request):
                 for event in batch:
                     if len(event.frame) > WRITE_BYTES:

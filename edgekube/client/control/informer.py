@@ -110,6 +110,13 @@ class Informer(ObjectCache[T], Generic[T]):
                 self._share(obj, old)
         super().set(obj)
 
+    def delete(self, key: Key) -> None:
+        """Remove an object from the cache, and stop comparing other objects with it."""
+        self._siblings = {
+            family: each for family, each in self._siblings.items() if each.metadata.name != key.name
+        }
+        super().delete(key)
+
     def _share(self, obj: Any, old: Any) -> None:
         if obj.status.phase == "Pending":
             return  # Pending objects are replaced soon.

@@ -113,7 +113,12 @@ def has_more_values(data: bytes, limit: int) -> bool:
     """
     if len(data) <= limit or sum(map(data.count, b"[{,")) <= limit:
         return False
-    return len(_outside_of_strings(data, _NOT_SEPARATORS)) > limit
+    return len(separators_of(data)) > limit
+
+
+def separators_of(data: bytes) -> bytes:
+    """Return the commas and opening brackets of JSON, except those in strings. Each value follows one."""
+    return _outside_of_strings(data, _NOT_SEPARATORS)
 
 
 def _outside_of_strings(data: bytes, dropped: bytes) -> bytes:

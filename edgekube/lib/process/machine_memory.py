@@ -1,12 +1,22 @@
 """Reads the size of the machine's memory, from which the server derives its limits."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
-def machine_memory_bytes() -> int:
-    """Return the size of the physical memory. The limits of cgroups are not taken into account."""
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+def machine_memory_bytes(root: Path = Path("/")) -> int:
+    """Return the size of the physical memory, or the limit of this process's cgroups if that is lower."""
+    sizes = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controller, path = line.split(":", 2)
+            name = "memory.limit_in_bytes" if controller else "memory.max"
+            cgroup = Path(path.lstrip("/"))
+            for each in (cgroup, *cgroup.parents) if controller in {"", "memory"} else ():
+                with suppress(OSError, ValueError):  # A cgroup without a limit has no file, or "max".
+                    sizes.append(int((root / "sys/fs/cgroup" / controller / each / name).read_text()))
+    return min(sizes)
 
 
 def resident_bytes() -> int:

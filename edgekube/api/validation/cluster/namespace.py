@@ -3,13 +3,31 @@
 from typing import Any
 
 from edgekube.api.field_errors import FieldErrors
+from edgekube.api.helpers.annotations import annotations_of
+from edgekube.api.quantity import parse_size
 from edgekube.api.validation.common import metadata
+
+MAX_STORED_BYTES = "edgekube.io/max-stored-bytes"
 
 
 def namespace(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Validate the finalizers in the spec of a Namespace."""
+    """Validate the size limit of a Namespace, and the finalizers in its spec."""
+    _size_limit(tree, errors)
     for index, name in enumerate(tree.get("spec", {}).get("finalizers", ())):
         metadata.finalizer(name, f"spec.finalizers[{index}]", errors)
+
+
+def _size_limit(tree: dict[str, Any], errors: FieldErrors) -> None:
+    if (text := annotations_of(tree).get(MAX_STORED_BYTES)) is None:
+        return
+    try:
+        parse_size(text)
+    except ValueError:
+        errors.invalid(
+            f"metadata.annotations[{MAX_STORED_BYTES}]",
+            text,
+            "must be a size such as 256Mi or 1Gi. Remove the annotation to use the default limit",
+        )
 
 
 def finalize(tree: dict[str, Any], _old: dict[str, Any], errors: FieldErrors) -> None:
@@ -29,6 +47,7 @@ def status(tree: dict[str, Any], _old: dict[str, Any], errors: FieldErrors) -> N
         tree: The whole Namespace after the write, not only its status.
         _old: The stored Namespace. This rule does not use it.
     """
+    _size_limit(tree, errors)
     is_deleted = "deletionTimestamp" in tree["metadata"]
     expected, when = ("Terminating", "is not empty") if is_deleted else ("Active", "is empty")
     if (phase := tree.get("status", {}).get("phase", "Active")) != expected:

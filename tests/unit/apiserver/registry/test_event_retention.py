@@ -1,11 +1,11 @@
 """Tests of the limits on the age and total size of the Events that the server keeps in memory."""
 
 from edgekube.api.resource import Key
-from edgekube.apiserver.registry.event_retention import EVENT_TTL_SECONDS, OVERHEAD_BYTES, EventRetention
+from edgekube.apiserver.registry.event_retention import EVENT_TTL_SECONDS, EventRetention
 
 
 def test_event_flood_evicts_only_events_of_the_same_namespace():
-    retention = EventRetention(limit=10 * (1000 + OVERHEAD_BYTES))
+    retention = EventRetention(limit=10 * 1000)
     assert not retention.add(Key("shop", "old"), 1, 1000)
     evicted = {}
     for number in range(2, 100):
@@ -31,4 +31,4 @@ async def test_api_server_deletes_events_when_their_total_size_exceeds_the_memor
     for _ in range(80):
         await api.post(path, node)
     remaining = (await api.get(path))["items"]
-    assert 60 < len(remaining) < 70
+    assert 30 < len(remaining) < 35

@@ -29,11 +29,24 @@ def problems(server):
 
 
 @pytest.mark.parametrize(
-    ("annotations", "nodes", "mebibytes"),
-    [({}, 1000, 314), ({SETTING: "1Gi"}, 4, 1024), ({SETTING: "a"}, 4, 65)],
+    ("annotations", "nodes", "memory", "mebibytes"),
+    [({}, 1000, 8192, 628), ({}, 4, 512, 64), ({SETTING: "1Gi"}, 4, 512, 1024)],
 )
-def test_limit_grows_with_the_fleet_unless_it_is_set(annotations, nodes, mebibytes):
-    assert plan_limit(annotations, nodes) == mebibytes << 20
+def test_limit_depends_on_the_fleet_and_the_memory_unless_it_is_set(annotations, nodes, memory, mebibytes):
+    assert plan_limit(annotations, nodes, memory_bytes=memory << 20) == mebibytes << 20
+
+
+async def test_invalid_limit_is_refused(api):
+    for text in ("64MB", "", "-1", "100m"):
+        meta = {"annotations": {SETTING: text}}
+        for status in (
+            await api.post("/api/v1/namespaces", {"metadata": {"name": "new", **meta}}, code=422),
+            await api.patch(DEFAULT, {"metadata": meta}, code=422),
+            await api.patch(f"{DEFAULT}/status", {"metadata": meta}, code=422),
+        ):
+            assert f"metadata.annotations[{SETTING}]" in status["message"]
+            assert "such as 256Mi" in status["message"]
+    await set_limit(api, "64Mi")
 
 
 async def test_more_urgent_writes_are_refused_later(store, schemas):
@@ -42,14 +55,14 @@ async def test_more_urgent_writes_are_refused_later(store, schemas):
         await api.post(MAPS, config_map("big", 100_000))
         writes = [
             ("POST", "", config_map("plain"), JOE),
-            ("POST", "", config_map("release", 40_000, labels={"owner": "helm"}), JOE),
-            ("PUT", "/big", config_map("big", 140_000), JOE),
+            ("POST", "", config_map("release", 80_000, labels={"owner": "helm"}), JOE),
+            ("PUT", "/big", config_map("big", 180_000), JOE),
             ("POST", "", config_map("of-operator", ownerReferences=[OWNER]), JOE),
             ("POST", "", config_map("of-controller"), ADMIN),
             ("PUT", "/big", config_map("big", 100_001), JOE),
             ("PUT", "/big", config_map("big", 90_000), JOE),
         ]
-        for limit, refused in (("100k", 1), ("80k", 3), ("66k", 5), ("50k", 6), ("110k", 0)):
+        for limit, refused in (("200k", 1), ("160k", 3), ("132k", 5), ("100k", 6), ("260k", 0)):
             await set_limit(api, limit)
             codes = [
                 (await api.send(method, f"{MAPS}{name}?dryRun=All", body, user=user)).code
@@ -62,7 +75,7 @@ async def test_more_urgent_writes_are_refused_later(store, schemas):
 async def test_full_namespace_accepts_status_and_cleanup_and_then_recovers(api, account, pod):
     await api.post(f"{DEFAULT}/pods", pod("a"))
     await api.post(MAPS, config_map("big", 100_000, finalizers=["a.io/a", "a.io/b"]))
-    await set_limit(api, "20k")
+    await set_limit(api, "100k")
     command = f"kubectl annotate --overwrite namespace default {SETTING}=2Mi"
     assert command in (await api.post(f"{DEFAULT}/pods", pod("b"), code=403))["message"]
     assert [each.command for each in problems(api.server)] == [command]
@@ -83,7 +96,7 @@ async def test_limit_holds_for_concurrent_writes_and_after_a_restart(
     api, store, schemas, monkeypatch, namespace, accepted
 ):
     path = f"/api/v1/namespaces/{namespace}"
-    await set_limit(api, "100k", path)
+    await set_limit(api, "200k", path)
     put = store.put
 
     async def slow_put(*arguments, **options):
@@ -98,7 +111,7 @@ async def test_limit_holds_for_concurrent_writes_and_after_a_restart(
 
 
 async def test_write_counts_before_the_watch_cache_has_it(api, store, monkeypatch):
-    await set_limit(api, "20k")
+    await set_limit(api, "60k")
     put = store.put
     seen = []
 
