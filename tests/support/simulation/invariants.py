@@ -357,12 +357,26 @@ def failure_is_undone(world, app):
         if node.last_fault("restore") > 0 and not is_running:
             # After a restore of the server, no version may start until the volume's data is confirmed.
             failed_at = max(failed_at, confirmed_at)
+        if app.storage and _was_superseded_unjudged(app, run, failed_at):
+            # The next revision's trial has used up one timeout. This revision has written to the volume, so
+            # it gets a timeout of its own before an older one starts on that data.
+            limit += app.policy.ready_timeout
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
         used = {each.node for each in app.runs} | {pod.spec.node_name for pod in world.server.pods(app.name)}
         others = [each for each in world.hosts(app) if each.name in used]
         needed = others if evidence.has_surplus_pod(world, app, node) else [node]
         if now() - max(failed_at, *map(calm_since, needed), app.attempt_at, app.upgraded_at) > limit:
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
+
+
+def _was_superseded_unjudged(app, run, failed_at):
+    """Return whether another version began on a node before an unready run had reached its timeout."""
+    return run.culprit.behavior.effect is Effect.UNREADY and any(
+        each.node == run.node
+        and each.version != run.version
+        and 0 < each.started_at - failed_at < app.policy.ready_timeout
+        for each in app.runs
+    )
 
 
 @invariant(When.PERIODICALLY, needs_policy=True)
