@@ -8,6 +8,8 @@ import re
 from collections.abc import Callable
 from zlib import crc32
 
+from edgekube.api.intstr import parse_percent
+
 Rule = Callable[[str], list[str]]
 
 _LABEL_FMT = "[a-z0-9]([-a-z0-9]*[a-z0-9])?"
@@ -29,7 +31,6 @@ SUBDOMAIN = re.compile(_SUBDOMAIN_FMT)
 _LABEL_1035 = re.compile(_LABEL_1035_FMT)
 QUALIFIED = re.compile(_QUALIFIED_FMT)
 _KEY = re.compile(_KEY_FMT)
-_PERCENT = re.compile(_PERCENT_FMT)
 _HEADER = re.compile(_HEADER_FMT)
 _PORT_CHARACTERS = re.compile("[-a-z0-9]+")
 _VARIABLE = re.compile("[ -<>-~]+")
@@ -294,7 +295,7 @@ def port(value: int | str) -> list[str]:
 
 def percent(text: str) -> list[str]:
     """Validate a percentage such as `25%`."""
-    return [] if _PERCENT.fullmatch(text) else [_PERCENT_ERROR]
+    return [_PERCENT_ERROR] if parse_percent(text) is None else []
 
 
 _ZEROS = re.compile(r"(^|[./])0[0-9]")

@@ -3,16 +3,16 @@
 The operators are in a separate module so that the agent can import them without the selector parser.
 """
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 
-INTEGER = re.compile(r"[+-]?[0-9]+")
+from edgekube.lib.formats.integers import parse_signed
+
 OF_KIND = {"In": "in", "NotIn": "notin", "Exists": "exists", "DoesNotExist": "!"}
 _EXPRESSION_OPERATORS = {**OF_KIND, "Gt": ">", "Lt": "<"}
 
 
 def _are_integers(value: str, values: Sequence[str]) -> bool:
-    return bool(values and INTEGER.fullmatch(value) and INTEGER.fullmatch(values[0]))
+    return bool(values) and None not in (parse_signed(value), parse_signed(values[0]))
 
 
 def _greater(value: str, values: Sequence[str]) -> bool:

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 
 from edgekube.api import names
 from edgekube.api.errors import BadRequest
-from edgekube.api.selector_operators import ABSENT, INTEGER, OF_KIND, PRESENT
+from edgekube.api.selector_operators import ABSENT, OF_KIND, PRESENT
 from edgekube.api.types import meta_v1
 from edgekube.lib.distinct import flat_key
+from edgekube.lib.formats.integers import parse_signed
 
 MAX_REQUIREMENTS = 256
 """The maximum number of requirements in the selector of a query.
@@ -193,7 +194,7 @@ def requirement(key: str, operator: str, values: tuple[str, ...]) -> Requirement
         raise BadRequest("values: Invalid value: values set must be empty for exists and does not exist")
     if operator in {"in", "notin"} and not values:
         raise BadRequest("values: Invalid value: []: for 'in', 'notin' operators, values set can't be empty")
-    if operator in {">", "<"} and not INTEGER.fullmatch(values[0]):
+    if operator in {">", "<"} and parse_signed(values[0]) is None:
         raise BadRequest(
             f"values[0]: Invalid value: \"{values[0]}\": for 'Gt', 'Lt' operators, the value "
             "must be an integer"

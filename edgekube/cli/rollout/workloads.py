@@ -16,6 +16,7 @@ from edgekube.cli.names import Name, not_found, parse_name
 from edgekube.cli.parsing import NotSupported, UsageError
 from edgekube.cli.progress import poll
 from edgekube.cli.session import METADATA_LIST, Session
+from edgekube.lib.formats.integers import parse_unsigned
 
 TYPES: dict[str, type[Workload]] = {
     "daemonset": apps_v1.DaemonSet,
@@ -119,7 +120,11 @@ def revisions_of(session: Session, target: Target) -> list[Revision]:
         meta = item["metadata"]
         if any(owner["uid"] == target.workload.metadata.uid for owner in meta.get("ownerReferences", ())):
             annotations = meta.get("annotations", {})
-            number = item.get("revision") or int(annotations.get("deployment.kubernetes.io/revision", 0))
+            number = (
+                item.get("revision")
+                or parse_unsigned(annotations.get("deployment.kubernetes.io/revision", ""))
+                or 0
+            )
             template = item.get("data", item)["spec"]["template"]
             template.pop("$patch", None)
             template.get("metadata", {}).get("labels", {}).pop("pod-template-hash", None)

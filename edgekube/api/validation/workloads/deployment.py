@@ -2,6 +2,7 @@
 
 from edgekube.api import names
 from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
+from edgekube.api.intstr import parse_percent
 from edgekube.api.validation.workloads import workload
 from edgekube.lib.json_types import JsonObject
 
@@ -39,7 +40,7 @@ def share_of_pods(value: int | str, path: str, errors: FieldErrors) -> None:
         path: The field path of the value, for error messages.
     """
     int_or_percent(value, path, errors)
-    if isinstance(value, str) and not names.percent(value) and int(value[:-1]) > 100:
+    if isinstance(value, str) and (parse_percent(value) or 0) > 100:
         errors.invalid(path, value, "must not be greater than 100%")
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from edgekube.api.edge.board_annotations import MQTT_PENDING_ANNOTATION
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1
+from edgekube.lib.formats.integers import parse_unsigned
 from edgekube.server.controllers.pods import desired_replicas
 
 REVISION = "deployment.kubernetes.io/revision"
@@ -86,10 +87,8 @@ def newest_first(sets: Iterable[apps_v1.ReplicaSet]) -> list[apps_v1.ReplicaSet]
 
 
 def _int_annotation(annotations: Mapping[str, str], name: str, default: int) -> int:
-    try:
-        return int(annotations[name])
-    except (KeyError, ValueError):
-        return default
+    value = parse_unsigned(annotations.get(name, ""))
+    return default if value is None else value
 
 
 def revision_number(rs: apps_v1.ReplicaSet) -> int:

@@ -16,6 +16,7 @@ from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.names import with_suffix
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.lib.clock import ParseTime, format_time, parse_time
+from edgekube.lib.formats.integers import parse_signed
 from edgekube.server.controllers.controller_refs import controller_reference, is_controlled_by
 from edgekube.server.controllers.failed_pods import KEPT_PODS, creation_delay
 from edgekube.server.controllers.pod_creation import BURST, creatable_pod_count
@@ -184,10 +185,7 @@ def _status(
 def _rank(pod: core_v1.Pod, pods_on_node: int) -> tuple[float, ...]:
     """Return a sort key by which the best pod to delete comes first (ActivePodsWithRanks in Kubernetes)."""
     since = ready_since(pod)
-    try:
-        cost = int(pod.metadata.annotations.get(POD_DELETION_COST, "0"))
-    except ValueError:
-        cost = 0
+    cost = parse_signed(pod.metadata.annotations.get(POD_DELETION_COST, "")) or 0
     return (
         offline_reason(pod) in {RETURNING, RETURNED},
         bool(pod.spec.node_name),
