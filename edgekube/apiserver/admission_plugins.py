@@ -9,9 +9,11 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
+from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
 from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
+from edgekube.apiserver.admission.namespace_access import NamespaceAccess
 from edgekube.apiserver.admission.node_taints import TaintNodesByCondition
 from edgekube.apiserver.admission.node_volumes import StrandedVolumesWarning
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
@@ -20,7 +22,7 @@ from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceA
 from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
 from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
-from edgekube.apiserver.admission.priority_class import OneDefaultPriority, Priority
+from edgekube.apiserver.admission.priority_class import CriticalPods, OneDefaultPriority, Priority
 from edgekube.apiserver.admission.protected_volumes import ProtectedVolumeWarning
 from edgekube.apiserver.admission.quarantine import QuarantinedRestrictions
 from edgekube.apiserver.admission.quota.plugin import ResourceQuota
@@ -109,6 +111,9 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             ResourceClaimAccess(storage, authorization),
             LimitRanger(storage),
             pod_security,
+            NamespaceAccess(storage, pod_security, rbac=rbac, authorization=authorization),
+            CriticalPods(storage, pod_security),
+            ProtectedFinalizers(authorization),
             ServiceAddressAnnouncer(),
             MutatingAdmissionPolicies(
                 scheme,

@@ -4,9 +4,11 @@ They resolve a pod's priorityClassName to a priority value and a preemption poli
 class.
 """
 
+from edgekube.api.kinds.core_v1 import NAMESPACES, RESOURCE_QUOTAS
 from edgekube.api.kinds.scheduling_v1 import PRIORITY_CLASSES
 from edgekube.api.resource import Key
 from edgekube.api.validation.cluster.priority_class import SYSTEM_CLASSES
+from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
@@ -82,6 +84,41 @@ class Priority:
             )
             self._cached_default = (revision, first)
         return self._cached_default[1]
+
+
+class CriticalPods:
+    """Limits the system priority classes in namespaces that enforce a Pod Security level.
+
+    A pod of such a class preempts the pods of other namespaces, and its node never evicts it. As with
+    `limitedResources` in Kubernetes, a ResourceQuota that names the class permits its use.
+    """
+
+    verbs = frozenset({"create"})
+    resources = frozenset({"pods"})
+
+    def __init__(self, objects: ObjectReader, pod_security: PodSecurity) -> None:
+        self._objects = objects
+        self._pod_security = pod_security
+
+    async def validate(self, attributes: Attributes) -> None:
+        """Raise Forbidden if the pod has a system priority class that its namespace may not use."""
+        wanted = attributes.obj["spec"].get("priorityClassName")
+        name = attributes.target.namespace
+        # A node creates only the mirror pods of static pods that already run.
+        if wanted not in SYSTEM_CLASSES or name == "kube-system" or "system:nodes" in attributes.user.groups:
+            return
+        namespace = await self._objects.find(NAMESPACES, Key("", name))
+        if namespace and not self._pod_security.is_confined(namespace):
+            return
+        if not any(
+            scope["operator"] == "In" and wanted in scope["values"]
+            for quota in await self._objects.list(RESOURCE_QUOTAS, name)
+            for scope in quota.get("spec", {}).get("scopeSelector", {}).get("matchExpressions", ())
+        ):
+            raise attributes.forbid(
+                f"the namespace {name} enforces a Pod Security level, so the priority class {wanted} needs a "
+                "ResourceQuota whose scopeSelector names it. Create one, or use another class"
+            )
 
 
 class OneDefaultPriority:

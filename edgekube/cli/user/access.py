@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from edgekube.api.edge.users import NAMESPACE
+from edgekube.api.edge.users import NAMESPACE, NOT_CONFINED
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
@@ -25,6 +25,7 @@ from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
 from edgekube.cli.token import current_authority
 from edgekube.client import kubeconfig
+from edgekube.client.rest import RestClient
 from edgekube.lib.clock import parse_time
 from edgekube.lib.formats.duration import MINUTE
 from edgekube.lib.net.hosts import is_loopback, url_host
@@ -148,8 +149,6 @@ def run_add(session: Session, options: argparse.Namespace) -> None:
         user_kubeconfig.write(file, text)
         print(summary)
         print(f"Send {file} to the user privately. To test it, run: kubectl --kubeconfig {file} get pods")
-    if options.role == "edit" and options.namespace in {"", "kube-system"}:
-        warn(f"with edit in {_scope(options.namespace)}, the user can take control of the whole cluster")
     if is_loopback(urlsplit(server).hostname or ""):
         warn(
             f"{server} works only on this computer. For another computer, pass --server https://ADDRESS:PORT"
@@ -202,6 +201,25 @@ def _check_new_user(session: Session, options: argparse.Namespace) -> None:
                 f"--namespace: there is no namespace {options.namespace}. To create it, run: "
                 f"kubectl create namespace {options.namespace}"
             ) from error
+        _check_confinement(session, options)
+    elif options.role == "edit":
+        raise UsageError(
+            "with edit in all namespaces, the user could take control of the whole cluster. "
+            "Pass --namespace, or pass --role admin if you intend that"
+        )
+
+
+def _check_confinement(session: Session, options: argparse.Namespace) -> None:
+    """Raise Forbidden or UsageError if the role would give access beyond its namespace."""
+    warnings: list[str] = []
+    with RestClient(session.client.config, on_warning=warnings.append) as client:
+        client.send("POST", _bindings_path(options.namespace), _binding(options), query={"dryRun": "All"})
+    if reason := next((each for each in warnings if NOT_CONFINED in each), ""):
+        raise UsageError(
+            f"{reason}. Choose another namespace. If you trust the user with this access, pass --role view "
+            f"and then run: kubectl create rolebinding {options.name} --namespace {options.namespace} "
+            f"--clusterrole {options.role} --serviceaccount {NAMESPACE}:{options.name}"
+        )
 
 
 def _binding(options: argparse.Namespace) -> object:

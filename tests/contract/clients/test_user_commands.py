@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 
+from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.request import Response
@@ -23,6 +24,7 @@ from edgekube.client import kubeconfig
 from edgekube.config.membership import AUTHORITY_PATH
 from edgekube.lib import pki
 from edgekube.lib.clock import parse_time
+from tests.support.apiserver.api import Api
 from tests.support.served_api import KUBECTL
 from tests.support.stream_cluster import cluster
 
@@ -35,10 +37,12 @@ SHELL = f"{PODS}/p/exec?command=cat&stdin=true&stdout=true"
 
 
 @pytest.fixture
-def user(cluster, tmp_path, monkeypatch, capsys):
+async def user(cluster, tmp_path, monkeypatch, capsys):
     """Provide a function that runs `edgekube user` in a temporary directory and returns its output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("SUDO_UID", raising=False)
+    labels = {"pod-security.kubernetes.io/enforce": "baseline"}
+    await Api(cluster.server).patch("/api/v1/namespaces/default", {"metadata": {"labels": labels}})
 
     async def run(line, config=cluster.config):
         await asyncio.to_thread(main.run, ["user", *line.split(), "--kubeconfig", str(config)])
@@ -189,10 +193,14 @@ async def test_bad_arguments_do_not_replace_an_existing_user(user, cluster):
         ("add ann --role view -n edgekube-users", "accounts of all users"),
         ("add ann --role view -o config", "already exists"),
         ("add ../ann --role view", "NAME must consist"),
+        ("add ann --role edit", "control of the whole cluster"),
+        ("add ann --role admin -n kube-system", "does not confine its users"),
         ("remove bob", 'user "bob" not found'),
     ):
         with pytest.raises(UsageError, match=message):
             await user(line)
+    with pytest.raises(Forbidden, match="without a Pod Security level"):
+        await user("add ann --role edit -n kube-public")
     with pytest.raises(UsageError, match="you are the user"):
         await user("remove ann", "ann.kubeconfig")
     assert await cluster.client.get(SERVICE_ACCOUNTS, Key("edgekube-users", "ann")) == before

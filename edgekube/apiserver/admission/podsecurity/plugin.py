@@ -91,6 +91,12 @@ class PodSecurity:
         else:
             self._check_template(attributes, policy, TEMPLATE_PATHS[resource])
 
+    def is_confined(self, namespace: JsonObject) -> bool:
+        """Return whether a Namespace enforces the level `baseline` or `restricted`."""
+        meta = namespace["metadata"]
+        level = policy_of(meta.get("labels") or {}, self._default).enforce.level
+        return level != "privileged" and meta["name"] not in self._exempt.namespaces
+
     async def _policy(self, attributes: Attributes) -> tuple[Policy, Mapping[str, str]]:
         """Return the Pod Security Standards that apply to the request's Namespace.
 
