@@ -44,7 +44,7 @@ from edgekube.agent.kubelet.orphans import OrphanCleaner
 from edgekube.agent.kubelet.plugins.manager import PluginManager
 from edgekube.agent.kubelet.pod.allocation import Allocations
 from edgekube.agent.kubelet.pod.cgroups import PodCgroups
-from edgekube.agent.kubelet.pod.container_spec import ContainerSpecBuilder
+from edgekube.agent.kubelet.pod.container_spec import ContainerSpecBuilder, pod_cgroup
 from edgekube.agent.kubelet.pod.factory import WorkerFactory
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
@@ -76,6 +76,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
 from edgekube.host.network.base import OpenNetwork
 from edgekube.host.runtime.base import ContainerRuntime
+from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.lib.aio import Loop
 from edgekube.lib.clock import Clock
 from edgekube.lib.supervisor import Component, Restart
@@ -531,7 +532,9 @@ class KubeletAssembly:
         )
 
     def _new_usage_meter(self) -> UsageMeter:
+        cgroups = Cgroups(self._config.cgroup_mount)
         return UsageMeter(
+            pids_of=lambda pod: cgroups.processes(path) if (path := pod_cgroup(self._config, pod)) else (),
             runtime=self._runtime.containers,
             containers=self._containers,
             pods_dir=self._config.pods_dir,

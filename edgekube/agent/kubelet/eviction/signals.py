@@ -1,13 +1,14 @@
 """Measures the node's available memory, disk space and process IDs, and each pod's usage."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.agent.kubelet.common import container_labels
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.containers.cache import ContainerCache
+from edgekube.agent.kubelet.eviction.deleted_files import deleted_files
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.rank import ContainerUsage, PodUsage
 from edgekube.agent.kubelet.log.files import generations, size_of
@@ -59,6 +60,8 @@ class UsageMeter:
     containers: ContainerCache
     pods_dir: Path
     errors: ObjectErrors
+    pids_of: Callable[[core_v1.Pod], Iterable[int]]
+    """Returns the IDs of all processes of a pod."""
 
     async def measure(
         self, pods: Iterable[core_v1.Pod], *, disk: bool, layers_too: bool = True
@@ -83,9 +86,17 @@ class UsageMeter:
             containers: dict[str, ContainerUsage] = {}
             with self.errors.isolate(pod, component="eviction"):
                 containers = await asyncio.to_thread(_containers, infos, used, layers)
-                volumes = await asyncio.to_thread(volumes_of, pod, folder) if disk else {}
+                volumes = await asyncio.to_thread(self._volumes, pod, folder) if disk else {}
             sizes = {name: space.size for name, space in volumes.items()}
             found.append(PodUsage(pod, containers, sizes, sum(space.inodes for space in volumes.values())))
+        return found
+
+    def _volumes(self, pod: core_v1.Pod, folder: PodFolder) -> dict[str, DiskUsage]:
+        """Return the result of `volumes_of`, plus the files that the pod has deleted but keeps open."""
+        found = volumes_of(pod, folder)
+        processes = (Path(f"/proc/{pid}") for pid in self.pids_of(pod))
+        for name, usage in deleted_files(processes, folder, volumes=found).items():
+            found[name] = DiskUsage(found[name].size + usage.size, found[name].inodes + usage.inodes)
         return found
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from edgekube.agent.kubelet.eviction.signals import UsageMeter
 from edgekube.agent.kubelet.images.pull_records import PulledImage
 from edgekube.host.runtime.image_archive import write_archive
 from tests.support.kubelet.podman_harness import node
@@ -23,6 +22,8 @@ SPEC = {
             "command": [
                 "sh",
                 "-c",
+                "exec 3>/gone 4>/e/gone; rm /gone /e/gone; "
+                "head -c 1000000 /dev/zero >&3; head -c 1000000 /dev/zero >&4; "
                 "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000",
             ],
             "volumeMounts": [{"name": "e", "mountPath": "/e"}],
@@ -55,17 +56,12 @@ async def test_agent_on_real_podman_removes_unused_images_and_measures_pod_usage
     await collector.delete_unused()
     assert [image.names for image in await images.list()] == [(IMAGE,)]
 
-    meter = UsageMeter(
-        runtime=assembly._runtime.containers,
-        containers=assembly._containers,
-        pods_dir=assembly._config.pods_dir,
-        errors=assembly._cache.errors,
-    )
+    meter = assembly._new_usage_meter()
     [use] = await meter.measure([pod], disk=True)
     container = use.containers["main"]
     assert container.disk >= 5_000_000
-    assert use.volumes["e"] >= 3_000_000
-    assert use.total("ephemeral-storage") >= 8_000_000
+    assert use.volumes["e"] >= 4_000_000
+    assert use.total("ephemeral-storage") >= 10_000_000
     assert container.memory > 0
     assert container.pids >= 1
     node.delete(pod, grace=1)
