@@ -57,9 +57,10 @@ LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plura
 LIST_ALL_PODS = AccessRequest(verb="list", plural="pods")
 GIB = 1 << 30
 TOTAL_PER_GIB = 128
-"""The connections of all users, for each GiB of memory. An open page needs about 15."""
-OWNER_PER_GIB = 64
-"""The connections of one user, or of all ServiceAccounts of one namespace, for each GiB of memory."""
+"""The connections of all users, for each GiB of memory. An open page needs about 15.
+
+One user, or all ServiceAccounts of one namespace, can have half of those that the others are not using.
+"""
 
 
 class UpstreamLimit:
@@ -71,7 +72,6 @@ class UpstreamLimit:
 
     def __init__(self, memory_bytes: int) -> None:
         self._total_limit = max(memory_bytes, GIB) * TOTAL_PER_GIB // GIB
-        self._owner_limit = max(memory_bytes, GIB) * OWNER_PER_GIB // GIB
         self._by_owner: Counter[str] = Counter()
 
     @contextmanager
@@ -83,10 +83,7 @@ class UpstreamLimit:
         """
         owner = owner_of(user)
         count = 0 if MASTERS in user.groups else connections
-        if (
-            self._by_owner[owner] + count > self._owner_limit
-            or self._by_owner.total() + count > self._total_limit
-        ):
+        if count and self._by_owner[owner] + count > self._total_limit - self._by_owner.total() - count:
             raise TooManyRequests(
                 "the dashboard has too many open requests for the memory of this server. Close some pages"
             )

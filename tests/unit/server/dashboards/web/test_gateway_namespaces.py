@@ -6,16 +6,17 @@ from contextlib import AsyncExitStack
 import aiohttp
 import pytest
 
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, TooManyRequests
 from edgekube.api.kinds.core_v1 import PODS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES
 from edgekube.api.resource import Key
 from edgekube.apiserver.base.routes import Audience, Route
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.serving.connection_budget import GIB, USER_PER_GIB, ConnectionBudget
 from edgekube.cli.parsing import UsageError
 from edgekube.client.https import lines_of
 from edgekube.config.paths import DASHBOARD_LINK_PATH
-from edgekube.server.app.dashboards.page import DashboardPage
+from edgekube.server.app.dashboards.page import DashboardPage, UpstreamLimit
 from tests.support.dashboards import grant_view
 
 LINK = ("dashboard", "--phone", "--token=joe-token")
@@ -159,3 +160,13 @@ async def test_large_events_of_several_watches_are_not_mixed(fleet, sign_in):
     assert set(events) == {b"0", b"1", b"2"}
     for event in events.values():
         assert json.loads(event)["object"]["spec"]["containers"][0]["args"] == container["args"]
+
+
+def test_user_and_the_service_accounts_of_a_namespace_leave_room_for_another_page():
+    limit = UpstreamLimit(GIB)
+    account = User("system:serviceaccount:shop:a")
+    with limit.reserve(User("joe"), 64), limit.reserve(account, 32):
+        with pytest.raises(TooManyRequests, match="too many open requests"), limit.reserve(account, 32):
+            pass
+        with limit.reserve(User("ann"), 15):
+            pass
