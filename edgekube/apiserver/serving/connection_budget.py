@@ -42,6 +42,10 @@ PROTECTED_CONNECTIONS = 8
 """A namespace or user with at most this many connections loses only streams to memory pressure."""
 OUTPUT_BYTES_PER_GIB = 128 << 20
 """The size of all large responses and watch events that clients have not read yet, for each GiB of memory."""
+STREAM_BYTES_PER_GIB = 96 << 20
+"""The buffers of all logs, shells and forwarded ports, for each GiB of memory."""
+PROTECTED_STREAM_BYTES = 2 << 20
+"""A shell or forwarded port that holds at most this much is protected up to `STREAM_CEILING_SHARE`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +88,9 @@ class ConnectionBudget:
         self._output_limit = memory_bytes * OUTPUT_BYTES_PER_GIB // GIB
         self._output: dict[RequestHandler, int] = {}
         """The bytes of large unread output for each counted connection that has any, oldest first."""
+        self._stream_limit = max(memory_bytes, GIB // 2) * STREAM_BYTES_PER_GIB // GIB
+        self._streams: dict[RequestHandler, int] = {}
+        """The bytes in the stream buffers of each counted connection that has any."""
 
     def admit(self, handler: RequestHandler, user: User) -> None:
         """Count a connection unless it is already counted, and close another one if that is necessary.
@@ -119,11 +126,28 @@ class ConnectionBudget:
         self._output[handler] = size
         self.relieve_pressure()
         while len(self._output) > 1 and sum(self._output.values()) > self._output_limit:
-            by_owner: Counter[str] = Counter()
-            for each, held in self._output.items():
-                by_owner[self._connections[each].owner] += held
-            owner = by_owner.most_common(1)[0][0]
-            self._close(next(each for each in self._output if self._connections[each].owner == owner))
+            self._close(self._of_largest_consumer(self._output)[0])
+
+    def hold_stream(self, handler: RequestHandler, size: int) -> None:
+        """Record that the log, shell or forwarded ports of a connection hold `size` bytes.
+
+        While all streams together hold too much, the largest consumer loses its largest one.
+        """
+        before = self._streams.pop(handler, 0)
+        if size and handler in self._connections and handler.transport is not None:
+            self._streams[handler] = size
+        if size <= before:
+            return
+        while sum(self._streams.values()) > self._stream_limit:
+            self._close(max(self._of_largest_consumer(self._streams), key=self._streams.__getitem__))
+        self.relieve_pressure()
+
+    def _of_largest_consumer(self, held: dict[RequestHandler, int]) -> list[RequestHandler]:
+        by_owner: Counter[str] = Counter()
+        for each, size in held.items():
+            by_owner[self._connections[each].owner] += size
+        owner = by_owner.most_common(1)[0][0]
+        return [each for each in held if self._connections[each].owner == owner]
 
     async def run(self) -> None:
         """Check the memory periodically until canceled, because open connections grow without requests."""
@@ -137,8 +161,7 @@ class ConnectionBudget:
         The consumer with the most connections need not be the one that holds the memory. A user can open idle
         connections as a ServiceAccount, and fill the memory through fewer connections under its own name.
 
-        All shells and forwarded ports are closed as well, because a single one can hold hundreds of
-        megabytes.
+        Shells and forwarded ports with large buffers are closed as well.
 
         Freed memory is usually reused instead of returned to the kernel, so only further growth counts.
         """
@@ -147,8 +170,12 @@ class ConnectionBudget:
         with suppress(OSError):
             size = self._resident_bytes()
             threshold = self._pressure_bytes
-            if size > min(threshold, self._memory_bytes * STREAM_CEILING_SHARE):
-                self._close_streams()
+            if size > self._memory_bytes * STREAM_CEILING_SHARE:
+                self._close_streams([each for each in self._connections if is_unlimited_stream(each)])
+            elif size > threshold:
+                self._close_streams(
+                    [each for each, held in self._streams.items() if held > PROTECTED_STREAM_BYTES]
+                )
             next_step = size + self._memory_bytes * PRESSURE_STEP_SHARE
             if size <= threshold:
                 self._pressure_bytes = max(min(threshold, next_step), self._memory_bytes * PRESSURE_SHARE)
@@ -162,8 +189,8 @@ class ConnectionBudget:
                     for handler in owned[: count // 2]:
                         self._close(handler)
 
-    def _close_streams(self) -> None:
-        for handler in [each for each in self._connections if is_unlimited_stream(each)]:
+    def _close_streams(self, handlers: list[RequestHandler]) -> None:
+        for handler in handlers:
             if handler.transport is not None:
                 name = self._connections[handler].user_name
                 log.warning("the server is short of memory, so it closes a stream of %s", name)
@@ -209,6 +236,7 @@ class ConnectionBudget:
     def _forget(self, handler: RequestHandler) -> None:
         connection = self._connections.pop(handler)
         self._output.pop(handler, None)
+        self._streams.pop(handler, None)
         for counts, name in ((self._by_owner, connection.owner), (self._by_user, connection.user_name)):
             counts[name] -= 1
             if not counts[name]:

@@ -110,7 +110,7 @@ class HttpServer:
             self._serve,
             allowance=MAX_HEAD_BYTES,
             backpressure=True,
-            on_stream_input=self._check_memory,
+            on_stream_memory=self._hold_stream,
             max_line_size=MAX_REQUEST_LINE_BYTES,
             max_field_size=MAX_HEAD_BYTES,
             max_headers=MAX_HEADERS,
@@ -143,9 +143,10 @@ class HttpServer:
                 return await self._serve_request(raw, slots)
         finally:
             self.budget.hold_output(raw.protocol, 0)
+            self.budget.hold_stream(raw.protocol, 0)
 
-    def _check_memory(self) -> None:
-        self.budget.relieve_pressure()
+    def _hold_stream(self, handler: web.RequestHandler, size: int) -> None:
+        self.budget.hold_stream(handler, size)
 
     def _hold_output(self, raw: web.BaseRequest, size: int) -> None:
         """Count unread output against the budget, unless it fits into a connection's ordinary buffers."""

@@ -10,7 +10,8 @@ import base64
 import contextlib
 import struct
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Protocol
+from functools import partial
+from typing import Any, Protocol
 
 from aiohttp import WSMsgType, web
 
@@ -20,7 +21,7 @@ from edgekube.apiserver.base.request import Events
 from edgekube.apiserver.serving.responses import DRAIN_TIMEOUT_SECONDS, WRITE_BYTES, held_bytes
 from edgekube.apiserver.serving.upgrade import requested_protocol
 from edgekube.lib.aio import abort, cancel_and_wait
-from edgekube.lib.net.metered_server import limit_after_upgrade, renew_allowance
+from edgekube.lib.net.metered_server import limit_after_upgrade, release_messages, renew_allowance
 from edgekube.lib.tasks import time_limit
 
 BINARY = "binary.k8s.io"
@@ -37,6 +38,27 @@ FRAGMENT_BYTES = 60 * 1024
 FINAL_FRAGMENT = 0x80
 TWO_BYTE_LENGTH = 126
 """The length code that announces a 16-bit length. A shorter payload has its length in place of the code."""
+MIN_HEADER_BYTES = 6
+"""The size of the smallest header of a client's frame."""
+BYTES_PER_HEADER_BYTE = 63
+"""A longer or fragmented message is assumed to have one more byte of headers for this many bytes."""
+
+
+class _CountedWebSocket(web.WebSocketResponse):
+    """Counts each message from its first byte until the next one replaces it in the reader's variables."""
+
+    def __init__(self, request: web.BaseRequest, **options: Any) -> None:
+        super().__init__(**options)
+        self._release = partial(release_messages, request)
+        self._last_bytes = 0
+        self._release(0)
+
+    async def __anext__(self) -> Any:
+        message = await super().__anext__()
+        self._release(self._last_bytes)
+        size = len(message.data) if isinstance(message.data, bytes) else 0
+        self._last_bytes = size + MIN_HEADER_BYTES + size // BYTES_PER_HEADER_BYTE
+        return message
 
 
 def is_websocket(request: web.BaseRequest) -> bool:
@@ -72,7 +94,8 @@ async def accept_websocket(
     if limit is None:
         limit_after_upgrade(request, UNREAD_BYTES)
     # Text messages stay bytes, because one emoji would make a decoded message four times as large.
-    socket = web.WebSocketResponse(
+    socket = _CountedWebSocket(
+        request,
         decode_text=False,
         protocols=protocols,
         max_msg_size=limit or MESSAGE_LIMIT,

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 from aiohttp import web
@@ -18,7 +19,7 @@ from edgekube.apiserver.serving.websocket import (
     wait_until_closed,
 )
 from edgekube.apiserver.streams import port_forward, remote_command, websocket_channels
-from edgekube.apiserver.streams.node_data import receive_data
+from edgekube.apiserver.streams.node_data import STREAM_BYTES, receive_data
 from edgekube.apiserver.streams.pod_options import request_of
 from edgekube.apiserver.streams.spdy_transport import (
     WebSocketTransport,
@@ -27,6 +28,7 @@ from edgekube.apiserver.streams.spdy_transport import (
     spdy_upgrade,
 )
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.net.metered_server import charge_stream
 from edgekube.protocol.base import Stream, StreamClosed, StreamGateway, StreamRequest
 
 DISCONNECT_CHECK_SECONDS = 1.0
@@ -50,7 +52,11 @@ async def serve_stream(
     Raises:
         StatusError: The request is invalid, or the stream failed before the response started.
     """
-    return await KINDS[kind](request, pod, request_of(kind, pod, request.query), gateway)
+    charge_stream(request, STREAM_BYTES)
+    try:
+        return await KINDS[kind](request, pod, request_of(kind, pod, request.query), gateway)
+    finally:
+        charge_stream(request, -STREAM_BYTES)
 
 
 async def _log(
@@ -161,6 +167,7 @@ async def _command(
 async def _forward(
     request: web.BaseRequest, pod: core_v1.Pod, stream_request: StreamRequest, gateway: StreamGateway
 ) -> web.StreamResponse:
+    charge = partial(charge_stream, request)
 
     async def connect(port: int) -> Stream:
         return await gateway.open(pod.spec.node_name, msgspec.structs.replace(stream_request, port=port))
@@ -169,7 +176,7 @@ async def _forward(
         response, transport = await spdy_upgrade(
             request, negotiate_protocol(request, port_forward.SPDY_PROTOCOLS)
         )
-        await port_forward.forward_spdy(transport, connect)
+        await port_forward.forward_spdy(transport, connect, charge=charge)
         return response
     # As in Kubernetes, a client that offers no subprotocol uses v4 channels.
     _require_websocket(request)
@@ -186,9 +193,9 @@ async def _forward(
         request, (*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), limit=MAX_MESSAGE_BYTES
     )
     if socket.ws_protocol in port_forward.PROTOCOLS:
-        await port_forward.forward_spdy(WebSocketTransport(socket), connect)
+        await port_forward.forward_spdy(WebSocketTransport(socket), connect, charge=charge)
     else:
-        await port_forward.forward_channels(socket, ports, connect)
+        await port_forward.forward_channels(socket, ports, connect, charge=charge)
     return socket
 
 

@@ -5,6 +5,10 @@ import msgspec
 from edgekube.api.errors import StatusError, from_tree
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.protocol.base import ERROR, STDOUT, Stream
+from edgekube.protocol.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES
+
+STREAM_BYTES = WINDOW_BYTES + 2 * MAX_FRAME_BYTES
+"""The memory that a stream to a node holds while neither end reads."""
 
 
 class _Status(msgspec.Struct):

@@ -5,20 +5,18 @@ forwarded connection uses one stream to the node.
 """
 
 import asyncio
-import contextlib
 import logging
 import struct
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from operator import contains
 from typing import NoReturn
 
 from aiohttp import WSMsgType, web
 
 from edgekube.api.errors import BadRequest, StatusError
 from edgekube.apiserver.streams import spdy
-from edgekube.apiserver.streams.node_data import receive_data
+from edgekube.apiserver.streams.node_data import STREAM_BYTES, receive_data
 from edgekube.apiserver.streams.spdy_transport import CHUNK_BYTES, SpdyTransport, handle_events
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError
@@ -32,7 +30,7 @@ log = logging.getLogger(__name__)
 PROTOCOLS = ("SPDY/3.1+portforward.k8s.io",)
 """The WebSocket subprotocols that tunnel SPDY (KEP-4006)."""
 SPDY_PROTOCOLS = ("portforward.k8s.io",)
-MAX_QUEUED_CHUNKS = 256
+MAX_QUEUED_CHUNKS = 32
 """The maximum number of chunks that one connection may queue for the node.
 
 When the queue is full, the whole tunnel waits.
@@ -43,6 +41,40 @@ MAX_CHANNEL_PORTS = 128
 """The maximum number of ports on one WebSocket. Each port uses two of the 256 channels."""
 Connect = Callable[[int], Awaitable[Stream]]
 """A function that opens a stream to a port of the pod. It raises EdgekubeError on failure."""
+Charge = Callable[[int], None]
+"""A function that adds bytes to the memory that the tunnel holds. A negative size releases them."""
+
+
+class _Input(asyncio.Queue[bytes]):
+    """The queued input of one forwarded connection. It also charges the node's stream until `discard`."""
+
+    def __init__(self, charge: Charge) -> None:
+        super().__init__(MAX_QUEUED_CHUNKS)
+        self._charge = charge
+        self._is_open = True
+        charge(STREAM_BYTES)
+
+    def put_nowait(self, item: bytes) -> None:
+        if self._is_open:
+            super().put_nowait(item)
+            self._charge(len(item))
+
+    def get_nowait(self) -> bytes:
+        item = super().get_nowait()
+        self._charge(-len(item))
+        return item
+
+    async def put_chunks(self, data: bytes | memoryview) -> None:
+        """Add data in chunks of limited size, so that the length of the queue also limits its bytes."""
+        for offset in range(0, len(data), CHUNK_BYTES):
+            await self.put(bytes(data[offset : offset + CHUNK_BYTES]))
+
+    def discard(self) -> None:
+        """Drop all present and future input. A full queue would block the tunnel's other connections."""
+        self._is_open = False
+        while not self.empty():
+            self.get_nowait()
+        self._charge(-STREAM_BYTES)
 
 
 @dataclass(slots=True)
@@ -52,10 +84,10 @@ class _Pair:
     Both streams have the same requestID header.
     """
 
+    incoming: _Input
     error: int = 0
     data: int = 0
     port: str = ""
-    incoming: "asyncio.Queue[bytes]" = field(default_factory=lambda: asyncio.Queue(MAX_QUEUED_CHUNKS))
 
 
 def parse_port(text: str) -> int:
@@ -65,12 +97,12 @@ def parse_port(text: str) -> int:
     raise BadRequest(f'ports: Invalid value: "{text}": must be between 1 and {MAX_PORT}')
 
 
-async def forward_spdy(transport: SpdyTransport, connect: Connect) -> None:
+async def forward_spdy(transport: SpdyTransport, connect: Connect, *, charge: Charge) -> None:
     """Forward ports over SPDY/3.1 until the client disconnects."""
     try:
         async with TaskGroup() as group:
             # The tunnel ends when the client disconnects, which cancels all open connections.
-            await _Tunnel(transport, connect, group).run()
+            await _Tunnel(transport, connect, group, charge=charge).run()
     except* (_ClientDisconnected, ConnectionResetError):
         pass
     except* spdy.SpdyError as errors:
@@ -85,7 +117,10 @@ class _ClientDisconnected(EdgekubeError):
 
 
 class _Tunnel:
-    def __init__(self, transport: SpdyTransport, connect: Connect, group: TaskGroup) -> None:
+    def __init__(
+        self, transport: SpdyTransport, connect: Connect, group: TaskGroup, *, charge: Charge
+    ) -> None:
+        self._charge = charge
         self._transport = transport
         self._connect = connect
         self._group = group
@@ -103,7 +138,7 @@ class _Tunnel:
         elif isinstance(event, spdy.DataReceived):
             pair = self._streams.get(event.stream)
             if pair is not None and event.stream == pair.data:
-                await _put(pair.incoming, event.data, is_open=lambda: event.stream in self._streams)
+                await pair.incoming.put_chunks(event.data)
                 if event.fin:
                     await pair.incoming.put(b"")
         elif isinstance(event, spdy.StreamReset):
@@ -116,7 +151,9 @@ class _Tunnel:
     async def _accept_stream(self, event: spdy.StreamOpened) -> None:
         request = event.headers.get("requestid", "")
         kind = event.headers.get("streamtype")
-        pair = self._pairs.setdefault(request, _Pair())
+        if request not in self._pairs:
+            self._pairs[request] = _Pair(_Input(self._charge))
+        pair = self._pairs[request]
         if len(self._pairs) > MAX_UNPAIRED or {"error": pair.error, "data": pair.data}.get(kind or "", 1):
             raise spdy.SpdyError("each forwarded connection needs one error stream and one data stream")
         self._streams[event.stream] = pair
@@ -145,7 +182,7 @@ class _Tunnel:
         await self._transport.send(spdy.data(pair.data, b"", fin=True))
         self._streams.pop(pair.data, None)
         self._streams.pop(pair.error, None)
-        _discard(pair.incoming)
+        pair.incoming.discard()
 
     async def _copy(self, pair: _Pair, stream: Stream) -> str:
         feeding = asyncio.create_task(_feed(pair.incoming, stream), name="forward-in")
@@ -163,19 +200,7 @@ class _Tunnel:
         return ""
 
 
-async def _put(
-    incoming: "asyncio.Queue[bytes]", data: bytes | memoryview, *, is_open: Callable[[], bool]
-) -> None:
-    """Add port-forward data to the `incoming` queue in chunks of limited size.
-
-    The queue's maximum length then also limits the number of bytes that it holds.
-    """
-    for offset in range(0, len(data), CHUNK_BYTES):
-        if is_open():
-            await incoming.put(bytes(data[offset : offset + CHUNK_BYTES]))
-
-
-async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
+async def _feed(incoming: _Input, stream: Stream) -> None:
     try:
         while data := await incoming.get():
             await stream.send(STDIN, data)
@@ -184,7 +209,9 @@ async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
         return
 
 
-async def forward_channels(socket: web.WebSocketResponse, ports: list[int], connect: Connect) -> None:
+async def forward_channels(
+    socket: web.WebSocketResponse, ports: list[int], connect: Connect, *, charge: Charge
+) -> None:
     """Forward ports over v4 WebSocket channels until the client disconnects.
 
     Each port has a data channel followed by an error channel. The first message on each channel is the port
@@ -195,7 +222,7 @@ async def forward_channels(socket: web.WebSocketResponse, ports: list[int], conn
         ports: The ports to forward, in channel order.
         connect: Opens a stream to a port of the pod.
     """
-    queues = {index: asyncio.Queue[bytes](MAX_QUEUED_CHUNKS) for index in range(len(ports))}
+    queues = {index: _Input(charge) for index in range(len(ports))}
     try:
         async with TaskGroup() as group:
             for index, port in enumerate(ports):
@@ -209,11 +236,11 @@ async def forward_channels(socket: web.WebSocketResponse, ports: list[int], conn
     await socket.close()
 
 
-async def _dispatch(socket: web.WebSocketResponse, queues: "dict[int, asyncio.Queue[bytes]]") -> None:
+async def _dispatch(socket: web.WebSocketResponse, queues: dict[int, _Input]) -> None:
     async for message in socket:
         if message.type is WSMsgType.BINARY and len(message.data) > 1 and message.data[0] // 2 in queues:
             index = message.data[0] // 2
-            await _put(queues[index], memoryview(message.data)[1:], is_open=partial(contains, queues, index))
+            await queues[index].put_chunks(memoryview(message.data)[1:])
     _raise_disconnected()
 
 
@@ -224,7 +251,7 @@ def _raise_disconnected() -> NoReturn:
 async def _channel(
     socket: web.WebSocketResponse,
     index: int,
-    queues: "dict[int, asyncio.Queue[bytes]]",
+    queues: dict[int, _Input],
     connect: Callable[[], Awaitable[Stream]],
 ) -> None:
     """Forward one pod port over a WebSocket.
@@ -235,24 +262,12 @@ async def _channel(
         await _copy_channel(socket, index, queues[index], await connect())
     except EdgekubeError as error:
         await socket.send_bytes(bytes((2 * index + 1,)) + str(error).encode())
-    _discard(queues.pop(index))
+    queues.pop(index).discard()
     if not queues:
         await socket.close()
 
 
-def _discard(incoming: "asyncio.Queue[bytes]") -> None:
-    """Empty the input queue of a forwarded connection that has closed.
-
-    A full queue would block the client's other forwarded connections.
-    """
-    with contextlib.suppress(asyncio.QueueEmpty):
-        while True:
-            incoming.get_nowait()
-
-
-async def _copy_channel(
-    socket: web.WebSocketResponse, index: int, incoming: "asyncio.Queue[bytes]", stream: Stream
-) -> None:
+async def _copy_channel(socket: web.WebSocketResponse, index: int, incoming: _Input, stream: Stream) -> None:
     feeding = asyncio.create_task(_feed(incoming, stream), name="forward-in")
     try:
         while (data := await receive_data(stream)) is not None:

@@ -19,8 +19,8 @@ PING = 6
 GOAWAY = 7
 HEADERS = 8
 FIN = 1
-MAX_FRAME_BYTES = 16 << 20
-"""The maximum size of an accepted frame."""
+MAX_FRAME_BYTES = 64 << 10
+"""The maximum size of a control frame. A longer data frame is delivered in parts of this size."""
 MAX_HEADER_BYTES = 2 << 10
 
 _WORDS = (
@@ -120,16 +120,18 @@ class SpdyConnection:
             first, second = struct.unpack_from(">II", self._buffer)
             length = second & 0xFFFFFF
             flags = second >> 24
-            if length > MAX_FRAME_BYTES:
+            rest = max(length - MAX_FRAME_BYTES, 0)
+            if rest and first >> 31:
                 raise SpdyError(f"SPDY frame of {length} bytes is too large")
+            length -= rest
             if len(self._buffer) < 8 + length:
                 break
             body = bytes(self._buffer[8 : 8 + length])
-            del self._buffer[: 8 + length]
+            self._buffer[: 8 + length] = struct.pack(">II", first, flags << 24 | rest) if rest else b""
             yield (
                 self._control(first, flags, body)
                 if first >> 31
-                else DataReceived(first, body, bool(flags & FIN))
+                else DataReceived(first, body, bool(flags & FIN) and not rest)
             )
 
     def _control(self, first: int, flags: int, body: bytes) -> Event | None:

@@ -69,7 +69,7 @@ class MeteredServer(web.Server):
             request. A client can then send a large body right after its headers. The handler must call either
             `renew_allowance` or `end_backpressure`, because the server cannot detect that the client closed a
             paused connection.
-        on_stream_input: Called after input has been parsed on a connection that `is_unlimited_stream`.
+        on_stream_memory: Receives a connection and the bytes that its stream holds, after each change.
         options: The options of `aiohttp.web.Server`.
     """
 
@@ -79,14 +79,14 @@ class MeteredServer(web.Server):
         *,
         allowance: int = DEFAULT_ALLOWANCE_BYTES,
         backpressure: bool = False,
-        on_stream_input: Callable[[], None] = lambda: None,
+        on_stream_memory: Callable[[web.RequestHandler, int], None] = lambda _handler, _size: None,
         **options: Any,
     ) -> None:
         factory = partial(_ObservedRequest, loop=asyncio.get_running_loop())
         super().__init__(handler, request_factory=factory, **options)
         self._allowance = allowance
         self._backpressure = backpressure
-        self._on_stream_input = on_stream_input
+        self._on_stream_memory = on_stream_memory
 
     def __call__(self) -> web.RequestHandler:
         """Return the asyncio protocol object for a new HTTP connection."""
@@ -94,7 +94,7 @@ class MeteredServer(web.Server):
             self,
             allowance=self._allowance,
             backpressure=self._backpressure,
-            on_stream_input=self._on_stream_input,
+            on_stream_memory=self._on_stream_memory,
             **self._kwargs,
         )
 
@@ -117,11 +117,13 @@ class _MeteredConnection(web.RequestHandler):
         "_is_busy",
         "_is_discarding",
         "_is_paused",
-        "_on_stream_input",
+        "_on_stream_memory",
         "_pending",
         "_remaining",
         "_searched",
         "_skips_drain",
+        "message_bytes",
+        "stream_bytes",
         "upgraded_allowance",
     )
 
@@ -131,16 +133,20 @@ class _MeteredConnection(web.RequestHandler):
         *,
         allowance: int,
         backpressure: bool,
-        on_stream_input: Callable[[], None],
+        on_stream_memory: Callable[[web.RequestHandler, int], None],
         **options: Any,
     ) -> None:
         super().__init__(server, loop=asyncio.get_running_loop(), **options)
         self._allowance = allowance
         self._backpressure = backpressure
-        self._on_stream_input = on_stream_input
+        self._on_stream_memory = on_stream_memory
         self._remaining: float = allowance
         """The rest of the allowance. It is negative if the client has sent too much."""
         self.upgraded_allowance = UNLIMITED
+        self.stream_bytes = 0
+        """The sum of all calls to `charge_stream`."""
+        self.message_bytes: int | None = None
+        """The input that `release_messages` has not released yet, or None if the input is not counted."""
         self._pending = bytearray()
         """The input that has not been parsed yet."""
         self._searched = 0
@@ -161,6 +167,9 @@ class _MeteredConnection(web.RequestHandler):
     @property
     def is_unlimited_stream(self) -> bool:
         return self._payload_parser is not None and self.upgraded_allowance == UNLIMITED
+
+    def report_stream(self) -> None:
+        self._on_stream_memory(self, self.stream_bytes + (self.message_bytes or 0))
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -208,9 +217,11 @@ class _MeteredConnection(web.RequestHandler):
             return
         if self._payload_parser is not None:
             self._set_paused(transport, is_paused=False)
+            if self.message_bytes is not None:
+                self.message_bytes += len(self._pending)
             self._parse(len(self._pending))
             if self.is_unlimited_stream:
-                self._on_stream_input()
+                self.report_stream()
             return
         was_idle = not self._is_busy
         if was_idle:
@@ -412,6 +423,20 @@ def is_bulky(request: web.BaseRequest) -> bool:
 def is_unlimited_stream(handler: web.RequestHandler) -> bool:
     """Return True if a connection has been upgraded, and its client may send any amount of data."""
     return isinstance(handler, _MeteredConnection) and handler.is_unlimited_stream
+
+
+def charge_stream(request: web.BaseRequest, size: int) -> None:
+    """Add bytes to the memory that a connection's stream holds. A negative size releases them."""
+    connection = cast("_MeteredConnection", request.protocol)
+    connection.stream_bytes += size
+    connection.report_stream()
+
+
+def release_messages(request: web.BaseRequest, size: int) -> None:
+    """Release input that is no longer in memory. After the first call, all upgraded input counts as held."""
+    connection = cast("_MeteredConnection", request.protocol)
+    connection.message_bytes = max((connection.message_bytes or 0) - size, 0)
+    connection.report_stream()
 
 
 def limit_after_upgrade(request: web.BaseRequest, allowance: int) -> None:

@@ -142,6 +142,44 @@ def test_single_port_forward_is_closed_when_it_fills_the_memory(serving):
     uvloop.run(check())
 
 
+@pytest.mark.parametrize(
+    ("ports", "messages", "is_closed"),
+    [
+        (20, [], True),
+        (4, [(0, 1), (2, 1), (4, 1), (6, 1)], True),
+        (1, [(100, 5)], True),
+        (1, [(100, 1)] * 8, False),
+    ],
+    ids=["connections", "queued input", "one message", "input that is not kept"],
+)
+def test_stream_buffers_are_limited_before_the_memory_is_short(serving, ports, messages, is_closed):
+    async def is_open(tunnel):
+        await tunnel.ping()
+        async for message in tunnel:
+            if message.type is aiohttp.WSMsgType.PONG:
+                return True
+        return False
+
+    async def check():
+        used_mib = 0
+        async with serving(lambda: used_mib * MIB) as (api, session):
+            api.server.http.budget._stream_limit = 5 * MIB
+            path = f"{PODS}/p/portforward?ports=80"
+            small = await session.ws_connect(path, autoping=False)
+            has_survived = False
+            with contextlib.suppress(ConnectionError, aiohttp.ClientConnectionError):
+                tunnel = await session.ws_connect(path + ",80" * (ports - 1), autoping=False)
+                for channel, size in messages:
+                    await tunnel.send_bytes(bytes([channel]) + bytes(size * MIB))
+                has_survived = await is_open(tunnel)
+            assert has_survived != is_closed
+            used_mib = 600
+            api.server.http.budget.relieve_pressure()
+            assert await is_open(small)
+
+    uvloop.run(check())
+
+
 def test_memory_is_checked_without_requests_and_only_streams_of_a_small_user_are_closed(serving):
     async def check():
         used_mib = 100

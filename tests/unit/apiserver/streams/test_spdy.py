@@ -68,3 +68,13 @@ def test_spdy_reply_frame_has_the_syn_reply_type_and_stream_id():
 def test_frame_of_another_spdy_version_is_rejected():
     with pytest.raises(spdy.SpdyError):
         spdy.SpdyConnection().feed(struct.pack(">HHI", 0x8002, 1, 0))
+
+
+def test_large_data_frame_is_delivered_before_it_is_complete():
+    payload = bytes(range(251)) * 1000
+    frame = spdy.data(3, payload, fin=True)
+    connection = spdy.SpdyConnection()
+    early = connection.feed(frame[:-1])
+    [last] = connection.feed(frame[-1:])
+    assert [each.fin for each in (*early, last)] == [False, False, False, True]
+    assert b"".join(each.data for each in (*early, last)) == payload

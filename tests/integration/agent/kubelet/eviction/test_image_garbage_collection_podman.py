@@ -22,9 +22,11 @@ SPEC = {
             "command": [
                 "sh",
                 "-c",
-                "exec 3>/gone 4>/e/gone; rm /gone /e/gone; "
-                "head -c 1000000 /dev/zero >&3; head -c 1000000 /dev/zero >&4; "
-                "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000",
+                (
+                    "exec 3>/gone 4>/e/gone; rm /gone /e/gone; "
+                    "head -c 1000000 /dev/zero >&3; head -c 1000000 /dev/zero >&4; "
+                    "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000"
+                ),
             ],
             "volumeMounts": [{"name": "e", "mountPath": "/e"}],
             "readinessProbe": {
