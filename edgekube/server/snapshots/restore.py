@@ -191,7 +191,7 @@ def decrypt_snapshot(
 
     Args:
         paths: The paths of the server's files.
-        file: The snapshot. An unencrypted store file is also accepted and used as it is.
+        file: The snapshot. Only the key proves its origin, so every other format is refused.
         key_file: The file with the backup key. None means the key in the server's directory.
 
     Raises:
@@ -199,8 +199,7 @@ def decrypt_snapshot(
         StoreError: The key file is invalid.
     """
     if not file.is_file() or not _starts_with(file, SNAPSHOT_MAGIC):
-        yield OpenedSnapshot(file)
-        return
+        raise RestoreError(f"{file} is missing or damaged, or is not an encrypted snapshot of edgekube")
     key_file = key_file or paths.backup_key
     if not (key_file.exists() or copy_of(key_file).exists()):
         raise RestoreError(

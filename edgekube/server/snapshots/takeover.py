@@ -34,7 +34,6 @@ def open_copy(agent: AgentPaths, key_file: Path | None) -> Iterator[tuple[Opened
         )
     try:
         with restore.decrypt_snapshot(paths, file, key_file) as snapshot:
-            # A restore also accepts an unencrypted store, which a thief could have put here.
             if snapshot.origin is None:
                 raise RestoreError(f"{file} is damaged, or is not the snapshot that the server has sent")
             if pki.fingerprint(snapshot.files[SERVER_CA]) != trust.known_authority(agent):

@@ -99,7 +99,7 @@ async def test_node_takes_over_only_with_a_genuine_snapshot_no_running_server_an
     file = board.agent.server_snapshot
     genuine = file.read_bytes()
     file.write_bytes(board.old.store.read_bytes())
-    assert_refused("is not the snapshot that the server has sent", "--yes")
+    assert_refused("is not an encrypted snapshot", "--yes")
     file.write_bytes(genuine[:-1])
     assert_refused("cannot be read with", "--yes")
     file.write_bytes(genuine)

@@ -16,6 +16,7 @@ from edgekube.cli.parsing import UsageError
 from edgekube.config.joining.join_tokens import JoinToken, build_token_secret
 from edgekube.config.paths import ServerPaths
 from edgekube.server.security.revocations import removed_boards, spent_tokens
+from edgekube.server.snapshots.archive import SnapshotContent, seal_snapshot
 
 pytestmark = pytest.mark.attack("stolen board", "regains access after its node is removed")
 
@@ -67,7 +68,10 @@ async def test_snapshot_restore_on_a_new_machine_revokes_join_tokens_and_the_nod
         await store.put(path_of(resource, key_of(await api_client.create(resource, obj))), b"{}", expected=0)
     await store.snapshot(tmp_path / "saved")
     await store.close()
-    args = ["backup", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
+    saved = tmp_path / "saved"
+    saved.write_bytes(seal_snapshot(SnapshotContent({}, saved.read_bytes()), bytes(32)))
+    (tmp_path / "key").write_text(bytes(32).hex())
+    args = ["backup", "restore", str(saved), f"--data-dir={paths.root}", f"--key-file={tmp_path}/key", *flags]
     with pytest.raises(UsageError, match=r"not in the snapshot .*: stlen"):
         run([*args, "--remove-node=stlen"])
     run(args)

@@ -7,7 +7,7 @@ from contextlib import closing
 import msgspec
 import pytest
 
-from edgekube.apiserver.store.base import StoreError, StoreUnavailable
+from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.apiserver.store.sqlite import SqliteStore
 from edgekube.apiserver.store.sqlite.revision_file import RevisionFile
 from edgekube.cli import session
@@ -52,6 +52,11 @@ async def paths(tmp_path):
     await fill(other, "theirs", b"foreign")
     await other.snapshot(tmp_path / "foreign")
     await other.close()
+    key = b"k" * 32
+    found.backup_key.write_text(key.hex())
+    for file in (tmp_path / "saved", tmp_path / "foreign"):
+        shutil.copy(file, file.with_suffix(".db"))
+        file.write_bytes(seal_snapshot(SnapshotContent({}, file.read_bytes()), key))
     return found
 
 
@@ -106,7 +111,7 @@ def digests(paths):
 
 
 async def test_snapshot_restore_is_refused_while_the_server_is_running(paths, tmp_path):
-    shutil.copy(tmp_path / "saved", restore.pre_restore_file(paths))
+    shutil.copy(tmp_path / "saved.db", restore.pre_restore_file(paths))
     store = SqliteStore(paths.store)
     try:
         before = digests(paths)
@@ -131,9 +136,18 @@ async def test_restoring_an_invalid_or_missing_snapshot_changes_nothing(paths, t
     before = digests(paths)
     (tmp_path / "text").write_text("no database, but longer than a header of SQLite's is" * 9)
     for file in ("text", "missing"):
-        with pytest.raises(StoreError, match=file):
+        with pytest.raises(restore.RestoreError, match=file):
             edgekube(paths, "restore", tmp_path / file)
     assert digests(paths) == before
+
+
+async def test_plain_database_is_never_restored(paths, tmp_path):
+    before = digests(paths)
+    for flags in ([], ["--force"], [f"--key-file={paths.backup_key}"]):
+        with pytest.raises(restore.RestoreError, match="not an encrypted snapshot"):
+            edgekube(paths, "restore", tmp_path / "saved.db", *flags)
+    assert digests(paths) == before
+    assert edgekube(paths, "restore", tmp_path / "saved", *flags) == 0
 
 
 async def test_snapshot_restore_replaces_a_damaged_database_and_keeps_a_copy(paths, tmp_path):
