@@ -11,7 +11,8 @@ import tarfile
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
+from itertools import dropwhile
+from pathlib import Path, PureWindowsPath
 from typing import IO, Any, Self, cast
 
 from edgekube.cli.volume.requests import VolumeError
@@ -25,6 +26,7 @@ BLOCK_BYTES = 1 << 15
 MAX_HEADER_BYTES = 4 << 20
 """The limit for the name, the attributes and the sparse map of one file, which tarfile reads into memory."""
 MAX_DEFERRED_BYTES = 256 << 20
+MAX_RESERVE_BYTES = 1 << 30
 ENTRY_BYTES = 400
 """The approximate memory of a deferred directory or link, in addition to its text."""
 
@@ -129,6 +131,7 @@ def unpack(blocks: Iterator[bytes], root: Path) -> None:
     def create(archive: tarfile.TarFile, member: tarfile.TarInfo) -> None:
         nonlocal deferred_bytes
         path = _below(root, member.name)
+        require_space(root, member.size)
         (path if member.isdir() else path.parent).mkdir(parents=True, exist_ok=True)
         link = member.linkname if member.issym() else None
         finish = partial(
@@ -141,6 +144,8 @@ def unpack(blocks: Iterator[bytes], root: Path) -> None:
                 shutil.copyfileobj(content, file)
             finish()
         elif member.isdir() or member.issym():
+            if link and not _stays_inside(link, len(path.relative_to(root.resolve()).parts) - 1):
+                finish = partial(_skip_link, str(path), link, name=member.name)
             deferred.append(finish)
             deferred_bytes += ENTRY_BYTES + len(repr(finish))
             if deferred_bytes > MAX_DEFERRED_BYTES:
@@ -151,6 +156,32 @@ def unpack(blocks: Iterator[bytes], root: Path) -> None:
     _read(blocks, lambda _data: None, visit=create)
     for finish in reversed(deferred):
         finish()
+
+
+def require_space(folder: Path, size: int) -> None:
+    """Raise VolumeError unless 1 GiB or 5% of the disk stays free after `size` more bytes."""
+    usage = shutil.disk_usage(folder)
+    if usage.free - size < min(MAX_RESERVE_BYTES, usage.total // 20):
+        raise VolumeError("the export would fill the disk. Free some space, or export to another disk")
+
+
+def _stays_inside(link: str, depth: int) -> bool:
+    """Return whether a link that is `depth` directories below the root cannot lead out of it."""
+    target = PureWindowsPath(link)  # This class recognizes the separators and roots of all systems.
+    # After a name, which may be another link, ".." could lead anywhere.
+    names = list(dropwhile(lambda part: part == "..", target.parts))
+    is_relative = not target.anchor and "\\" not in link
+    return is_relative and ".." not in names and len(target.parts) - len(names) <= depth
+
+
+def _skip_link(path: str, link: str, *, name: str) -> None:
+    if os.path.lexists(path):
+        raise VolumeError(f"the node sent {name!r} both as a link and as another file")
+    print(
+        f"Warning: skipped the link {name!r} to {link!r}, which may point outside the copy. "
+        "To keep it, export to a .tar file",
+        file=sys.stderr,
+    )
 
 
 def _finish(path: str, link: str | None, *, mode: int, mtime: float, owner: tuple[int, int]) -> None:

@@ -207,7 +207,12 @@ def _save(blocks: Iterator[bytes], path: Path) -> None:
         if is_archive:
             unfinished.touch(mode=0o600)
             with unfinished.open("wb") if path.suffix == ".tar" else gzip.open(unfinished, "wb") as file:
-                archives.copy_archive(blocks, file.write)
+
+                def write(data: bytes) -> None:
+                    archives.require_space(unfinished.parent, len(data))
+                    file.write(data)
+
+                archives.copy_archive(blocks, write)
         else:
             archives.unpack(blocks, unfinished)
             unfinished.chmod(0o700)

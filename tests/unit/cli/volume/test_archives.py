@@ -50,3 +50,15 @@ def test_only_directories_and_links_are_kept_in_memory_up_to_a_limit(tmp_path, m
     unpack(iter([archive_of(*map(member, range(9)))]), tmp_path / "files")
     with pytest.raises(VolumeError, match="too many"):
         unpack(iter([archive_of(*(symlink(name, "a") for name in range(9)))]), tmp_path / "links")
+
+
+def test_links_that_could_leave_the_directory_are_skipped_with_a_warning(tmp_path, capsys):
+    links = {"a/top": "..", "a/absolute": "/etc", "a/up": "../..", "a/chain": "top/.."}
+    unpack(iter([archive_of(*(symlink(*each) for each in links.items()))]), tmp_path / "new")
+    assert [each.name for each in (tmp_path / "new/a").iterdir()] == ["top"]
+    assert capsys.readouterr().err.count("may point outside") == 3
+
+
+def test_file_that_would_fill_the_disk_is_refused(tmp_path):
+    with pytest.raises(VolumeError, match="would fill the disk"):
+        unpack(iter([member("a", size=1 << 60).tobuf(), bytes(1 << 15)]), tmp_path / "new")
