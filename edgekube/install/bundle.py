@@ -38,6 +38,7 @@ class BundleContents:
         included: The names of additional Debian packages to install.
         mirror: The URL of a Debian mirror. If it is empty, this machine's mirrors are used.
         signing_key: The GnuPG key that signs the bundle. If it is empty, the bundle is not signed.
+        keyring: Public keys, one of which must have signed the packages.
     """
 
     packages: Sequence[Path]
@@ -46,6 +47,22 @@ class BundleContents:
     included: Sequence[str] = ()
     mirror: str = ""
     signing_key: str = ""
+    keyring: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedBundle:
+    """A bundle's directory, and the content of its checksum file at the time of the verification."""
+
+    folder: Path
+    checksums: bytes
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a file. Raise ProvisionError unless it is the verified content."""
+        content = (self.folder / name).read_bytes()
+        if hashlib.sha256(content).hexdigest() != _parse(self.checksums).get(name):
+            raise ProvisionError(f"{self.folder / name} has changed since it was verified")
+        return content
 
 
 def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None]) -> None:
@@ -64,14 +81,10 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
         raise ProvisionError(
             f"--output {folder} contains files that do not belong to a bundle; choose another folder"
         )
-    sources = {release: debian_sources(release, contents.mirror) for release in contents.releases}
-    packages = {_field(package, "Architecture"): package for package in contents.packages}
-    if len(packages) < len(contents.packages):
-        raise ProvisionError(
-            "--package: two packages have the same architecture. Pass only one package for each architecture"
-        )
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".bundle-") as work:
+        packages = _copy_packages(contents, Path(work))
+        sources = {release: debian_sources(release, contents.mirror) for release in contents.releases}
         new = Path(work, "bundle")
         (new / "images").mkdir(parents=True)
         for number, image in enumerate(contents.images, 1):
@@ -98,6 +111,20 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
         new.rename(folder)
 
 
+def _copy_packages(contents: BundleContents, work: Path) -> dict[str, Path]:
+    """Return a verified private copy of the package of each architecture."""
+    packages = {}
+    for number, package in enumerate(contents.packages):
+        copy = work / f"{number}-{package.name}"
+        copy_package(package, copy, keyring=contents.keyring)
+        packages[_field(copy, "Architecture")] = copy
+    if len(packages) < len(contents.packages):
+        raise ProvisionError(
+            "--package: two packages have the same architecture. Pass only one package for each architecture"
+        )
+    return packages
+
+
 def seal(folder: Path) -> None:
     """Finish an offline installation bundle by adding its installer script and checksum file."""
     shutil.copyfile(Path(__file__).with_name(INSTALLER), folder / INSTALLER)
@@ -110,7 +137,7 @@ def write_checksums(folder: Path) -> None:
     (folder / CHECKSUMS).write_text("".join(lines))
 
 
-def verify(folder: Path, keyring: Path | None = None) -> None:
+def verify(folder: Path, keyring: Path | None = None) -> VerifiedBundle:
     """Check the files of an offline installation bundle against its checksums.
 
     Args:
@@ -122,11 +149,10 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
     Raises:
         ProvisionError: A file is missing, damaged or not signed.
     """
-    sums = _checksums(folder)
     present = set(_files(folder))
-    if keyring:
-        signatures.verify(folder / CHECKSUMS, keyring)
-    elif INSTALLER not in sums:
+    checksums = _read_checksums(folder, keyring)
+    sums = _parse(checksums)
+    if not keyring and INSTALLER not in sums:
         raise ProvisionError(
             f"{folder} is not a bundle: {CHECKSUMS} is missing or incomplete. "
             "See `edgekube admin bundle --help`."
@@ -134,7 +160,7 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
     problems = [
         f"{name} is {'damaged' if name in present else 'missing'}"
         for name, digest in sums.items()
-        if name not in present or digest_of(folder / name) != digest
+        if name not in present or not (folder / name).is_file() or digest_of(folder / name) != digest
     ]
     if keyring:
         problems += [
@@ -145,34 +171,45 @@ def verify(folder: Path, keyring: Path | None = None) -> None:
         raise ProvisionError(
             f"cannot verify the bundle {folder}: {'; '.join(problems[:10])}. Copy or build it again."
         )
+    return VerifiedBundle(folder, checksums)
 
 
-def verify_released_package(package: Path, keyring: Path) -> None:
-    """Check that a package is listed in the signed checksum file in the same directory.
+def copy_package(package: Path, copy: Path, *, keyring: Path | None) -> None:
+    """Copy a package. With `keyring`, check the copy against the signed checksum file next to the original.
 
     Raises:
         ProvisionError: No key in `keyring` signed this package.
     """
-    signatures.verify(package.with_name(CHECKSUMS), keyring)
-    if _checksums(package.parent).get(package.name) != digest_of(package):
+    shutil.copyfile(package, copy)
+    if keyring and _parse(_read_checksums(package.parent, keyring)).get(package.name) != digest_of(copy):
         raise ProvisionError(f"{package} does not match the signed {CHECKSUMS}. Download it again.")
 
 
-def _checksums(folder: Path) -> dict[str, str]:
+def _read_checksums(folder: Path, keyring: Path | None = None) -> bytes:
     file = folder / CHECKSUMS
-    lines = file.read_text(errors="replace").splitlines() if file.is_file() else []
+    if keyring:
+        return signatures.read_signed(file, keyring)
+    return file.read_bytes() if file.is_file() else b""
+
+
+def _parse(checksums: bytes) -> dict[str, str]:
+    lines = checksums.decode(errors="replace").splitlines()
     return {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
 
 
 def _listed(folder: Path) -> set[str]:
     """Return the files that a bundle's checksums list, or an empty set if `folder` is not a bundle."""
-    return set(_checksums(folder)) if (folder / "debs").is_dir() else set()
+    return set(_parse(_read_checksums(folder))) if (folder / "debs").is_dir() else set()
 
 
 def _files(folder: Path) -> list[str]:
     if not folder.is_dir():
         raise ProvisionError(f"{folder} is not a directory")
-    names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    names = (
+        path.relative_to(folder).as_posix()
+        for path in folder.rglob("*")
+        if path.is_symlink() or not path.is_dir()
+    )
     return sorted(name for name in names if name not in (CHECKSUMS, f"{CHECKSUMS}.sig"))
 
 

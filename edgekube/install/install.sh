@@ -2,24 +2,56 @@
 # Install edgekube from the bundle in this directory, without network access.
 #   sh install.sh                            Install only the packages. The last line is "changed" or "unchanged".
 #   sh install.sh server|agent|both [FLAG…]  Also run `edgekube install` with these arguments, and import the images.
+#   sh install.sh --verify DIRECTORY         Check that EDGEKUBE_KEYRING has signed all files in a private directory.
 # If EDGEKUBE_KEYRING names a public key (the output of `gpg --export`), the bundle must be signed with that key.
+# This script cannot verify itself. `edgekube upgrade` therefore runs the installed copy with --verify. Before the first
+# installation, verify the script as docs/how-to/install-from-a-release.md describes.
 set -eu
 fail() { echo "error: $*" >&2; exit 1; }
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
-bundle=$(dirname "$(readlink -f "$0")")
-[ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
-if [ -n "${EDGEKUBE_KEYRING:-}" ]; then
+verify() {
     keyring=$(readlink -e "$EDGEKUBE_KEYRING") || fail "EDGEKUBE_KEYRING=$EDGEKUBE_KEYRING: no such file"
+    [ -z "$(find "$1" ! -type d ! -type f)" ] || fail "the bundle contains special files; nothing was changed"
     # apt depends on gpgv on Debian 12 and on sqv on Debian 13, so one of them is installed.
     if command -v gpgv >/dev/null; then
-        gpgv --keyring "$keyring" "$bundle/SHA256SUMS.sig" "$bundle/SHA256SUMS" >&2
+        gpgv --keyring "$keyring" "$1/SHA256SUMS.sig" "$1/SHA256SUMS" >&2
     else
-        sqv --keyring "$keyring" --signature-file "$bundle/SHA256SUMS.sig" "$bundle/SHA256SUMS" >&2
-    fi || fail "the bundle has no valid signature from a key in $keyring; nothing was changed"
-    unsigned=$(find "$bundle" ! -type d -printf '%P\n' |
-        grep -vxF -e SHA256SUMS -e SHA256SUMS.sig -e "$(cut -c 67- "$bundle/SHA256SUMS")" || true)
-    [ -z "$unsigned" ] || fail "the bundle contains files that are not signed; nothing was changed: $unsigned"
+        sqv --keyring "$keyring" --signature-file "$1/SHA256SUMS.sig" "$1/SHA256SUMS" >&2
+    fi || fail "SHA256SUMS is missing or has no valid signature from a key in $keyring; nothing was changed"
+    # A name that contains a newline must not pass as two signed names.
+    unsigned=$(find "$1" -type f -printf '%P\0' | tr -c '[:print:]\0' '?' | tr '\0' '\n' |
+        grep -avxF -e SHA256SUMS -e SHA256SUMS.sig -e "$(cut -c 67- "$1/SHA256SUMS")" || true)
+    [ -z "$unsigned" ] || fail "these files are not signed; nothing was changed: $unsigned"
+    (cd "$1" && sha256sum --check --quiet --strict --ignore-missing SHA256SUMS >&2) ||
+        fail "a file does not match its signed checksum; nothing was changed"
+}
+
+# Later upgrades require the same key, so that an attacker gains nothing by removing a signature.
+remember_key() {
+    kept=/var/lib/edgekube-upgrade/keyring.gpg
+    install -D -m 644 "$keyring" $kept.new
+    sync $kept.new
+    mv $kept.new $kept
+    sync "$(dirname $kept)"
+}
+
+[ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
+if [ "${1:-}" = --verify ]; then
+    verify "$2"
+    remember_key
+    exit 0
+fi
+
+bundle=$(dirname "$(readlink -f "$0")")
+# A copy of the bundle may not fit into /tmp, which is stored in memory on Debian 13.
+work=$(mktemp -d ${EDGEKUBE_KEYRING:+-p /var/tmp})
+trap 'rm -rf "$work"' EXIT
+if [ -n "${EDGEKUBE_KEYRING:-}" ]; then
+    # The owner of the original files could change them after the check.
+    cp -RL "$bundle/." "$work/copy"
+    bundle=$work/copy
+    verify "$bundle"
 elif [ -e "$bundle/SHA256SUMS.sig" ]; then
     fail "the bundle is signed. To verify it, run: sudo EDGEKUBE_KEYRING=PUBLIC_KEY_FILE sh $0 $*"
 fi
@@ -29,8 +61,7 @@ release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
 package=$(grep -o "edgekube_.*_$architecture\.deb$" "$bundle/SHA256SUMS") ||
     fail "the bundle has no package for $architecture. To add one, run: edgekube admin bundle --package FILE"
 
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+[ -z "${EDGEKUBE_KEYRING:-}" ] || remember_key
 # apt does not accept spaces in the path of a source.
 ln -s "$bundle" "$work/bundle"
 repository=$work/bundle/debs/$release-$architecture

@@ -6,6 +6,9 @@
 # SOURCE is a package file or the directory of a bundle. SECONDS is the time that the new version gets to start, and
 # then again to become healthy.
 #
+# The key in EDGEKUBE_KEYRING, or else the last key that this machine has used, must have signed SOURCE. A caller that
+# has verified SOURCE itself can set EDGEKUBE_SKIP_SIGNATURE=1 instead.
+#
 # If EDGEKUBE_REQUIRE_LOGIN is not empty, a healthy version is kept only if the caller then logs in again within SECONDS
 # and deletes the file $AWAITING_LOGIN. That proves that SSH through the new agent works.
 #
@@ -100,7 +103,7 @@ prepare() {
 
 install_package() {
     if [ -e $WORK/new/install.sh ]; then
-        sh $WORK/new/install.sh
+        EDGEKUBE_KEYRING= sh $WORK/new/install.sh
     else
         apt="apt-get -qq -oDPkg::Lock::Timeout=300 -oAPT::Sandbox::User=root -oDpkg::Use-Pty=0"
         # Package lists are large, so they are downloaded only if the dependencies have changed.
@@ -112,6 +115,42 @@ install_package() {
 await_login() {
     touch $AWAITING_LOGIN
     while [ -e $AWAITING_LOGIN ]; do sleep 1; done
+}
+
+require_space() {
+    [ $free -ge $1 ] || fail "the upgrade needs $(($1 / 1024 + 1)) MiB of free space in $FOLDER. Delete files, and try again"
+}
+
+# Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
+copy_verified() {
+    keyring=${EDGEKUBE_KEYRING:-}
+    [ -n "$keyring${EDGEKUBE_SKIP_SIGNATURE:-}" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
+    mkdir $WORK/new
+    if [ "$source" = $PREVIOUS ]; then
+        # This machine has built the package from its own files.
+        cp $PREVIOUS $WORK/new
+        return
+    elif [ $kind = bundle ]; then
+        for resolve in "realpath -m" "realpath -ms"; do
+            case $($resolve "${keyring:-/}") in "$($resolve "$source")"/*)
+                fail "the key $keyring is part of the bundle, so it proves nothing. Use your own copy of the key"
+            esac
+        done
+        cp -RL "$source/." $WORK/new
+    else
+        install -m 644 "$source" $WORK/new
+        for file in ${keyring:+SHA256SUMS SHA256SUMS.sig}; do
+            [ ! -f "$(dirname "$source")/$file" ] || cp "$(dirname "$source")/$file" $WORK/new
+        done
+    fi
+    if [ -n "$keyring" ]; then
+        EDGEKUBE_KEYRING=$keyring sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new
+    elif [ -z "${EDGEKUBE_SKIP_SIGNATURE:-}" ]; then
+        [ ! -e $WORK/new/SHA256SUMS.sig ] || fail "the bundle is signed. Set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo"
+        echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
+    fi
+    rm -f $WORK/new/SHA256SUMS.sig
+    [ $kind = bundle ] || rm -f $WORK/new/SHA256SUMS
 }
 
 start() {
@@ -128,32 +167,33 @@ start() {
     flock --wait 60 9 && [ ! -L $ROLLBACK_LINK ] ||
         fail "another upgrade is in progress. To see its state, run: edgekube upgrade --status"
 
+    rm -rf $WORK
+    free=$(df -k --output=avail $FOLDER | tail -n 1)
+    size=$(du -skL --apparent-size "$source" | cut -f 1)
+    require_space "$size"
+    mkdir -m 700 $WORK
+    trap 'rm -rf $WORK' EXIT
+    [ -d "$source" ] && kind=bundle || kind=package
+    copy_verified
+
     architecture=$(dpkg --print-architecture)
-    package=$source
-    if [ -d "$source" ]; then
-        [ -e "$source/install.sh" ] || fail "$source is not a bundle. Pass a package file or the output of edgekube admin bundle"
-        package=$source/$(grep -o "edgekube_.*_$architecture\.deb$" "$source/SHA256SUMS") ||
+    if [ $kind = bundle ]; then
+        [ -e $WORK/new/install.sh ] || fail "$source is not a bundle. Pass a package file or the output of edgekube admin bundle"
+        package=$WORK/new/$(grep -o "edgekube_.*_$architecture\.deb$" $WORK/new/SHA256SUMS) ||
             fail "the bundle has no package for $architecture"
+    else
+        package=$WORK/new/edgekube.deb
+        [ -e $package ] || mv "$WORK/new/$(basename "$source")" $package
     fi
     [ "$(dpkg-deb --show --showformat '${Package} ${Architecture}' "$package")" = "edgekube $architecture" ] ||
-        fail "$package is not a package of edgekube for $architecture"
+        fail "$source is not a package of edgekube for $architecture"
     dpkg-deb --fsys-tarfile "$package" | tar -t .$PACKAGED_SCRIPT > /dev/null 2>&1 ||
-        fail "$package is damaged"
+        fail "$source is damaged"
     from=$(dpkg-query -W -f '${Version}' edgekube)
     to=$(dpkg-deb --field "$package" Version)
-
-    rm -rf $WORK
     # This covers the copy of the source, the repacked package, the reserve and the new files.
-    needed=$(($(du -skL "$source" | cut -f 1) + 2 * $(dpkg-query -W -f '${Installed-Size}' edgekube) +
-        $(dpkg-deb --field "$package" Installed-Size)))
-    [ "$(df -k --output=avail $FOLDER | tail -n 1)" -ge $needed ] ||
-        fail "the upgrade needs $((needed / 1024 + 1)) MiB of free space in $FOLDER. Delete files, and try again"
-    mkdir -m 700 $WORK
-    if [ -d "$source" ]; then
-        cp -RL "$source/." $WORK/new
-    else
-        install -D -m 644 "$package" $WORK/new/edgekube.deb
-    fi
+    require_space $((size + 2 * $(dpkg-query -W -f '${Installed-Size}' edgekube) + $(dpkg-deb --field "$package" Installed-Size)))
+    trap - EXIT
     cp "$0" $WORK/upgrade.sh
     [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
 
@@ -190,7 +230,6 @@ END
         --property=SyslogIdentifier=edgekube-upgrade --property=TimeoutStopSec=10 \
         --property=RuntimeMaxSec=$((INSTALL_SECONDS + 3 * (seconds + GRACE_SECONDS))) \
         --property="ExecStopPost=-/bin/systemctl start --no-block $ROLLBACK" \
-        ${EDGEKUBE_KEYRING:+"--setenv=EDGEKUBE_KEYRING=$(readlink -f "$EDGEKUBE_KEYRING")"} \
         /bin/sh $WORK/upgrade.sh attempt "$seconds" "$@" || { finish; fail "systemd could not start the upgrade"; }
 }
 

@@ -106,6 +106,7 @@ def build_package(
         f"{PREFIX}/BUILD": f"{version}\n",
         f"{PREFIX}/only-{version}/module.py": version,
         SCRIPT: (REPO_ROOT / "edgekube/install/upgrade.sh").read_text(),
+        SCRIPT.replace("upgrade.sh", "install.sh"): (REPO_ROOT / "edgekube/install/install.sh").read_text(),
     }
     for name, text in files.items():
         _write_program(root / name, text)

@@ -1,13 +1,14 @@
 """Implement `edgekube admin bundle`, which collects everything for an offline installation."""
 
 import argparse
+import hashlib
 import shlex
 from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, argument_type, describe
 from edgekube.cli.progress import Progress
 from edgekube.config.values import dns_label
-from edgekube.install import bundle
+from edgekube.install import bundle, signatures
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -88,19 +89,22 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help=(
             "a file with trusted GnuPG public keys. One of them must have signed the checksum file next "
-            "to each package or, with --verify, the bundle's checksum file (default: do not check "
-            "signatures)"
+            "to each package or, with --verify, the bundle's checksum file (default: $EDGEKUBE_KEYRING, "
+            "or else do not check signatures)"
         ),
     )
 
 
 def run(options: argparse.Namespace) -> None:
     """Create a bundle of files for an offline installation, or verify an existing bundle."""
+    keyring = options.keyring or signatures.default_keyring()
     if options.verify:
         with Progress("Verifying the bundle"):
-            bundle.verify(options.verify, options.keyring)
-        signature = "is valid" if options.keyring else "was not checked (see --keyring)"
+            verified = bundle.verify(options.verify, keyring)
+        signature = "is valid" if keyring else "was not checked (see --keyring)"
         print(f"{options.verify} is complete, and its signature {signature}")
+        if keyring:
+            print(f"The digest of {bundle.CHECKSUMS} is {hashlib.sha256(verified.checksums).hexdigest()}")
         return
     packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
     if not packages:
@@ -110,9 +114,6 @@ def run(options: argparse.Namespace) -> None:
     for file in (*packages, *options.image):
         if not file.is_file():
             raise UsageError(f"cannot create the bundle: {file}: no such file")
-    if options.keyring:
-        for package in packages:
-            bundle.verify_released_package(package, options.keyring)
     contents = bundle.BundleContents(
         packages=packages,
         releases=options.release or bundle.RELEASES,
@@ -120,6 +121,7 @@ def run(options: argparse.Namespace) -> None:
         included=options.include,
         mirror=options.mirror,
         signing_key=options.sign,
+        keyring=keyring,
     )
     with Progress("Building the bundle") as progress:
         bundle.build(contents, options.output, say=progress.print)

@@ -48,6 +48,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         The machine returns to the previous version by itself if the new version does not become healthy
         and reach the server in time, or if the power fails before that.
 
+        If `EDGEKUBE_KEYRING` names a public key, that key must have signed this and all later upgrades.
+
         The exit code is 0 if the upgrade has succeeded, 1 if it has not, and 3 if it is still in progress.
         """,
         examples="""

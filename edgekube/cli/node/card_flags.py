@@ -12,7 +12,7 @@ from pathlib import Path
 from edgekube.cli.parsing import UsageError, argument_type, arguments_of
 from edgekube.cli.progress import Progress
 from edgekube.config.values import node_name
-from edgekube.install import bundle
+from edgekube.install import bundle, signatures
 from edgekube.install.firmware.card import CardSettings
 from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.filesystem.files import read_user_text
@@ -147,9 +147,10 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
             "the server's network address"
         )
     folder = options.bundle or os.environ.get("EDGEKUBE_BUNDLE")
+    verified = None
     if folder:
         with Progress("Verifying the bundle"):
-            bundle.verify(Path(folder))
+            verified = bundle.verify(Path(folder), signatures.default_keyring())
     return CardSettings(
         role=_role(options),
         server=options.server or "",
@@ -157,7 +158,7 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
         insecure_join=bool(options.insecure_join),
         ssh_keys=tuple(key for each in options.ssh_key or () for key in _public_keys(each)),
         wifi=_wifi(options),
-        bundle=Path(folder) if folder else None,
+        bundle=verified,
         architecture=options.arch or "",
         features=options.features,
         skip=options.skip,

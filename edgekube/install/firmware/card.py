@@ -8,7 +8,7 @@ import shlex
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from edgekube.install.bundle import CHECKSUMS
+from edgekube.install.bundle import CHECKSUMS, INSTALLER, VerifiedBundle
 from edgekube.install.firmware import boot_files, catalog, cloud_init
 from edgekube.install.firmware.boot_config_edits import ENCODING, value_of
 from edgekube.install.firmware.boot_files import FIRST_BOOT_WORDS, text_of
@@ -37,7 +37,7 @@ class CardSettings:
     insecure_join: bool = False
     ssh_keys: tuple[str, ...] = ()
     wifi: Wifi | None = None
-    bundle: Path | None = None
+    bundle: VerifiedBundle | None = None
     architecture: str = ""
     features: tuple[str, ...] | None = None
     skip: tuple[str, ...] = ()
@@ -197,18 +197,20 @@ def _bundle_files(boot: Path, settings: CardSettings) -> dict[str, Path | bytes]
     is_32_bit = any(boot.glob("kernel7*.img")) or any(boot.glob("vmlinuz-*-armmp*"))
     architecture = settings.architecture or ("armhf" if is_32_bit else "arm64")
     checksum_lines = {}
-    for line in (settings.bundle / CHECKSUMS).read_text().splitlines(keepends=True):
+    for line in settings.bundle.checksums.decode().splitlines(keepends=True):
         name = line.rstrip().partition("  ")[2]
         match = re.fullmatch(r"edgekube_.*_(\w+)\.deb|debs/\w+-(\w+)/.*", name)
         if not match or architecture in match.groups():
             checksum_lines[name] = line
     if not any(name.startswith("edgekube_") for name in checksum_lines):
         raise ProvisionError(
-            f"--bundle {settings.bundle} has no package for {architecture}; add a package to the "
+            f"--bundle {settings.bundle.folder} has no package for {architecture}; add a package to the "
             "bundle, or specify the SD card's architecture with --arch"
         )
     return {
-        **{name: settings.bundle / name for name in checksum_lines},
+        **{name: settings.bundle.folder / name for name in checksum_lines},
+        # On the board, the verified script checks all other files against the verified checksums.
+        INSTALLER: settings.bundle.read(INSTALLER),
         CHECKSUMS: "".join(checksum_lines.values()).encode(),
     }
 

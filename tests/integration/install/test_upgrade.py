@@ -11,10 +11,12 @@ import pytest
 from hypothesis import settings
 
 from edgekube.host.service import upgrade_status
+from edgekube.install import bundle, signatures
 from tests.support.disks import fill_disk
 from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
 from tests.support.upgrade_root import PREFIX, RUN_ROLLBACK_UNIT, SCRIPT, STOPPED, UpgradeRoot, build_package
+from tools.release.repository import local_key
 
 pytestmark = pytest.mark.root
 UNHEALTHY = "echo 'no camera'; false"
@@ -107,6 +109,36 @@ def test_bundle_is_installed_with_a_new_dependency_only_if_its_checksums_match(m
     output = machine.upgrade("/mnt")
     assert outcome(machine) == ("succeeded", "1", "2"), output
     assert "Setting up tool (1)" in output
+
+
+@pytest.mark.parametrize("is_bundle", [True, False])
+def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tmp_path_factory, is_bundle):
+    real = machine.packages / "real"
+    forged = machine.packages / "forged"
+    name = Path(build_package(real, "2")).name
+    bundle.seal(real)
+    with local_key(tmp_path_factory.mktemp("key")) as fingerprint:
+        signatures.sign(real / "SHA256SUMS", fingerprint)
+        run("gpg", "--output", machine.packages / "key", "--export", fingerprint)
+    shutil.copytree(real, forged)
+    if is_bundle:
+        (forged / "install.sh").write_text("true")
+    else:
+        build_package(forged, "2", postinst="echo forged")
+
+    def start(folder, variable="EDGEKUBE_KEYRING=/mnt/key"):
+        source = f"/mnt/{folder.name}/{'' if is_bundle else name}"
+        return machine.run(f"{variable} sh /{SCRIPT} start {source} 600 || exit 0; {RUN_ROLLBACK_UNIT}")
+
+    assert "does not match" in start(forged)
+    bundle.write_checksums(forged)
+    assert "no valid signature" in start(forged)
+    assert not any(machine.path(upgrade_status.FOLDER).iterdir())
+    assert "error" not in start(real)
+    assert machine.status().new_version == "2"
+    (forged / "SHA256SUMS.sig").unlink()
+    assert "no valid signature" in start(forged, "")
+    assert "error" not in start(forged, "EDGEKUBE_SKIP_SIGNATURE=1")
 
 
 def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):

@@ -11,6 +11,7 @@ import pytest
 from edgekube.cli.main import run
 from edgekube.install import bundle, signatures
 from edgekube.install.steps import ProvisionError
+from tests.support.boards.cards import flash
 from tools.release import repository
 
 PACKAGE = "edgekube_1_all.deb"
@@ -50,6 +51,16 @@ def add_file(folder):
     (folder / "image.tar").touch()
 
 
+def add_file_with_two_signed_names(folder):
+    (folder / f"{PACKAGE}\ninstall.sh").touch()
+
+
+def add_linked_directory(folder):
+    (folder.parent / "outside").mkdir()
+    (folder.parent / "outside/image.tar").touch()
+    (folder / "images").symlink_to(folder.parent / "outside")
+
+
 def run_installer(folder, keyring):
     environment = os.environ | {"EDGEKUBE_KEYRING": str(keyring)}
     command = ["unshare", "--map-root-user", "sh", folder / "install.sh"]
@@ -59,10 +70,12 @@ def run_installer(folder, keyring):
 @pytest.mark.parametrize(
     ("tamper", "reason"),
     [
-        (replace_package, "is damaged"),
+        (replace_package, "is damaged|does not match"),
         (replace_package_and_checksums, "no valid signature"),
         (remove_signature, "not signed|no valid signature"),
         (add_file, "not signed"),
+        (add_file_with_two_signed_names, "not signed"),
+        (add_linked_directory, "not signed"),
     ],
 )
 def test_tampered_install_bundle_is_refused(tmp_path, keys, tamper, reason):
@@ -90,7 +103,30 @@ def test_install_bundle_signed_with_an_untrusted_key_is_refused(tmp_path, keys):
 def test_install_bundle_is_not_built_from_a_tampered_release(tmp_path, keys):
     folder = tmp_path / "release"
     keyring = signed_bundle(folder, keys["publisher"])
-    bundle.verify_released_package(folder / PACKAGE, keyring)
+    bundle.copy_package(folder / PACKAGE, tmp_path / "copy", keyring=keyring)
     replace_package(folder)
     with pytest.raises(ProvisionError, match="does not match the signed"):
-        run(["admin", "bundle", f"--package={folder / PACKAGE}", f"--keyring={keyring}"])
+        run(
+            [
+                "admin",
+                "bundle",
+                f"--package={folder / PACKAGE}",
+                f"--keyring={keyring}",
+                f"--output={tmp_path}/new",
+            ]
+        )
+
+
+def test_card_gets_only_the_installer_that_the_key_has_signed(tmp_path, keys, monkeypatch):
+    folder = tmp_path / "bundle"
+    keyring = signed_bundle(folder, keys["publisher"])
+    monkeypatch.setenv("EDGEKUBE_KEYRING", str(keyring))
+    verified = bundle.verify(folder, keyring)
+    (folder / "install.sh").write_text("forged")
+    bundle.write_checksums(folder)
+    boot = flash(tmp_path / "boot", "pi-os-13-imager")
+    with pytest.raises(ProvisionError, match="no valid signature"):
+        run(["node", "prepare", str(boot), "--name=pi", f"--bundle={folder}"])
+    with pytest.raises(ProvisionError, match="has changed"):
+        verified.read("install.sh")
+    assert verified.read(PACKAGE) == b"bundle"
