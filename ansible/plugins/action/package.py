@@ -2,7 +2,6 @@
 
 import shlex
 import tempfile
-from pathlib import Path
 
 from ansible.plugins.action import ActionBase
 
@@ -49,7 +48,10 @@ class ActionModule(ActionBase):
         names = [bundle["package"]] if self._task.check_mode else files_to_send(bundle, installed)
         remote = f"{self._connection._shell.tmpdir or self._make_tmp_path()}/bundle.tar"
         with tempfile.NamedTemporaryFile() as archive:
-            write_archive(archive.name, Path(bundle["folder"]), names=names)
+            try:
+                write_archive(archive.name, bundle, names=names)
+            except ValueError as error:
+                return {"failed": True, "msg": str(error)}
             self._transfer_file(archive.name, remote)
         arguments = {"bundle": bundle, "archive": remote}
         if before not in {"", bundle["version"]}:

@@ -100,7 +100,9 @@ def install(module):
             source = str(folder) if is_bundle else package
             command = ["sh", script, "start", source, str(module.params["rollback_timeout"])]
             login = {"EDGEKUBE_REQUIRE_LOGIN": "1" if module.params["require_login"] else ""}
-            output_of(module, command, environ_update=login)
+            # The control node checks the signature, which does not fit the subset of files that it sends.
+            verified = {"EDGEKUBE_SKIP_SIGNATURE": "1" if module.params["bundle"].get("keyring") else ""}
+            output_of(module, command, environ_update={**login, **verified})
             return {"changed": True, "program": PROGRAM, "upgrading": True}
         if is_bundle:
             output_of(module, ["sh", str(folder / "install.sh")])

@@ -1,5 +1,6 @@
 """Select the files that a host needs from a bundle, the output of `edgekube admin bundle` or `make dist`."""
 
+import hashlib
 import io
 import re
 import tarfile
@@ -31,16 +32,16 @@ def select(folder, architecture, *, release, version=""):
             "Set airgap_dir to the output of `edgekube admin bundle`. "
             "If it has several versions, set edgekube_version."
         )
+    digest, sums = checksums(folder)
     repository = f"debs/{release}-{architecture}" if (folder / "install.sh").exists() else ""
-    if repository and not any(name.startswith(f"{repository}/") for name in checksums(folder)):
+    if repository and not any(name.startswith(f"{repository}/") for name in sums):
         raise ValueError(
             f"{folder} has no {repository}. Create it with `edgekube admin bundle --release {release}`"
         )
-    images = {
-        value: str(folder / name) for name, value in checksums(folder).items() if name.startswith("images/")
-    }
+    images = {value: str(folder / name) for name, value in sums.items() if name.startswith("images/")}
     return {
         "folder": str(folder),
+        "digest": digest,
         "version": matching[0],
         "package": packages[matching[0]],
         "repository": repository,
@@ -50,9 +51,10 @@ def select(folder, architecture, *, release, version=""):
 
 
 def checksums(folder):
-    """Return the bundle's checksums by relative path."""
-    lines = (folder / CHECKSUMS).read_text().splitlines() if (folder / CHECKSUMS).exists() else ()
-    return {name: value for value, name in (line.split(maxsplit=1) for line in lines)}
+    """Return the digest of the bundle's checksum file, and its checksums by relative path."""
+    content = (folder / CHECKSUMS).read_bytes() if (folder / CHECKSUMS).exists() else b""
+    rows = (line.split(maxsplit=1) for line in content.decode().splitlines())
+    return hashlib.sha256(content).hexdigest(), {name: value for value, name in rows}
 
 
 def files_to_send(bundle, installed):
@@ -68,14 +70,33 @@ def files_to_send(bundle, installed):
     return names
 
 
-def write_archive(path, folder, *, names):
-    """Write a tar archive with the named files and their checksums, so that it is a valid bundle itself."""
-    text = "".join(
-        f"{value}  {name}\n" for name, value in checksums(folder).items() if name in names
-    ).encode()
+def write_archive(path, bundle, *, names):
+    """Write a tar archive with the named files and their checksums, so that it is a valid bundle itself.
+
+    Raises:
+        ValueError: A file of a signed bundle has changed since the start of the playbook.
+    """
+    folder = Path(bundle["folder"])
+    digest, sums = checksums(folder)
+    text = "".join(f"{value}  {name}\n" for name, value in sums.items() if name in names).encode()
     with tarfile.open(path, "w", dereference=True) as archive:
         for name in names:
-            archive.add(folder / name, name)
+            archive.add(folder / name, name, recursive=False, filter=_read_only)
         entry = tarfile.TarInfo(CHECKSUMS)
         entry.size = len(text)
         archive.addfile(entry, io.BytesIO(text))
+    if not bundle.get("keyring"):
+        return
+    if digest != bundle["digest"]:
+        raise ValueError(f"{folder / CHECKSUMS} has changed since its signature was checked")
+    with tarfile.open(path) as archive:
+        for name in names:
+            file = archive.extractfile(name)
+            if file is None or hashlib.sha256(file.read()).hexdigest() != sums.get(name):
+                raise ValueError(f"{folder / name} has changed since its signature was checked")
+
+
+def _read_only(entry):
+    """Replace a file's mode, which no signature covers, so that the host's users cannot change the file."""
+    entry.mode = 0o644
+    return entry

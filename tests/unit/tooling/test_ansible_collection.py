@@ -16,6 +16,7 @@ import yaml
 import edgekube
 from edgekube.config.joining.authority_history import history_file
 from edgekube.install import service_settings
+from edgekube.install.bundle import write_checksums
 from tests.support.paths import REPO_ROOT
 
 COLLECTION = REPO_ROOT / "ansible"
@@ -107,6 +108,20 @@ def test_ansible_copies_only_the_requested_edgekube_version_and_missing_or_outda
         "old",
         "new",
     ]
+
+
+def test_ansible_sends_no_file_that_has_changed_since_the_signature_was_checked(tmp_path):
+    bundle = load("plugin_utils/bundle")
+    package = tmp_path / "edgekube_1_arm64.deb"
+    package.write_text("real")
+    write_checksums(tmp_path)
+    chosen = bundle["select"](tmp_path, "arm64", release="trixie") | {"keyring": "key.gpg"}
+    bundle["write_archive"](tmp_path / "sent", chosen, names=[package.name])
+    package.write_text("forged")
+    for changed in (package.name, "SHA256SUMS"):
+        with pytest.raises(ValueError, match=f"{changed} has changed"):
+            bundle["write_archive"](tmp_path / "sent", chosen, names=[package.name])
+        write_checksums(tmp_path)
 
 
 def test_ansible_tasks_that_ignore_unreachable_hosts_do_not_abort_the_play():

@@ -13,6 +13,7 @@
     cmd: |
       set -e
       archive={{ edgekube_archive.dest | quote }}
+      printf '%s  %s\n' {{ edgekube_image.key | quote }} "$archive" | sha256sum --check --quiet --strict
       mkdir -p ../images
       sync "$archive"
       mv "$archive" "../images/edgekube-bundle-$(basename "$archive" .tar).tar"

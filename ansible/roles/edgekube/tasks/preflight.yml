@@ -3,7 +3,10 @@
   ansible.builtin.set_fact:
     edgekube_files: >-
       {{ lookup('edgekube.fleet.bundle', edgekube_bundle, version=edgekube_version,
-                architecture=ansible_facts.edgekube.architecture, release=ansible_facts.edgekube.release) }}
+                architecture=ansible_facts.edgekube.architecture, release=ansible_facts.edgekube.release)
+         | combine({'keyring': edgekube_keyring or hostvars[edgekube_primary].edgekube_keyring | default('')
+                               or lookup('ansible.builtin.env', 'EDGEKUBE_KEYRING')}) }}
+    edgekube_is_new_cluster: "{{ edgekube_installed_servers | length == 0 and not edgekube_restoring | default(false) }}"
     edgekube_chosen_name: "{{ edgekube_node_name }}"
 
 - name: Check the fleet
@@ -38,13 +41,17 @@
       edgekube.fleet.command:
         argv: >-
           {{ [edgekube_program]
-             + (['admin', 'bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
-                else ['admin', 'bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
-      loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
+             + (['admin', 'bundle', '--verify', item.folder, '--keyring', item.keyring | expanduser] if item.keyring
+                else ['admin', 'bundle', '--verify', item.folder] if item.repository else ['--version']) }}
+      loop: "{{ ansible_play_hosts | map('extract', hostvars, 'edgekube_files') | unique }}"
+      loop_control:
+        label: "{{ item.folder }}"
       delegate_to: localhost
       vars:
         ansible_become: false
-        edgekube_key_file: "{{ edgekube_keyring or hostvars[edgekube_primary].edgekube_keyring | default('') }}"
+      register: edgekube_verified
+      # Later tasks compare each file with the checksums that have this digest.
+      failed_when: edgekube_verified.rc != 0 or (item.keyring != '' and item.digest not in edgekube_verified.stdout)
       changed_when: false
       check_mode: false
 

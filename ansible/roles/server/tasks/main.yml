@@ -1,4 +1,14 @@
 ---
+# A stolen disk holds the SSH host key, so the report of a host that it needs a token proves nothing.
+- name: Check that the host may receive the keys of the cluster
+  ansible.builtin.assert:
+    that: edgekube_is_new_cluster | default(false) | bool or inventory_hostname in server_named_hosts
+    fail_msg: >-
+      This host would join as a server and receive all keys of the cluster. If it was stolen, delete it from the inventory.
+      Otherwise, name each joining server, as in -e node={{ inventory_hostname }}.
+    quiet: true
+  when: server_is_joining
+
 - name: Install the server
   ansible.builtin.import_role:
     name: edgekube.fleet.edgekube

@@ -1,5 +1,6 @@
 ---
 server_is_joining: "{{ not ansible_facts.edgekube.server_of and inventory_hostname != edgekube_primary }}"
+server_named_hosts: "{{ node.split(',') if node | default([]) is string else node | default([]) }}"
 # A server keeps the URL through which it originally joined, even if another server is now the primary.
 server_joined_by: "{{ edgekube_primary_url if server_is_joining else edgekube_present_settings.server | default('') }}"
 server_settings:

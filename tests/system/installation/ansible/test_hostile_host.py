@@ -122,3 +122,22 @@ def test_node_cannot_choose_its_role_or_replace_a_host_in_the_inventory_plugin(l
     addresses = {name: each["ansible_host"] for name, each in found["_meta"]["hostvars"].items()}
     assert (addresses["nas"], addresses["vault"]) == ("10.0.0.9", VICTIM)
     assert "node thief is skipped" in laptop.output
+
+
+def test_host_gets_a_server_token_only_if_the_owner_names_it(laptop):
+    shed = next(line for line in INVENTORY.splitlines(keepends=True) if line.startswith("shed"))
+    (laptop.home / "inventory").write_text(INVENTORY.replace(f"[agent]\n{shed}", f"{shed}[agent]\n"))
+    host = {"facts": facts("shed", has_etcd=True)}
+    assert not laptop.play("site", host, "--limit=shed")
+    assert "receive all keys of the cluster" in laptop.output
+    assert laptop.server_commands("token", "add") == []
+    laptop.play("site", host, "--limit=shed", "-e", "node=shed")
+    assert "--role=server" in laptop.server_commands("token", "add")[0]
+
+
+def test_key_of_any_host_must_have_signed_the_checksums_that_the_playbook_uses(laptop):
+    (laptop.home / "inventory").write_text(INVENTORY.replace(VICTIM, f"{VICTIM} edgekube_keyring=/key"))
+    assert not laptop.play("preflight", {"facts": facts("shed")})
+    assert "--keyring" in laptop.output
+    laptop.program("edgekube", "sha256sum < /dev/null")
+    assert laptop.play("preflight", {"facts": facts("shed")})

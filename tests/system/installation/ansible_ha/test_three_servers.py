@@ -87,7 +87,7 @@ def test_upgrade_to_broken_version_is_rolled_back_and_stops_after_first_server(l
 def test_ansible_adds_the_first_server_back_to_the_cluster_after_its_os_is_reinstalled(laptop):
     FIRST.destroy()
     flash(FIRST)
-    assert laptop.play("site", edgekube_replace=True).changed.keys() == {FIRST.address}
+    assert laptop.play("site", edgekube_replace=True, node=FIRST.address).changed.keys() == {FIRST.address}
     assert voters(laptop) == ["s1", "s2", "s3"]
     laptop.kubectl("get", "configmap", "meanwhile")
 
