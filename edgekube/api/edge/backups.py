@@ -39,7 +39,7 @@ SERVER_BACKUP_PATH = f"{BACKUPS_PATH}/server"
 IMAGES_PATH = f"{BACKUPS_PATH}/images"
 """GET returns the namespace and the digest of each backed-up image. Only the leader has this list."""
 KEY_PATH = f"{BACKUPS_PATH}/key"
-"""GET returns the backup key as text."""
+"""GET returns the backup key as text. DELETE revokes it, which pauses backups until a CA rotation."""
 DELETE_SNAPSHOTS_PATH = f"{BACKUPS_PATH}/delete-snapshots"
 """POST takes IDs of local snapshots, and returns the deleted ones. The newest intact snapshot is kept."""
 NODE_COPIES_PATH = f"{BACKUPS_PATH}/node-copies"
@@ -110,6 +110,12 @@ class BackupConfiguration(_Value, frozen=True, kw_only=True):
 
     A request needs a key only to take over the backups of another cluster.
     """
+    revoked_key: str = ""
+    """The ID of a stolen backup key, until the backups have moved to a new one. Only the server sets it."""
+    earlier_url: str = ""
+    """The place of the backups from before the last such move."""
+    uncopied_backups: int = 0
+    """The number of backups of volumes that this move could not read."""
     schedule: str = "0 3 * * *"
     """The cron schedule of backups and local snapshots, in UTC."""
     verify_schedule: str = "0 5 * * 0"

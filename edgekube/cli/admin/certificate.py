@@ -105,7 +105,8 @@ def add_rotate_ca(parser: argparse.ArgumentParser) -> None:
         time, and pods keep running. You cannot undo a rotation.
 
         After a theft, first remove the stolen machine with `edgekube admin etcd remove NAME` and `edgekube
-        node remove NAME`. A node that stays in the cluster receives new certificates.
+        node remove NAME`. A node that stays in the cluster receives new certificates. If you use a
+        backup destination, run `edgekube backup new-key` instead, which also locks the thief out of it.
         """,
         examples="""
         # Rotate, and accept the old credentials for two more days

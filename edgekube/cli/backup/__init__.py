@@ -22,7 +22,7 @@ SUBCOMMANDS = (
     Command("configure", "set the destination, the schedule and the retention", "backup.configure", API),
     Command("disable", "stop sending backups to the destination", "backup.configure"),
     Command("key", "print the key that encrypts the backups", "backup.configure"),
-    Command("new-key", "replace a key that the server has lost", "backup.server", API),
+    Command("new-key", "replace a key that was stolen or lost", "backup.new_key", API),
 )
 
 

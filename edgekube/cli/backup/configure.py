@@ -121,7 +121,15 @@ def run_configure(options: argparse.Namespace) -> None:
             confirm_conversion(session, options, volumes=volumes)
         if options.destination or settings != replace(current, key=""):
             with Progress("Testing the destination"):
-                session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+                saved = session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+            settings = msgspec.convert(saved, BackupConfiguration)
+    print_configuration(settings)
+    if options.destination:
+        print(KEY_REMINDER)
+
+
+def print_configuration(settings: BackupConfiguration) -> None:
+    """Print the backup settings, and the result of the last change of the key."""
     print(f"Destination:   {settings.destination.url or 'none, so volumes have no backups'}")
     print(f"Backups:       {settings.schedule} (UTC)")
     print(f"Verification:  {settings.verify_schedule} (UTC)")
@@ -129,8 +137,12 @@ def run_configure(options: argparse.Namespace) -> None:
         f"Retention:     {', '.join(f'{name} {count}' for name, count in asdict(settings.retention).items())}"
     )
     print(f"Size limit:    {settings.max_size_bytes / 1e9:g}G")
-    if options.destination:
-        print(KEY_REMINDER)
+    if settings.revoked_key and settings.destination.url:
+        print("Backups are paused until the server has moved them to a new key.")
+    if settings.earlier_url:
+        print(f"The backups with the old key stay at {settings.earlier_url} until you delete them.")
+    if settings.uncopied_backups:
+        print(f"Backups of volumes that could not be copied to the new key: {settings.uncopied_backups}")
 
 
 def run_key(session: Session, _options: argparse.Namespace) -> None:

@@ -117,22 +117,6 @@ def add_undo(parser: argparse.ArgumentParser) -> None:
     add_server_directory(parser)
 
 
-def add_new_key(parser: argparse.ArgumentParser) -> None:
-    """Describe `edgekube backup new-key` and add its arguments."""
-    describe(
-        parser,
-        """
-        Run this command as root on the server if its backup key is missing or damaged. It refuses to
-        replace an intact key. The new key cannot decrypt earlier snapshots.
-        """,
-        examples="""
-        # Create a new key
-        sudo edgekube backup new-key
-        """,
-    )
-    add_server_directory(parser)
-
-
 def _add_restart(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--restart",
@@ -161,27 +145,14 @@ def run_export(options: argparse.Namespace) -> None:
     print(KEY_REMINDER)
 
 
-def run_new_key(options: argparse.Namespace) -> None:
-    """Create a backup key if the existing one is lost."""
-    paths = _server_paths(options)
-    from edgekube.server.security.server_files import BACKUP_KEY, SECRET_FILES, write_file
-    from edgekube.server.snapshots.restore import has_backup_key
-
-    if has_backup_key(paths):
-        raise UsageError(f"the backup key in {paths.root} is not lost, and existing snapshots need it")
-    write_file(paths.root, BACKUP_KEY, SECRET_FILES[BACKUP_KEY]())
-    print(f"Created a new key. Earlier backups of the server still need the old one.\n{KEY_REMINDER}")
-    if paths.member.exists():
-        print("To give all servers the same key again, run: sudo edgekube admin certificate rotate-ca")
-
-
 def _require_local(options: argparse.Namespace) -> None:
     names_cluster = any(getattr(options, name, "") for name in ("context", "cluster", "server"))
     if names_cluster or sys.platform != "linux":
         raise UsageError("this command needs the server's files. Run it with sudo there, without --context")
 
 
-def _server_paths(options: argparse.Namespace) -> ServerPaths:
+def server_paths(options: argparse.Namespace) -> ServerPaths:
+    """Return the paths of the server on this machine. Raise UsageError if the options select another."""
     _require_local(options)
     return ServerPaths(server_directory(options.data_dir, options.kubeconfig))
 
@@ -189,7 +160,7 @@ def _server_paths(options: argparse.Namespace) -> ServerPaths:
 def _read_key(options: argparse.Namespace) -> str:
     if options.key_file:
         return read_secret(options.key_file)
-    paths = _server_paths(options)
+    paths = server_paths(options)
     from edgekube.server.snapshots import archive, restore
 
     if not restore.has_backup_key(paths):
@@ -207,7 +178,7 @@ def read_without_server(options: argparse.Namespace, key: str = "") -> list[Back
         return asyncio.run(
             use_destination(read_destination(options), key or _read_key(options), work=Repositories.backups)
         )
-    paths = _server_paths(options)
+    paths = server_paths(options)
     from edgekube.server.snapshots.folder import local_backups
 
     if not any(paths.root.iterdir()):  # Unlike a glob, this fails if the directory cannot be read.
@@ -248,7 +219,7 @@ def restore_server(options: argparse.Namespace) -> None:
             key_file.write_text(key)
         if name == SERVER and not options.destination and takeover.applies(options.data_dir):
             return takeover.run(options, key_file)
-        paths = _server_paths(options)
+        paths = server_paths(options)
         if not options.destination and ("/" in name or Path(name).is_file()):
             return _restore_file(options, Path(name), key_file=key_file, source=name)
         listed = BackupList(items=tuple(read_without_server(options, key)))
@@ -301,7 +272,7 @@ def _restore_file(
     from edgekube.server.snapshots import archive, restore
     from edgekube.server.snapshots.server_lock import exclusive_use
 
-    paths = _server_paths(options)
+    paths = server_paths(options)
     with ExitStack() as stack:
         with Progress("Reading the snapshot"):
             snapshot = stack.enter_context(
@@ -392,7 +363,7 @@ def _print_admitted(boards: Sequence[str], tokens: Sequence[str]) -> None:
 
 def run_undo(options: argparse.Namespace) -> None:
     """Return to the state from before the last restore."""
-    paths = _server_paths(options)
+    paths = server_paths(options)
     from edgekube.server.ha import migration
     from edgekube.server.snapshots import restore
     from edgekube.server.snapshots.server_lock import exclusive_use

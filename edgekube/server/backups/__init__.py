@@ -8,4 +8,5 @@ which restic snapshots count as backups, and how long they are kept. `repository
 one repository, and `destination` holds all of them. On the leader, `volume_schedule` and
 `server_schedule` decide when that happens. `administration` serves the requests of `edgekube backup`.
 `images` stores the pushed images, and `recovery` brings back deleted claims and namespaces.
+`key_change` moves the backups to a new key after a theft.
 """

@@ -21,7 +21,15 @@ from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.routes import json_body
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.tasks import time_limit
-from edgekube.server.backups.destination import DestinationConnection, Repositories, master_key
+from edgekube.server.backups import key_change
+from edgekube.server.backups.destination import (
+    DestinationConnection,
+    Repositories,
+    key_id,
+    locate,
+    master_key,
+    subdirectory,
+)
 from edgekube.server.backups.images import LocalImages
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
@@ -81,27 +89,43 @@ class Administration:
         configuration = json_body(request, BackupConfiguration)
         validate(configuration)
         async with self._configuring:
-            key = await self._prepare(configuration) if configuration.destination.url else ""
-            configuration = replace(configuration, key=key)
+            if configuration.destination.url:
+                configuration = await self._prepare(configuration)
+            else:
+                configuration = replace(configuration, key="")
+            configuration = replace(configuration, revoked_key=self._settings.stored().revoked_key)
             await self._settings.save(configuration)
         return configuration
 
-    async def _prepare(self, configuration: BackupConfiguration) -> str:
-        """Test the destination, and return its master key. An empty one gets the current backup key."""
+    async def revoke_key(self) -> bytes:
+        """Pause backups until the backup key has changed. This works without the destination."""
+        async with self._configuring:
+            await self._settings.save(
+                replace(self._settings.stored(), revoked_key=key_id(self._snapshots.key()))
+            )
+        return b""
+
+    async def _prepare(self, configuration: BackupConfiguration) -> BackupConfiguration:
+        """Test the destination, and add its master key. An empty one gets the current backup key."""
         stored = self._settings.stored()
         async with run_rclone(configuration.destination) as files:
             await files.check_writable()
             is_in_use = stored.destination.url == files.url and await files.names(RECORDS)
             key = configuration.key or (stored.key if is_in_use else self._snapshots.key())
+            if name := await locate(files, key):
+                destination = subdirectory(configuration.destination, name)
+                return await self._prepare(replace(configuration, destination=destination))
             key = await master_key(files, key)
             await Repositories(files, key).prepare()
             await save_retention(files, configuration)
-        return key
+        return replace(configuration, key=key)
 
     async def back_up_server(self) -> Backup:
         """Upload a new snapshot of the server. The schedule repeats and reports a failed attempt."""
         try:
             async with self._destination.open() as repositories:
+                if await key_change.is_pending(repositories, self._settings.current()):
+                    raise BackupError(key_change.PAUSED)  # noqa: TRY301 - the schedule repeats it
                 record = await repositories.back_up_server(self._snapshots)
                 self._schedule.retry()
                 limit = self._settings.current().max_size_bytes

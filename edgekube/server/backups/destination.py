@@ -3,14 +3,18 @@
 The owner keeps only the current backup key, which a CA rotation replaces. The master key of a destination
 never changes. If the two differ, the destination holds the master key in encrypted form below `WRAPPED_KEYS`.
 Each snapshot is also encrypted with the backup key of its time, so an earlier key cannot open a later one.
+After a theft, `key_change` creates a new destination with a new master key in a subdirectory.
 """
 
 import hmac
 import json
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination, Retention
 from edgekube.api.errors import StatusError
@@ -36,6 +40,10 @@ EXCLUSIVE_RESTIC_SECONDS = 120.0
 WAIT_GRACE_SECONDS = 600.0
 SNAPSHOT_FILE = "cluster.snapshot"
 WRAPPED_KEYS = "wrapped-keys"
+REVOKED = "revoked-keys"
+KEY_DIRECTORIES = "key-directories"
+"""The directory with one file for each complete subdirectory that `key_change` has created."""
+KEY_DIRECTORY = "key-[0-9a-f]{16}"
 VERIFIED = "server-verified"
 """The directory with one file, whose name is the Unix time of the last successful verification."""
 
@@ -177,7 +185,6 @@ class Repositories:
             content = await self.server.restic("dump", "--no-lock", backup, f"/{SNAPSHOT_FILE}")
         except ResticFailed as error:
             raise BackupError(f"the backup {backup[:8]} is damaged: {error}. Restore another one") from error
-        # A restore also accepts a plain database, which the holder of an earlier key could forge.
         if not content.startswith(SNAPSHOT_MAGIC):
             raise BackupError(f"the backup {backup[:8]} is not an encrypted snapshot. Restore another one")
         return content
@@ -189,12 +196,30 @@ def _wrapping(key: str) -> tuple[str, bytes]:
     return derived[:8].hex(), derived[32:]
 
 
-async def master_key(files: Rclone, key: str) -> str:
+def key_id(key: str) -> str:
+    """Return a public name for a backup key."""
+    return _wrapping(key)[0]
+
+
+async def locate(files: Rclone, key: str) -> str:
+    """Return the name of the subdirectory that a backup key opens, or "" if there is none."""
+    for name in filter(re.compile(KEY_DIRECTORY).fullmatch, sorted(await files.names(KEY_DIRECTORIES))):
+        if name == f"key-{key_id(key)}" or await master_key(files, key, directory=f"{name}/") != key:
+            return name
+    return ""
+
+
+def subdirectory(destination: Destination, name: str) -> Destination:
+    """Return a destination below another one."""
+    return replace(destination, url=f"{destination.url.rstrip('/')}/{name}")
+
+
+async def master_key(files: Rclone, key: str, *, directory: str = "") -> str:
     """Return the master key that a destination holds for a backup key, or else that key itself."""
     name, secret = _wrapping(key)
-    if name in await files.names(WRAPPED_KEYS):
+    if name in await files.names(directory + WRAPPED_KEYS):
         with suppress(StoreError):
-            return open_file(secret, await files.read(f"{WRAPPED_KEYS}/{name}"), name).decode()
+            return open_file(secret, await files.read(f"{directory}{WRAPPED_KEYS}/{name}"), name).decode()
     return key
 
 
@@ -203,6 +228,8 @@ async def use_destination(
 ) -> T:
     """Open a destination without a running cluster, and return the result of `work`."""
     async with run_rclone(destination) as files:
+        if name := await locate(files, key):
+            return await use_destination(subdirectory(destination, name), key, work=work)
         repositories = Repositories(files, await master_key(files, key))
         await repositories.require_prepared()
         return await work(repositories)
@@ -223,6 +250,11 @@ class DestinationConnection:
     def max_size_bytes(self) -> int:
         """The configured size limit of all backups."""
         return self._settings.current().max_size_bytes
+
+    @property
+    def is_key_revoked(self) -> bool:
+        """Whether the owner has reported the configured key as stolen."""
+        return bool(self._settings.current().revoked_key)
 
     async def run(self) -> None:
         """Start and stop rclone until canceled."""

@@ -30,7 +30,8 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.aio import Signal, race
 from edgekube.lib.net.metered_server import renew_allowance
 from edgekube.lib.tasks import time_limit
-from edgekube.server.backups.destination import DestinationConnection
+from edgekube.server.backups.destination import REVOKED, DestinationConnection
+from edgekube.server.backups.key_change import PAUSED
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import FILE_NAME, FOLDERS
 from edgekube.server.backups.settings import BackupError
@@ -142,6 +143,8 @@ class BackupGateway:
             raise Expired(f"no backup of the volume {name} is requested")
         if volume.status.backup and volume.status.backup.is_in_maintenance:
             raise Conflict("the server is verifying the earlier backups of this volume")
+        if self._destination.is_key_revoked:
+            raise Forbidden(PAUSED)
         return volume
 
     async def _raise_when_backup_ends(self, volume: LocalVolume) -> NoReturn:
@@ -155,6 +158,8 @@ class BackupGateway:
         if self._slots.used > BUSY_REQUESTS and self._open_requests.count(namespace) > 1:
             raise Conflict("the server is busy with the backups of other volumes")
         async with self._destination.open() as repositories:
+            if await repositories.files.names(REVOKED):
+                raise Forbidden(PAUSED)
             repository = repositories.of(name, namespace=namespace)
             records = await repository.records()
             await repository.prepare_backup()

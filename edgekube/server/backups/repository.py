@@ -1,6 +1,7 @@
 """Creates, verifies and prunes the restic repository of one volume or of the server."""
 
 import asyncio
+import dataclasses
 import hmac
 import re
 import time
@@ -69,13 +70,18 @@ class Repository:
         """
         return self._derive_key("password").hex()
 
+    @property
+    def location(self) -> str:
+        """The address at which restic reaches this repository."""
+        return f"rest:{self.files.local_url}/{self.path}/"
+
     def _derive_key(self, purpose: str) -> bytes:
         return hmac.digest(self._key.encode(), f"edgekube {purpose} {self.path}".encode(), "sha256")
 
-    async def restic(self, *arguments: str, stdin: bytes = b"") -> bytes:
-        """Run a restic command, and return its output."""
+    async def restic(self, *arguments: str, stdin: bytes = b"", **variables: str) -> bytes:
+        """Run a restic command with additional environment variables, and return its output."""
         environment = go_environment(
-            RESTIC_REPOSITORY=f"rest:{self.files.local_url}/{self.path}/", RESTIC_PASSWORD=self.password
+            RESTIC_REPOSITORY=self.location, RESTIC_PASSWORD=self.password, **variables
         )
         # A node can forge a volume's repository for which restic prints any amount of errors.
         limit = MAX_OUTPUT_BYTES if self._volume else None
@@ -199,11 +205,28 @@ class Repository:
             request=digest,
             snapshot=backup.id,
         )
+        await self._write_record(record, backup)
+        return record
+
+    async def _write_record(self, record: Record, backup: Backup) -> None:
         content = seal_file(self._derive_key("record"), msgspec.json.encode(backup), record.name)
         await self.files.sync()
         await self.files.write(self._record_path(record), content)
         await self.files.sync()
-        return record
+
+    async def copy(self, source: "Repository", record: Record) -> None:
+        """Copy a backup from a repository with another key. It keeps its times, but gets another ID."""
+        await self.prepare_backup()
+        recorded = {each.snapshot for each in await self.records()}
+        for interrupted in await self.names("snapshots") - recorded:
+            await self.files.delete(f"{self.path}/snapshots/{interrupted}")
+        await source.repair_index()
+        access = {"RESTIC_FROM_REPOSITORY": source.location, "RESTIC_FROM_PASSWORD": source.password}
+        await self.restic("copy", "--no-lock", record.snapshot, stdin=b"", **access)
+        if not (snapshot := min(await self.names("snapshots") - recorded, default="")):
+            raise ResticFailed(f"the backup {record.snapshot[:8]} of {self.owner} cannot be read")
+        backup = replace(await source.describe(record), id=snapshot)
+        await self._write_record(dataclasses.replace(record, snapshot=snapshot), backup)
 
     async def describe(self, record: Record) -> Backup:
         """Return the details of a backup. If its record is damaged, the claim, node and size are missing."""

@@ -14,6 +14,7 @@ from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
+from edgekube.server.backups import key_change
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.images import ImageBackup, LocalImages
 from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
@@ -31,6 +32,7 @@ LARGE_PERCENT = 25
 """The part of the size limit that the server's backups may take from the volumes without a warning."""
 REACH_CHECK_SECONDS = 45.0
 CONNECT_SECONDS = 10.0
+RECONNECT_SECONDS = 1.0
 DEFAULT_PORTS = {"sftp": 22, "http": 80, "https": 443}
 CONNECTION_CHECK_SECONDS = 3600.0
 """The interval of test connections. Each one starts rclone, and causes a login at a remote destination."""
@@ -114,6 +116,9 @@ class ServerSchedule:
                 try:
                     configuration = self._settings.current()
                     async with self._destination.open() as repositories:
+                        if await key_change.is_pending(repositories, configuration):
+                            await self._change_key(repositories, configuration)
+                            continue
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
                         images = ImageBackup()
@@ -139,6 +144,14 @@ class ServerSchedule:
             self.last_backup = 0
             self._report(FAILED, "")
             self._problems.update(OVER_LIMIT, ())
+
+    async def _change_key(self, old: Repositories, configuration: BackupConfiguration) -> None:
+        # The connection may still be that of the previous configuration.
+        if old.files.url == configuration.destination.url:
+            self._report(FAILED, f"{key_change.PAUSED}. The server is copying them to the new key")
+            moved = await key_change.move_backups(old, configuration, key=self._snapshots.key())
+            await self._settings.save(moved)
+        await asyncio.sleep(RECONNECT_SECONDS)
 
     async def _size_problems(self, repositories: Repositories, images: ImageBackup) -> list[Problem]:
         """Return the problems with the size limit. They name the namespace that enlarges the snapshots."""

@@ -150,6 +150,7 @@ class BackupService:
             ("PUT", backups.CONFIGURATION_PATH): self._configure,
             ("GET", backups.IMAGES_PATH): self._list_images,
             ("GET", backups.KEY_PATH): self._show_key,
+            ("DELETE", backups.KEY_PATH): lambda _: self._load().administration.revoke_key(),
             ("GET", backups.BACKUPS_PATH): self._list,
             ("GET", backups.SERVER_BACKUP_PATH): lambda _: self._snapshots.take(),
             ("POST", backups.SERVER_BACKUP_PATH): self._back_up_server,

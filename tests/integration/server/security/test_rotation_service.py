@@ -173,3 +173,33 @@ async def test_rotation_without_overlap_also_replaces_the_keys_of_a_rotation_in_
 ):
     monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
     await attack_server(steal_during_the_overlap, tmp_path)
+
+
+def replace_backup_key(options, tmp_path):
+    def backup(*arguments):
+        command = (sys.executable, "-m", "edgekube.cli.main", "backup", *arguments)
+        return subprocess.check_output((*command, f"--kubeconfig={paths.kubeconfig}"), text=True)
+
+    paths = ServerPaths(options.data_dir)
+    (destination := tmp_path / "backups").mkdir()
+    backup("configure", destination, "--yes")
+    backup("add", "server")
+    old_key = backup("key")
+    assert f"{destination}/key-" in backup("new-key", "--yes")
+    (kept,) = paths.root.glob("old-backup-*.key")
+    assert kept.read_text() == old_key != backup("key")
+    backup("add", "server")
+    old, new = (
+        set(backup("list", f"--from={destination}", f"--key-file={key}").splitlines()[1:])
+        for key in (kept, paths.backup_key)
+    )
+    assert old - new
+    assert new - old
+    assert not (destination / "wrapped-keys").exists()
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+async def test_one_command_moves_the_backups_to_a_new_key(tmp_path, monkeypatch):
+    monkeypatch.setattr(rotation_service, "POLL_SECONDS", 0.2)
+    await attack_server(replace_backup_key, tmp_path)

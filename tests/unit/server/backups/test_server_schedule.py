@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.backups import Destination
 from edgekube.lib.problems import Problems
 from edgekube.server.backups.administration import Administration
-from edgekube.server.backups.destination import Repositories
+from edgekube.server.backups.destination import Repositories, key_id
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
@@ -263,3 +263,17 @@ async def test_backup_that_waits_for_two_namespaces_names_them(monkeypatch):
         assert not problems.current
         await asyncio.sleep(60)
         assert [each.message for each in problems.current] == ["the server waits for a/pv1 and b/pv2."]
+
+
+@pytest.mark.looptime
+async def test_revoked_key_gets_no_backup_even_if_a_restore_has_brought_it_back(disk):
+    marker = f"revoked-keys/{key_id(KEY)}"
+    disk.files[marker] = b""
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert ["backup new-key" in each.message for each in problems.current] == [True]
+        assert not await disk.repositories.records()
+        del disk.files[marker]
+        await asyncio.sleep(120)
+        assert await disk.repositories.records()
