@@ -24,6 +24,7 @@ from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolici
 from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
 from edgekube.apiserver.admission.priority_class import CriticalPods, OneDefaultPriority, Priority
 from edgekube.apiserver.admission.protected_volumes import ProtectedVolumeWarning
+from edgekube.apiserver.admission.pushed_names import PushedImageNames
 from edgekube.apiserver.admission.quarantine import QuarantinedRestrictions
 from edgekube.apiserver.admission.quota.plugin import ResourceQuota
 from edgekube.apiserver.admission.resource_claims import ResourceClaimAccess
@@ -131,6 +132,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             NodeRestriction(storage, lambda: addresses.ranges.others("")),
             NodeQuota(caches),
             PodUpdateAnnotations(authorization),
+            PushedImageNames(storage, authorization),
             QuarantinedRestrictions(caches),
             ValidatingAdmissionPolicies(scheme, caches, storage, authorization, versions=versions),
             ValidatingWebhooks(*webhook_dependencies, meter=meter, authorization=authorization),

@@ -15,6 +15,7 @@ from edgekube.api.kinds.core_v1 import NAMESPACES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.image_push import push_layout, wait_for_copies
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.rest import RestClient
@@ -26,6 +27,7 @@ from edgekube.lib.oci.image_layout import build_layout
 from edgekube.lib.problems import Problems
 from edgekube.server.app import main
 from edgekube.server.app.control_plane import ControlPlane
+from edgekube.server.images.quota import PushQuota
 from tests.support.etcd_cluster import lengthen_leases
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -185,3 +187,12 @@ async def server_starter(folder, monkeypatch):
         yield start
     finally:
         await cancel_and_wait(*tasks)
+
+
+def quota_of(storage, **limits):
+    """Return a quota in which the given namespaces have their own limits."""
+    metadata = (
+        meta_v1.ObjectMeta(name=name, annotations={"edgekube.io/max-pushed-bytes": limit})
+        for name, limit in limits.items()
+    )
+    return PushQuota(storage, ObjectCache([core_v1.Namespace(metadata=each) for each in metadata]))

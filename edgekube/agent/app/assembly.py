@@ -40,6 +40,7 @@ from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
 from edgekube.agent.network.routing.firewall import FirewallKeeper
 from edgekube.agent.network.services import proxy_health
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
+from edgekube.agent.network.services.cluster_addresses import cluster_addresses
 from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
@@ -71,6 +72,7 @@ from edgekube.host.runtime.base import ClusterServers, ContainerRuntime
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.host.runtime.registry.destinations import ClusterAddresses
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.lib.aio import Loop
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
@@ -134,6 +136,11 @@ async def build_agent(
         paths,
         podman=service,
         lan=network.lan(paths),
+        cluster=partial(
+            cluster_addresses,
+            link.cache,
+            (facts.cluster_cidr, facts.cluster_cidr6, facts.service_cidr, facts.service_cidr6),
+        ),
         servers=servers,
         problems=problems,
     )
@@ -278,6 +285,7 @@ def _runtime(
     *,
     podman: PodmanService,
     lan: Lan,
+    cluster: Callable[[], ClusterAddresses],
     servers: ClusterServers,
     problems: Problems,
 ) -> tuple[ContainerRuntime, Path]:
@@ -291,6 +299,7 @@ def _runtime(
     pulls = PullOptions(
         registries=node.private_registry,
         lan=lan,
+        cluster=cluster,
         servers=servers,
         localhost_fallback=node.localhost_registry_fallback,
         service=None if options.runtime else podman,

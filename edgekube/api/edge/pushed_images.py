@@ -14,6 +14,7 @@ import msgspec
 from edgekube.api.edge.pod_rollouts import in_place_update_of, update_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.oci.reference import names_registry, parse_reference
 from edgekube.lib.text_cache import cache_short_texts
 
 PUSHED_IMAGES_PATH = "edgekube.io/v1/pushedimages"
@@ -22,7 +23,9 @@ REGISTRY_SUBRESOURCE = "registry"
 PUSHED_HOST = "pushed.edgekube.internal"
 """The registry host in the names of pushed images on a node. It is never resolved."""
 MAX_PREVIOUS_DIGESTS = 2
-READABLE_NAME_LENGTH = 40
+READABLE_NAME_LENGTH = 22
+HASH_LENGTH = 40
+"""Nodes store a push under the name of its object, so two image names must never share that name."""
 _DEFAULT_PREFIX = re.compile(r"\A(?:localhost/|(?:index\.)?docker\.io/)?(?:library/(?=[^/]*\Z))?")
 
 
@@ -81,15 +84,21 @@ class PushedImage(_Value, frozen=True, kw_only=True):
     status: PushedImageStatus = PushedImageStatus()
 
 
+def without_default_prefix(image: str) -> str:
+    """Remove the prefix that podman or Docker adds to the name of an image that has no registry."""
+    return _DEFAULT_PREFIX.sub("", image, count=1)
+
+
 @cache_short_texts(32)
 def short_image_name(image: str) -> str:
     """Return the form in which image names are compared, or "" for a reference with a digest.
 
-    For example, `myapp`, `localhost/myapp` and `docker.io/library/myapp:latest` all become `myapp:latest`.
+    For example, `myapp` and `library/myapp` become `myapp:latest`. The prefixes `localhost/` and `docker.io/`
+    make different names, because a push needs different permissions for them.
     """
     if not image or "@" in image:
         return ""
-    name = _DEFAULT_PREFIX.sub("", image, count=1)
+    name = parse_reference(image).exact if names_registry(image) else without_default_prefix(image)
     return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
@@ -97,19 +106,20 @@ def short_image_name(image: str) -> str:
 def pushed_image_name(image: str) -> str:
     """Return the name of the PushedImage for an image, or "" for a reference with a digest.
 
-    For example, `myapp:1` becomes `myapp-1-` followed by ten hexadecimal digits.
+    For example, `myapp:1` becomes `myapp-1-` followed by 40 hexadecimal digits.
     """
     if not (name := short_image_name(image)):
         return ""
     readable = re.sub(r"[^a-z0-9]+", "-", name[-READABLE_NAME_LENGTH:].lower()).strip("-")
-    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:10]}".lstrip("-")
+    return f"{readable}-{hashlib.sha256(name.encode()).hexdigest()[:HASH_LENGTH]}".lstrip("-")
 
 
 def missing_push_message(image: str, pushed: Iterable[PushedImage]) -> str:
-    """Return a sentence about an image of which only other tags were pushed, or "" for any other image."""
+    """Return a sentence about an image that was pushed only with other tags or prefixes, or else ""."""
     name = short_image_name(image)
     names = sorted(short_image_name(each.spec.image) for each in pushed)
-    tags = [each for each in names if each.rpartition(":")[0] == name.rpartition(":")[0]]
+    repository = without_default_prefix(name).rpartition(":")[0]
+    tags = [each for each in names if without_default_prefix(each).rpartition(":")[0] == repository]
     if not tags or name in tags:
         return ""
     return f'The image "{image}" was not pushed to this namespace, which has only {", ".join(tags)}.'

@@ -170,9 +170,21 @@ class ProxyHandler:
         found = await self._dialer.find(request_info.namespace, target.name, target.port)
         # Kubernetes rejects these too. An external name could point to any pod, or to a host that only the
         # server can reach.
-        if found.is_external_name:
+        if found.is_external_name or await self._is_stale(found):
             raise ServiceUnavailable(f'no endpoints available for service "{target.name}"')
         return found
+
+    async def _is_stale(self, endpoint: Endpoint) -> bool:
+        """Return whether an endpoint's pod has given up its address, which any other pod may have now.
+
+        A user can keep such an endpoint by removing the selector of its Service.
+        """
+        if endpoint.pod is None:
+            return False
+        pod = await self._handler.services.registry.storage.find(PODS, endpoint.pod)
+        status = (pod or {}).get("status") or {}
+        addresses = {status.get("podIP"), *(each["ip"] for each in status.get("podIPs") or ())}
+        return endpoint.address not in addresses or status.get("phase") in TERMINAL_PHASES
 
     async def _pod(self, request_info: RequestInfo, target: ProxyTarget) -> Endpoint:
         stored = await self._handler.services.registry.storage.find(

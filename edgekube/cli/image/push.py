@@ -119,6 +119,7 @@ def run_push(session: Session, options: argparse.Namespace) -> None:
 
 def _name_in(archive: Path) -> str:
     """Return the name of the only image in an archive."""
+    from edgekube.api.edge.pushed_images import without_default_prefix  # noqa: PLC0415 - slow to import
     from edgekube.lib.oci.saved_images import read_images  # noqa: PLC0415 - slow to import
 
     try:
@@ -130,7 +131,7 @@ def _name_in(archive: Path) -> str:
             f"the archive names {', '.join(sorted(names)) or 'no image'}. Choose one name: "
             f"edgekube image push IMAGE --archive {archive}"
         )
-    return names.pop()
+    return without_default_prefix(names.pop())
 
 
 def _archive_path(file: str, folder: Path) -> Path:

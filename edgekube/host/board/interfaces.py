@@ -32,3 +32,13 @@ def lan_interfaces() -> dict[int, tuple[IPv4Interface | IPv6Interface, ...]]:
             with contextlib.suppress(OSError):  # The interface was just removed.
                 interfaces[socket.if_nametoindex(name)] = (*ipv4, *ipv6)
     return interfaces
+
+
+def own_addresses() -> set[str]:
+    """Return the IP addresses of all interfaces."""
+    return {
+        each.address
+        for addresses in psutil.net_if_addrs().values()
+        for each in addresses
+        if each.family in {socket.AF_INET, socket.AF_INET6}
+    }

@@ -22,6 +22,7 @@ SETTINGS: Mapping[str, tuple[str, ...]] = {
     "for-site": ("ConfigMap", "Secret"),
     "inline-volumes": ("Namespace",),
     "max-copy-age": ("PersistentVolumeClaim",),
+    "max-pushed-bytes": ("Namespace",),
     "max-stored-bytes": ("Namespace",),
     "metered-hours": ("Node",),
     "overrides": ("ConfigMap", "Secret"),

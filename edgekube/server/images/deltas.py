@@ -16,8 +16,8 @@ import math
 import re
 import shutil
 import zlib
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -39,6 +39,7 @@ from edgekube.lib.filesystem.files import private_folder
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.oci.manifests import ImageConfiguration, Index, Manifest, Platform
 from edgekube.lib.tasks import time_limit
+from edgekube.server.images.quota import PushQuota
 from edgekube.server.images.storage import ImageStorage, MissingContent
 
 log = logging.getLogger(__name__)
@@ -143,7 +144,8 @@ def advance_queue(queue: Sequence[Job]) -> list[Job]:
 class DeltaCache:
     """Creates deltas on request, and keeps them in `folder`. Nothing is created unless `run` is running."""
 
-    def __init__(self, storage: ImageStorage, folder: Path) -> None:
+    def __init__(self, storage: ImageStorage, folder: Path, *, quota: PushQuota) -> None:
+        self._quota = quota
         self._storage = storage
         self._folder = folder
         self._queue: list[Job] = []
@@ -268,10 +270,18 @@ class DeltaCache:
             if not await self._storage.run(self._storage.has, namespace, digest):
                 raise DeltaError(f"this server does not have the layer {digest}")
         await asyncio.to_thread(private_folder, self._folder)
-        async with anonymous_file(self._folder) as base, anonymous_file(self._folder) as layer:
-            await asyncio.to_thread(self._decompress, pair.base.digest, output=base)
-            size = await asyncio.to_thread(self._decompress, pair.layer.digest, output=layer)
-            await asyncio.to_thread(self._storage.require_space, max_bytes)
+        async with (
+            AsyncExitStack() as space,
+            anonymous_file(self._folder) as base,
+            anonymous_file(self._folder) as layer,
+        ):
+
+            async def reserve(size_bytes: int) -> None:
+                await space.enter_async_context(self._quota.reserve(namespace, size_bytes))
+
+            await self._decompress(pair.base.digest, output=base, reserve=reserve)
+            size = await self._decompress(pair.layer.digest, output=layer, reserve=reserve)
+            await reserve(max_bytes)
             with await open_in_thread(lambda: path.open("wb")) as output:
                 await create_delta(base, layer, output=output, max_bytes=max_bytes)
         digest, delta_bytes = await asyncio.to_thread(_measure, path)
@@ -279,14 +289,18 @@ class DeltaCache:
             layer=pair.layer.digest, layer_bytes=size, base=pair.base.diff_id, digest=digest, size=delta_bytes
         )
 
-    def _decompress(self, digest: str, *, output: IO[bytes]) -> int:
-        """Write an uncompressed layer and return its size. Closing `output` stops this blocking function."""
-        with self._storage.open_blob(digest) as file, gzip.open(file) as content:
-            while chunk := content.read(CHUNK_BYTES):
+    async def _decompress(
+        self, digest: str, *, output: IO[bytes], reserve: Callable[[int], Awaitable[None]]
+    ) -> int:
+        """Write an uncompressed layer and return its size. `reserve` receives the size of each chunk."""
+        with await open_in_thread(partial(self._storage.open_blob, digest)) as file:
+            # Only `file` is closed, because closing `content` would wait for a canceled read.
+            content = gzip.GzipFile(fileobj=file)
+            while chunk := await asyncio.to_thread(content.read, CHUNK_BYTES):
                 if output.tell() > MAX_LAYER_BYTES:
                     raise LimitExceeded(f"the layer {digest} has more than {MAX_LAYER_BYTES} bytes")
-                self._storage.require_space(len(chunk))
-                output.write(chunk)
+                await reserve(len(chunk))
+                await asyncio.to_thread(output.write, chunk)
         return output.tell()
 
     async def _expire(self) -> None:

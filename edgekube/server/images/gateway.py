@@ -10,7 +10,8 @@ See https://github.com/opencontainers/distribution-spec/blob/main/spec.md.
 import asyncio
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 
 import msgspec
 from aiohttp import web
@@ -44,7 +45,8 @@ from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE
 from edgekube.lib.tasks import time_limit
 from edgekube.server.images.deltas import DeltaCache
 from edgekube.server.images.process import RegistryProcess
-from edgekube.server.images.storage import ImageStorage, MissingContent, references_of
+from edgekube.server.images.quota import PushQuota
+from edgekube.server.images.storage import ENTRY_BYTES, ImageStorage, MissingContent, references_of
 
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 CONTENT_PATH = re.compile(r"(blobs|manifests)/sha256[:-]([0-9a-f]{64})")
@@ -68,7 +70,9 @@ class RegistryGateway:
         *,
         images: Lister[PushedImage],
         deltas: DeltaCache,
+        quota: PushQuota,
     ) -> None:
+        self._quota = quota
         self._deltas = deltas
         self._registry = registry
         self._storage = storage
@@ -98,6 +102,7 @@ class RegistryGateway:
     ) -> web.StreamResponse:
         method = request.method
         query = {}
+        digest = ""
         if method == "GET" and (delta := DELTA_PATH.fullmatch(path)):
             await self._require_readable(request.user, key, delta[1])
             if delta[2]:
@@ -112,22 +117,20 @@ class RegistryGateway:
                 await self._prepare_read(request, key, digest=digest)
             elif (method, content[1]) == ("PUT", "manifests"):
                 _check_manifest(request)
-                await self._prepare_write(request, key, digest=digest)
             else:
                 raise _unsupported(request, path)
         elif (method, path) == ("POST", "blobs/uploads"):
             # The query is dropped, because `mount` would link a blob of another namespace.
             path += "/"
-            await self._prepare_write(request, key, digest="")
         elif method in {"PATCH", "PUT", "DELETE"} and UPLOAD_PATH.fullmatch(path):
             query = {name: request.query.get(name, "") for name in ("_state", "digest")}
             if method == "PUT" and not DIGEST.fullmatch(query["digest"]):
                 raise BadRequest("the parameter digest must be sha256: followed by 64 hexadecimal digits")
-            if method != "DELETE":
-                await self._prepare_write(request, key, digest=query["digest"] if method == "PUT" else "")
+            digest = query["digest"]
         else:
             raise _unsupported(request, path)
-        return await self._forward(raw, request, key=key, path=path, query=query)
+        async with self._writing(request, key, digest=digest):
+            return await self._forward(raw, request, key=key, path=path, query=query)
 
     async def _send_delta(
         self, raw: web.BaseRequest, namespace: str, *, layer: str, digest: str
@@ -191,12 +194,16 @@ class RegistryGateway:
             "this server has no intact copy of the image. If no other server has one, push the image again"
         )
 
-    async def _prepare_write(self, request: Request, key: Key, *, digest: str) -> None:
-        """Check the free space. `digest` names the content that the request completes, if there is any."""
-        storage = self._storage
-        await asyncio.to_thread(storage.require_space, len(request.body))
-        if digest:
-            await storage.run(storage.protect, key.namespace, digest)
+    @asynccontextmanager
+    async def _writing(self, request: Request, key: Key, *, digest: str) -> AsyncIterator[None]:
+        """Reserve the space that a request needs. `digest` names the content that a PUT completes."""
+        if request.method in {"GET", "HEAD", "DELETE"}:
+            yield
+            return
+        async with self._quota.reserve(key.namespace, len(request.body) + ENTRY_BYTES):
+            if request.method == "PUT":
+                await self._storage.run(self._storage.protect, key.namespace, digest)
+            yield
 
     async def _forward(
         self, raw: web.BaseRequest, request: Request, *, key: Key, path: str, query: Mapping[str, str]

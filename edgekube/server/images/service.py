@@ -9,7 +9,7 @@ from pathlib import Path
 
 from edgekube.api.edge.pushed_images import PushedImage, kept_digests
 from edgekube.api.errors import StatusError
-from edgekube.api.kinds.core_v1 import SECRETS
+from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key, key_of
 from edgekube.client.control.informer import Informers
@@ -24,6 +24,7 @@ from edgekube.server.controllers.saved_namespaces import HOME, IMAGES_ANNOTATION
 from edgekube.server.images.deltas import DeltaCache
 from edgekube.server.images.gateway import DIGEST, RegistryGateway
 from edgekube.server.images.process import DATA, RegistryProcess
+from edgekube.server.images.quota import PushQuota
 from edgekube.server.images.replication import (
     Chunk,
     CopyReconciler,
@@ -82,8 +83,9 @@ class ImageRegistry:
         self._images = images = informers.of(PUSHED_IMAGES)
         self._registry = registry = RegistryProcess(folder)
         self._storage = storage = ImageStorage(folder / DATA)
-        self._deltas = DeltaCache(storage, folder / "deltas")
-        self.gateway = RegistryGateway(registry, storage, images=images, deltas=self._deltas)
+        quota = PushQuota(storage, informers.of(NAMESPACES))
+        self._deltas = DeltaCache(storage, folder / "deltas", quota=quota)
+        self.gateway = RegistryGateway(registry, storage, images=images, deltas=self._deltas, quota=quota)
         self.methods = peer_methods(storage)
         reconciler = CopyReconciler(
             images,

@@ -58,6 +58,9 @@ VERIFIED_SECONDS = 3600.0
 PROTECTED_SECONDS = 7200.0
 """The time for which the blobs and uploads of an unfinished push are kept."""
 MAX_PROTECTED_BLOBS = 10_000
+ENTRY_BYTES = 128 << 10
+"""The size that is added to each blob and upload of a namespace, so that empty ones cannot use all inodes."""
+CHUNK_STATE_BYTES = 16 << 10
 DAMAGE_ERRORS = frozenset({errno.EIO, errno.EBADMSG, errno.EUCLEAN})
 
 
@@ -184,15 +187,35 @@ class ImageStorage:
         except MissingContent:
             return False
 
-    def require_space(self, size_bytes: int) -> None:
-        """Raise InsufficientStorage if storing this many bytes would leave too little of the disk free."""
+    def used_bytes(self, namespace: str) -> int:
+        """Return the size of a namespace's blobs and unfinished uploads. Any thread may call this."""
+        total = 0
+        # Uploads come first, so that one that becomes a blob in the meantime is not missed.
+        for kind in (UPLOADS, LAYER_LINKS, MANIFEST_LINKS):
+            parent = f"{REPOSITORIES}/{namespace}/{kind}"
+            for name in self._list(parent):
+                folder = f"{parent}/{name}" if kind == UPLOADS else _blob_folder(name)
+                # The registry writes a file with the state of the hash for each chunk of an upload.
+                chunks = self._list(f"{folder}/hashstates/sha256") if kind == UPLOADS else ()
+                total += ENTRY_BYTES + len(chunks) * CHUNK_STATE_BYTES
+                with suppress(FileNotFoundError), self._opened(f"{folder}/data") as descriptor:
+                    total += os.fstat(descriptor).st_size
+        return total
+
+    def disk_bytes(self) -> tuple[int, int]:
+        """Return the size of the disk and its free space."""
         disk = shutil.disk_usage(
             next(each for each in (self._folder, *self._folder.parents) if each.exists())
         )
-        reserved_bytes = disk.total * RESERVED_FRACTION
-        if disk.free - size_bytes < reserved_bytes:
+        return disk.total, disk.free
+
+    def require_space(self, size_bytes: int) -> None:
+        """Raise InsufficientStorage if storing this many bytes would leave too little of the disk free."""
+        total, free = self.disk_bytes()
+        reserved_bytes = total * RESERVED_FRACTION
+        if free - size_bytes < reserved_bytes:
             raise InsufficientStorage(
-                f"the server's disk is too full to store the image. It has {disk.free / 1e6:.0f} MB free, "
+                f"the server's disk is too full to store the image. It has {free / 1e6:.0f} MB free, "
                 f"and {reserved_bytes / 1e6:.0f} MB must stay free for the cluster's data. List the images "
                 "with `edgekube image list -A` and delete some, or free other space on the server"
             )

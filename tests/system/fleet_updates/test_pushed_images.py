@@ -80,7 +80,7 @@ def test_waiting_pod_starts_when_its_image_is_pushed(servers):
 
 def test_new_pod_gets_the_newest_push_of_a_tag(servers):
     assert "replaced another image named app:1" in push(servers, "server1", "app:1", version="second").stderr
-    create_pod(servers, "server1", "later", node="node1", image="localhost/app:1")
+    create_pod(servers, "server1", "later", node="node1", image="library/app:1")
     wait_for_version(servers, "server1", "later", version="second")
     assert container_of(servers, "server1", "early")["restartCount"] == 0
 

@@ -24,7 +24,6 @@ class PushedImages:
     def resolve(self, namespace: str, image: str) -> str:
         """Return the local name of the newest push of an image, or "" if the namespace has no such push."""
         pushed = self._cache.get(Key(namespace, pushed_image_name(image))) if len(self._cache) else None
-        # The hash in the object's name is short enough for an attacker to find another image with that name.
         if pushed is None or short_image_name(pushed.spec.image) != short_image_name(image):
             return ""
         return local_reference(pushed)

@@ -8,6 +8,7 @@ from edgekube.api.quantity import parse_size
 from edgekube.api.validation.common import metadata
 
 MAX_STORED_BYTES = "edgekube.io/max-stored-bytes"
+MAX_PUSHED_BYTES = "edgekube.io/max-pushed-bytes"
 
 
 def namespace(tree: dict[str, Any], errors: FieldErrors) -> None:
@@ -18,16 +19,17 @@ def namespace(tree: dict[str, Any], errors: FieldErrors) -> None:
 
 
 def _size_limit(tree: dict[str, Any], errors: FieldErrors) -> None:
-    if (text := annotations_of(tree).get(MAX_STORED_BYTES)) is None:
-        return
-    try:
-        parse_size(text)
-    except ValueError:
-        errors.invalid(
-            f"metadata.annotations[{MAX_STORED_BYTES}]",
-            text,
-            "must be a size such as 256Mi or 1Gi. Remove the annotation to use the default limit",
-        )
+    for name in (MAX_STORED_BYTES, MAX_PUSHED_BYTES):
+        if (text := annotations_of(tree).get(name)) is None:
+            continue
+        try:
+            parse_size(text)
+        except ValueError:
+            errors.invalid(
+                f"metadata.annotations[{name}]",
+                text,
+                "must be a size such as 256Mi or 1Gi. Remove the annotation to use the default limit",
+            )
 
 
 def finalize(tree: dict[str, Any], _old: dict[str, Any], errors: FieldErrors) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import base64
 import math
 import re
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -18,12 +19,19 @@ import msgspec
 
 from edgekube.host.runtime.base import RegistryCredentials
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
+from edgekube.host.runtime.registry.destinations import (
+    ClusterAddresses,
+    Destination,
+    Zone,
+    plan_refusal,
+    zone_of,
+)
 from edgekube.host.runtime.registry.http_proxy import HttpProxy, ProxySettings
 from edgekube.host.runtime.registry.rate_limits import RateLimits, retry_after_seconds
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError, combine_attempts
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.oci.reference import DOCKER_HUB, HUB_HOST, is_local_registry
@@ -33,6 +41,7 @@ CERTIFICATE_DIRS = (Path("/etc/containers/certs.d"), Path("/etc/docker/certs.d")
 REDIRECT_STATUSES = frozenset((301, 302, 303, 307, 308))
 STATUS_CAUSES = {401: "ImageAccessDenied", 403: "ImageAccessDenied", 404: "ImageNotFound"}
 MAX_REDIRECTS = 10
+MAX_ADDRESSES = 32
 CONNECT_TIMEOUT_SECONDS = 15.0
 """The timeout for connecting, including the TLS handshake.
 
@@ -90,6 +99,7 @@ class RegistryResponse:
     headers: Mapping[str, str]
     connection: ClientConnection
     url: str
+    sender: Destination
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the body of the registry's response in chunks.
@@ -122,10 +132,20 @@ class RegistryResponse:
         return bytes(body)
 
 
+@dataclass(frozen=True, slots=True)
+class _Route:
+    """An open connection. `proxy` is set if the request must be addressed to a proxy."""
+
+    connection: ClientConnection
+    destination: Destination
+    proxy: HttpProxy | None = None
+
+
 class RegistryClient:
     """A client for one repository in one registry.
 
     If `tls` is set, it creates the TLS context of each connection, instead of the endpoint's settings.
+    `cluster` returns the addresses that `destinations` protects.
     """
 
     def __init__(
@@ -136,7 +156,9 @@ class RegistryClient:
         proxies: ProxySettings | None = None,
         rate_limits: RateLimits | None = None,
         tls: Callable[[], ssl.SSLContext] | None = None,
+        cluster: Callable[[], ClusterAddresses] = ClusterAddresses,
     ) -> None:
+        self._cluster = cluster
         self._own_tls = tls
         self._endpoint = endpoint
         self._credentials = credentials
@@ -171,7 +193,7 @@ class RegistryClient:
             )
             url = f"{self._base}{path}{self._query}"
             async with self._follow(
-                method, url, request_headers, has_digest=path.startswith("blobs/")
+                method, url, request_headers, referrer=None, has_digest=path.startswith("blobs/")
             ) as reply:
                 if reply.status != 401 or attempt:
                     if reply.status >= 400 and reply.status != 416:
@@ -179,8 +201,7 @@ class RegistryClient:
                         raise await self._failure(reply, summary, limit=limit)
                     yield reply
                     return
-                challenge = reply.headers.get("www-authenticate", "")
-            self._authorization = await self._authorize(challenge, challenge_url=reply.url, limit=limit)
+            self._authorization = await self._authorize(reply, limit=limit)
 
     async def _wait_for_pause(self, limit: Hashable) -> None:
         seconds, reason = self._rate_limits.remaining(limit)
@@ -205,10 +226,10 @@ class RegistryClient:
         is_limited = reply.status == 429 or seconds
         return RegistryConnectionError(message, problem_reason="RegistryRateLimited" if is_limited else "")
 
-    async def _authorize(self, challenge: str, *, challenge_url: str, limit: Hashable) -> str:
-        scheme, _, rest = challenge.partition(" ")
+    async def _authorize(self, challenge: RegistryResponse, *, limit: Hashable) -> str:
+        scheme, _, rest = challenge.headers.get("www-authenticate", "").partition(" ")
         # The target of a redirect must not be able to choose who receives the password (CVE-2020-15157).
-        credentials = self._credentials if self._is_same_origin(challenge_url, self._base) else None
+        credentials = self._credentials if self._is_same_origin(challenge.url, self._base) else None
         basic_auth = basic_authorization(credentials) if credentials else ""
         if scheme.lower() != "bearer":
             return basic_auth
@@ -222,9 +243,13 @@ class RegistryClient:
                 "client_id": "edgekube",
             }
             headers = {"Content-Type": "application/x-www-form-urlencoded"}
-            request = self._follow("POST", url, headers, body=urlencode(form).encode())
+            request = self._follow(
+                "POST", url, headers, referrer=challenge.sender, body=urlencode(form).encode()
+            )
         else:
-            request = self._follow("GET", url, {"Authorization": basic_auth} if basic_auth else {})
+            request = self._follow(
+                "GET", url, {"Authorization": basic_auth} if basic_auth else {}, referrer=challenge.sender
+            )
         async with request as reply:
             if reply.status != 200:
                 summary = f"{urlsplit(url).netloc} refused to issue a token for access to the image registry:"
@@ -251,26 +276,32 @@ class RegistryClient:
 
     @asynccontextmanager
     async def _follow(
-        self, method: str, url: str, headers: dict[str, str], *, has_digest: bool = False, body: bytes = b""
+        self,
+        method: str,
+        url: str,
+        headers: dict[str, str],
+        *,
+        referrer: Destination | None,
+        has_digest: bool = False,
+        body: bytes = b"",
     ) -> AsyncIterator[RegistryResponse]:
         """Send a request and follow redirects.
 
         Credentials are sent only to the first host. A redirect may drop TLS only if `has_digest` is true,
-        because the digest then protects the content.
+        because the digest then protects the content. `referrer` is the server that has named the URL, if any.
         """
         for _ in range(MAX_REDIRECTS):
             if not has_digest:
                 self._require_tls(url)
-            connection, proxy = await self._connect(url)
+            route = await self._connect(url, referrer)
             try:
-                reply = await _request(
-                    connection, url, method=method, headers=headers, body=body, proxy=proxy
-                )
+                reply = await _request(route, url, method=method, headers=headers, body=body)
                 if reply.status not in REDIRECT_STATUSES or "location" not in reply.headers:
                     yield reply
                     return
             finally:
-                abort(connection.writer.transport)
+                abort(route.connection.writer.transport)
+            referrer = reply.sender
             next_url = _resolve(url, reply.headers["location"])
             if not self._is_same_origin(next_url, url):
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}
@@ -278,8 +309,7 @@ class RegistryClient:
             url = next_url
         raise RegistryRefusal(f"cannot download {url}: too many redirections")
 
-    async def _connect(self, url: str) -> tuple[ClientConnection, HttpProxy | None]:
-        """Open a connection for a URL. Also return the proxy, if the request must be addressed to one."""
+    async def _connect(self, url: str, referrer: Destination | None) -> _Route:
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         host = parts.hostname or ""
@@ -290,13 +320,13 @@ class RegistryClient:
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
-                    return await self._open(host, port, context=context)
+                    return await self._open(host, port, context=context, referrer=referrer)
                 except (ssl.SSLError, ConnectionError) as error:
                     if not (secure and is_registry_host and self._endpoint.insecure):
                         raise
                     prefix += f" {_describe_error(error)}; without TLS:"
                 # As in podman, a registry that is configured as insecure may use plain HTTP.
-                connection = await self._open(host, parts.port or 80, context=None)
+                route = await self._open(host, parts.port or 80, context=None, referrer=referrer)
         except ssl.SSLError as error:
             raise RegistryRefusal(f"{prefix} {error}", problem_reason="RegistryUntrusted") from error
         except (OSError, ValueError, TimeoutError) as error:
@@ -304,31 +334,62 @@ class RegistryClient:
                 f"{prefix} {_describe_error(error, CONNECT_TIMEOUT_SECONDS)}"
             ) from error
         self._base = self._base.replace("https://", "http://", 1)
-        return connection
+        return route
 
     async def _open(
-        self, host: str, port: int, *, context: ssl.SSLContext | None
-    ) -> tuple[ClientConnection, HttpProxy | None]:
+        self, host: str, port: int, *, context: ssl.SSLContext | None, referrer: Destination | None
+    ) -> _Route:
+        """Connect to the first permitted address of a host that accepts the connection."""
         proxy = self._proxies.proxy_for(host, port, secure=context is not None)
-        if proxy is None:
-            return await self._open_directly(host, port, context=context), None
-        if context is None:
-            return await proxy.connect(), proxy
-        return await proxy.tunnel(host, port, context=context), None
-
-    async def _open_directly(
-        self, host: str, port: int, *, context: ssl.SSLContext | None
-    ) -> ClientConnection:
+        is_from_registry = referrer is None or referrer.host == urlsplit(self._base).hostname
+        failure: Exception | None = None
+        for address, zone in await self._addresses(host, port, is_proxied=proxy is not None):
+            target = Destination(host=host, port=port, zone=zone)
+            if reason := plan_refusal(
+                target,
+                referrer,
+                is_listed=self._endpoint.is_listed and is_from_registry,
+                is_verified=context is not None and context.check_hostname,
+            ):
+                failure = failure or RegistryConnectionError(
+                    f"{url_host(host)}:{port}: {reason}", problem_reason="RegistryAddressForbidden"
+                )
+            elif proxy is not None:
+                if context is None:
+                    return _Route(await proxy.connect(), target, proxy)
+                return _Route(await proxy.tunnel(host, port, context=context), target)
+            else:
+                name = host if context else None
+                try:
+                    streams = await asyncio.open_connection(address, port, ssl=context, server_hostname=name)
+                    return _Route(ClientConnection(*streams), target)
+                except ssl.SSLError:
+                    raise
+                except OSError as error:
+                    # Keep an error after which an insecure registry is tried without TLS.
+                    failure = failure if isinstance(failure, ConnectionError) else error
         try:
-            return ClientConnection(*await asyncio.open_connection(host, port, ssl=context))
-        except OSError as error:
-            fallback = self._endpoint.fallback_address
-            if isinstance(error, ssl.SSLError) or not (fallback and is_loopback(host)):
+            raise failure or ConnectionError("the host has no address")
+        finally:
+            del failure  # The exception would form a reference cycle with this frame.
+
+    async def _addresses(self, host: str, port: int, *, is_proxied: bool) -> list[tuple[str, Zone]]:
+        """Resolve a host, and return each of its addresses with its zone."""
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(
+                host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST if is_proxied else 0
+            )
+        except socket.gaierror:
+            if not is_proxied:
                 raise
-        name = host if context else None
-        return ClientConnection(
-            *await asyncio.open_connection(fallback, port, ssl=context, server_hostname=name)
-        )
+            # The proxy resolves names, and a node behind a proxy often cannot.
+            return [(host, Zone.PUBLIC)]
+        cluster = self._cluster()
+        addresses = [str(each[4][0]) for each in found[:MAX_ADDRESSES]]
+        zones = [(address, zone_of(address, port, cluster=cluster)) for address in addresses]
+        if self._endpoint.fallback_address and is_loopback(host):
+            zones.append((self._endpoint.fallback_address, zones[0][1]))
+        return zones
 
     def _tls(self, netloc: str) -> ssl.SSLContext:
         if self._own_tls is not None:
@@ -407,29 +468,31 @@ def basic_authorization(credentials: RegistryCredentials) -> str:
 
 
 async def _request(
-    connection: ClientConnection,
+    route: _Route,
     url: str,
     *,
     method: str,
     headers: Mapping[str, str],
     body: bytes,
-    proxy: HttpProxy | None,
 ) -> RegistryResponse:
     parts = urlsplit(url)
     target = f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}"
     fields = {"Host": parts.netloc, "User-Agent": "edgekube", "Connection": "close"} | dict(headers)
-    if proxy is not None:
+    if route.proxy is not None:
         target = f"http://{parts.netloc}{target}"
-        fields |= proxy.headers
+        fields |= route.proxy.headers
     try:
         async with time_limit(STALL_TIMEOUT_SECONDS):
-            response = await connection.request(method, target, fields, body=body)
+            response = await route.connection.request(method, target, fields, body=body)
     except (OSError, HttpError, TimeoutError) as error:
         raise RegistryConnectionError(f"{parts.netloc}: {_describe_error(error)}") from error
-    return RegistryResponse(response.status, response.headers, connection, url)
+    return RegistryResponse(response.status, response.headers, route.connection, url, route.destination)
 
 
 def _describe_error(error: Exception, seconds: float = STALL_TIMEOUT_SECONDS) -> str:
     if isinstance(error, TimeoutError):
         return f"no response within {seconds:.0f} s"
+    if isinstance(error, HttpError):
+        # The parser quotes what it has received, which may be the greeting of a private service.
+        return re.split(r"""(?:bytearray\()?\bb['"]""", str(error))[0].rstrip(": ")
     return (error.strerror if isinstance(error, OSError) else "") or str(error) or type(error).__name__

@@ -6,7 +6,7 @@ See containers-registries.conf(5), containers-policy.json(5) and containers-auth
 import os
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +38,8 @@ class RegistryEndpoint:
     key_file: str | None = None
     fallback_address: str = ""
     """An IP address to try when a loopback address refuses the connection. In a sandbox, this is the host."""
+    is_listed: bool = field(default=False, compare=False)
+    """Whether the node's configuration names this host. A wildcard does not count."""
 
 
 def registry_endpoints(
@@ -94,7 +96,8 @@ def _endpoint(entry: Mapping[str, Any], prefix: str, reference: ImageReference) 
         )
         repository = f"{location}/{rest}" if rest else location
     host, _, path = repository.partition("/")
-    return RegistryEndpoint(host, path, insecure=bool(entry.get("insecure")))
+    is_listed = host == (location or prefix).partition("/")[0]
+    return RegistryEndpoint(host, path, insecure=bool(entry.get("insecure")), is_listed=is_listed)
 
 
 def read_registries_conf(folder: Path = CONFIG_FOLDER) -> list[Mapping[str, Any]]:

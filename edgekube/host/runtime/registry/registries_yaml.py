@@ -97,7 +97,7 @@ def configured_endpoints(
         raise ImagePullError(f"{file} is not valid YAML") from error
     except (OSError, ValueError, IndexError, re.error) as error:
         raise ImagePullError(f"{file}: {error}") from error
-    return [] if found == [plain] else found
+    return [] if found == [plain] and not found[0].is_listed else found
 
 
 def find_mistakes(file: Path) -> list[str]:
@@ -175,13 +175,17 @@ def _mirror(url: str, path: str, *, registry: str) -> RegistryEndpoint:
 def _configured(endpoint: RegistryEndpoint, registries: _Registries) -> RegistryEndpoint:
     config = _section(registries.configs, _Config, host=endpoint.host)
     tls = config.tls or _Tls()
+    listed = map(parse_server, registries.configs or ())
+    is_listed = bool(endpoint.url) or (canonical_host(endpoint.host), "") in listed
     return replace(
         endpoint,
-        credentials=_credentials(config.auth or _Auth()),
+        # Any user can name a registry, which must not receive the password of the entry `*`.
+        credentials=_credentials(config.auth or _Auth()) if is_listed else None,
         insecure=bool(tls.insecure_skip_verify),
         ca_file=tls.ca_file,
         cert_file=tls.cert_file,
         key_file=tls.key_file,
+        is_listed=is_listed,
     )
 
 

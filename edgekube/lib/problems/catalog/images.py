@@ -98,6 +98,12 @@ ENTRIES = {
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#an-image-cannot-be-pulled",
     ),
+    "RegistryAddressForbidden": Entry(
+        summary="uses a registry that leads to an internal address",
+        remedy="If you trust the registry, add it to registries.yaml on the node. Show the pod's events:",
+        command="kubectl -n {namespace} describe {target}",
+        docs="pods.md#an-image-cannot-be-pulled",
+    ),
     "RegistryUnreachable": Entry(
         summary="cannot reach its registry",
         remedy="Check the registry's address, and the DNS and internet access of node {node}. If you have "

@@ -249,3 +249,26 @@ async def test_proxy_decodes_the_path_only_once(http_client, path):
     url = URL(f"{BASE}/services/web/proxy/target/{path}", encoded=True)
     async with http_client.get(url) as response:
         assert await response.text() == f"/target/{path}"
+
+
+@pytest.mark.attack("user", "makes the API server proxy to a forbidden address or path")
+async def test_service_proxy_refuses_an_endpoint_whose_pod_has_lost_its_address(
+    api, http_client, lan_address
+):
+    async def is_refused():
+        async with http_client.get(f"{BASE}/services/web/proxy/") as response:
+            return "no endpoints available" in await response.text()
+
+    path = "/apis/discovery.k8s.io/v1/namespaces/proxy-1/endpointslices/web-1"
+    stored = await api.get(path)
+    stored["endpoints"][0]["targetRef"] = {"kind": "Pod", "name": "web"}
+    await api.put(path, stored)
+    assert await is_refused()
+    await api.post(f"{BASE}/serviceaccounts", {"metadata": {"name": "default"}})
+    spec = {"containers": [{"name": "main", "image": "app:1"}]}
+    pod = await api.post(f"{BASE}/pods", {"metadata": {"name": "web"}, "spec": spec})
+    assert await is_refused()
+    for phase, expected in (("Running", False), ("Failed", True)):
+        pod["status"] |= {"podIP": lan_address, "phase": phase}
+        pod = await api.put(f"{BASE}/pods/web/status", pod)
+        assert await is_refused() == expected

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from functools import partial
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 import yaml
@@ -10,8 +11,9 @@ import yaml
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.api.errors import BadRequest, Forbidden, NotFound, StatusError
-from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.core_v1 import NAMESPACES, PODS
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
+from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1, rbac_v1
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.user import User
@@ -111,7 +113,7 @@ async def test_node_can_download_only_the_images_of_its_own_pods(server, tmp_pat
         await server.push(layout, image)
     layers = {image: f"blobs/{layer_of(layout).digest}" for image, layout in layouts.items()}
     update = encode(PodUpdate(id="1", images=("app:2",)))
-    key = await server.bind_pod("node1", "localhost/app:1")
+    key = await server.bind_pod("node1", "library/app:1")
     await server.plane.manager.patch(PODS, key, {"metadata": {"annotations": {UPDATE_ANNOTATION: update}}})
     await server.bind_pod("node1", "other:1", annotations={"kubernetes.io/config.mirror": "x"})
     await server.bind_pod("node2", "other:1")
@@ -141,3 +143,18 @@ async def test_node_can_download_an_earlier_push_only_if_it_is_pinned(server, tm
     assert await server.read(f"blobs/{layer.digest}", user="node1") == layer.path.read_bytes()
     with pytest.raises(Forbidden, match="or of a revision"):
         await server.read(f"blobs/{layer_of(layouts[3]).digest}", user="node1")
+
+
+async def test_unfinished_upload_cannot_exceed_the_limit_of_its_namespace(server, tmp_path):
+    limit = {"metadata": {"annotations": {"edgekube.io/max-pushed-bytes": "3Mi"}}}
+    await server.plane.manager.patch(NAMESPACES, Key("", "default"), limit)
+    await server.push(small_layout(tmp_path))
+
+    def upload(client):
+        url = urlsplit(client.location_of("POST", registry_path("default", "app:1", "blobs/uploads/")))
+        headers = {"Content-Type": "application/octet-stream"}
+        client.location_of("PATCH", url.path, parse_qsl(url.query), body=bytes(3 << 19), headers=headers)
+
+    await server.call(upload)
+    with pytest.raises(StatusError, match="limit of 3 MiB"):
+        await server.call(upload)

@@ -34,7 +34,7 @@ async def test_push_uploads_only_missing_layers_and_unneeded_layers_are_deleted(
     # The server keeps the two pushes before the newest one.
     later = [small_layout(tmp_path, seed=seed) for seed in (1, 2, 3)]
     for layout in later:
-        await server.push(layout, "docker.io/library/app:1")
+        await server.push(layout, "library/app:1")
     pushed = await server.pushed()
     assert pushed.spec.previous_digests == (later[1].manifests[-1].digest, later[0].manifests[-1].digest)
     await until(lambda: server.blobs.keys() == digests_of(same_layer, *later))

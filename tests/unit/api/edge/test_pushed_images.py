@@ -16,8 +16,11 @@ DIGEST = "sha256:" + "a" * 64
 
 
 def test_spellings_of_one_image_name_share_a_pushed_image():
-    same = ("app", "app:latest", "localhost/app", "library/app", "docker.io/library/app:latest")
+    same = ("app", "app:latest", "library/app")
     different = ("app:1", "app-latest", "me/app", "library/me/app", "localhost:5000/app", "example.org/app")
+    different += ("localhost/app", "docker.io/library/app", "localhost/example.org/app")
+    assert pushed_image_name("docker.io/app") == pushed_image_name("index.docker.io/library/app:latest")
+    assert len(pushed_image_name("app").rpartition("-")[2]) >= 40
     assert len(set(map(pushed_image_name, same))) == 1
     assert len(set(map(pushed_image_name, (same[0], *different)))) == 1 + len(different)
     assert pushed_image_name(f"app:1@{DIGEST}") == ""

@@ -245,7 +245,7 @@ def test_dashboard_derives_the_type_of_a_workload_problem_from_the_pod_status(tr
         ("web:1", "RegistryUnreachable", ["db:1"], "RegistryUnreachable"),
         ("web:1", "RegistryUnreachable", ["web:2"], "ImageNotPushed"),
         ("web:1", "RegistryUnreachable", ["web:1"], "PushedImageUnavailable"),
-        ("localhost/web:1", "ImageWrongArchitecture", ["web:1"], "ImageWrongArchitecture"),
+        ("localhost/web:1", "ImageWrongArchitecture", ["localhost/web:1"], "ImageWrongArchitecture"),
     ],
 )
 def test_pushed_images_of_the_namespace_explain_a_failed_pull(image, cause, images, expected):

@@ -8,7 +8,7 @@ import pytest
 
 from edgekube.server.images import deltas
 from edgekube.server.images.storage import ImageStorage
-from tests.support.pushed_images import store_layer
+from tests.support.pushed_images import quota_of, store_layer
 from tests.support.tasks import running
 
 
@@ -22,7 +22,9 @@ async def cache(tmp_path, monkeypatch):
     monkeypatch.setattr(deltas, "CHUNK_BYTES", 1000)
     monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(total=0, free=10**6))
     with contextlib.closing(ImageStorage(tmp_path)) as storage:
-        cache = deltas.DeltaCache(storage, tmp_path / "deltas")
+        cache = deltas.DeltaCache(
+            storage, tmp_path / "deltas", quota=quota_of(storage, shop="1Gi", small="132Ki")
+        )
         async with running(cache.run()):
             yield cache
 
@@ -47,3 +49,11 @@ async def test_layer_is_not_expanded_beyond_its_limit_or_the_free_space(
 ):
     monkeypatch.setattr(name, value)
     assert reason in (await cache.list_deltas("shop", "", bases=[])).reasons[0]
+
+
+async def test_temporary_files_count_against_the_limit_of_the_namespace(cache, tmp_path, caplog):
+    (blob,) = tmp_path.glob("**/blobs/**/data")
+    store_layer(tmp_path, "small", blob.read_bytes())
+    assert not (await cache.list_deltas("small", "", bases=[])).deltas
+    assert "namespace small would exceed their limit" in caplog.text
+    assert (await cache.list_deltas("shop", "", bases=[])).deltas

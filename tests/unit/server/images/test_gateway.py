@@ -12,7 +12,7 @@ from edgekube.lib.oci.manifests import INDEX_TYPE
 from edgekube.server.images import gateway
 from edgekube.server.images.storage import ImageStorage
 from tests.support.disk_operations import record_disk_operations
-from tests.support.pushed_images import registry_path, store_layer
+from tests.support.pushed_images import quota_of, registry_path, store_layer
 from tests.support.stored_images import StoredImage
 
 NODE = User("system:node:a", ("system:nodes",))
@@ -34,6 +34,7 @@ class Server:
             self.storage,
             images=ObjectCache([self.image.pushed()]),
             deltas=Mock(list_deltas=AsyncMock(return_value={})),
+            quota=quota_of(self.storage, shop="1Gi", full="1Ki"),
         )
         monkeypatch.setattr("shutil.disk_usage", lambda _path: self.disk)
         monkeypatch.setattr(
@@ -101,6 +102,7 @@ async def test_user_cannot_delete_content_or_leave_the_namespace(server, method,
 async def test_write_needs_free_space_and_cannot_link_a_foreign_blob(server, method, path):
     assert await server.send(method, path, mount="foreign") == 200
     assert "mount" not in server.forward.call_args.kwargs["query"]
+    assert await server.send(method, path, namespace="full") == 507
     server.disk.free = 0
     assert await server.send(method, path) == 507
     assert await server.send("DELETE", UPLOAD) == 200

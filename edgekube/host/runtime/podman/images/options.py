@@ -1,11 +1,12 @@
 """Holds the settings of `pull`, which is imported only when a node pulls an image."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.host.runtime.base import ClusterServers
 from edgekube.host.runtime.podman.service import PodmanService
+from edgekube.host.runtime.registry.destinations import ClusterAddresses
 from edgekube.host.runtime.registry.lan import Lan
 
 
@@ -27,3 +28,5 @@ class PullOptions:
     """The servers that store pushed images."""
     service: PodmanService | None = None
     """The agent's own podman service. Without it, the memory of pulls and loads cannot be limited."""
+    cluster: Callable[[], ClusterAddresses] = ClusterAddresses
+    """Returns the cluster's own addresses, to which a registry must not direct the agent."""

@@ -311,12 +311,14 @@ class ImagePuller:
             or configured.host in self._options.insecure
             or (is_local and not has_tls_settings),
             fallback_address=self._options.localhost_fallback if is_local else "",
+            is_listed=configured.is_listed or configured.host in self._options.insecure,
         )
         return RegistryClient(
             endpoint,
             credentials or configured.credentials or stored_credentials(configured),
             proxies=proxies,
             rate_limits=self._rate_limits,
+            cluster=self._options.cluster,
         )
 
     async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from edgekube.agent.kubelet.images.manager import ImageUnavailable
+from edgekube.agent.kubelet.images.manager import ImageUnavailable, UpdateRules
+from edgekube.api.edge.image_pins import ImagePin
 from edgekube.api.edge.pushed_images import PushedImage, PushedImageSpec, pushed_image_name
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.runtime.base import RegistryUnavailable
@@ -89,7 +90,7 @@ async def test_push_of_another_image_with_a_colliding_object_name_is_ignored(har
     harness.start()
     push(harness, "1", image="other:1")
     await ensure(harness)
-    name = push(harness, "2", image=f"localhost/{IMAGE}")
+    name = push(harness, "2", image=f"library/{IMAGE}")
     await ensure(harness)
     assert harness.machine.pulls == [IMAGE, name]
 
@@ -116,3 +117,14 @@ async def test_image_garbage_collection_keeps_only_the_newest_push(harness):
     await asyncio.sleep(1000)
     await harness.assembly._image_gc.delete_unused()
     assert [image.info.names for image in harness.machine.images.values()] == [(newest,)]
+
+
+async def test_push_does_not_stand_in_for_a_name_in_a_registry_even_with_a_forged_pin(harness):
+    harness.start()
+    push(harness, "1")
+    pushed = await ensure(harness)
+    trusted = f"docker.io/library/{IMAGE}"
+    assert (await ensure(harness, trusted)).id != pushed.id
+    for image in (IMAGE, trusted):
+        rules = UpdateRules(pin=ImagePin(image=image, digest=f"sha256:{'1' * 64}", source="Push"))
+        assert ((await ensure(harness, image, rules=rules)).id == pushed.id) == (image == IMAGE)

@@ -83,7 +83,9 @@ class FakeDockerHub:
 
 async def test_registry_token_is_not_sent_to_redirect_target():
     async with FakeDockerHub() as hub:
-        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), CREDENTIALS)
+        upstream = RegistryClient(
+            RegistryEndpoint(hub.registry, "a/b", insecure=True, is_listed=True), CREDENTIALS
+        )
         async with upstream.request("blobs/sha256:1", {}) as reply:
             assert b"".join([piece async for piece in reply.chunks()]) == BLOB
         (_, _, first), (_, token, token_auth), (_, _, second), (host, target, third) = hub.requests
@@ -100,7 +102,7 @@ async def test_registry_token_is_not_sent_to_redirect_target():
 async def test_registry_client_raises_distinct_errors_for_a_truncated_response_and_a_plain_http_server():
     async with FakeDockerHub() as hub:
         hub.cut = 1000
-        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), None)
+        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True, is_listed=True), None)
         with pytest.raises(RegistryConnectionError, match="without sending complete"):
             async with upstream.request("blobs/sha256:1", {}) as reply:
                 [piece async for piece in reply.chunks()]
@@ -127,7 +129,7 @@ async def manifest(relay):
 
 async def test_image_manifest_request_is_retried_after_a_lost_response_or_http_503(tmp_path):
     async with FakeDockerHub() as hub:
-        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True), None)
+        upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True, is_listed=True), None)
         hub.failures = [b"", b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n"]
         reference = parse_reference(f"{hub.registry}/a/b:1")
         async with PullThroughRegistry(reference, [upstream], tmp_path, owner="o") as relay:
@@ -173,7 +175,7 @@ async def test_retry_after_pauses_later_pulls_with_the_same_credentials():
     async with FakeDockerHub() as hub:
 
         async def request(credentials, method="GET"):
-            endpoint = RegistryEndpoint(hub.registry, "a/b", url=f"http://{hub.registry}/v2")
+            endpoint = RegistryEndpoint(hub.registry, "a/b", url=f"http://{hub.registry}/v2", is_listed=True)
             client = RegistryClient(endpoint, credentials, rate_limits=limits)
             async with client.request("manifests/1", {}, method=method) as reply:
                 return reply.status
@@ -221,7 +223,7 @@ async def test_mirror_without_head_support_leads_to_a_full_pull_although_the_reg
 ):
     async with FakeDockerHub() as hub:
         upstreams = [
-            RegistryClient(RegistryEndpoint(host, "a/b", url=f"http://{host}/v2"), None)
+            RegistryClient(RegistryEndpoint(host, "a/b", url=f"http://{host}/v2", is_listed=True), None)
             for host in (hub.registry, "127.0.0.1:1")
         ]
         relay = PullThroughRegistry(parse_reference("a/b:1"), upstreams, tmp_path, owner="o")

@@ -48,7 +48,7 @@ async def hosts(tmp_path):
         return host
 
     async def request(path):
-        endpoint = RegistryEndpoint(registry.name, "a", ca_file=str(tmp_path / "ca"))
+        endpoint = RegistryEndpoint(registry.name, "a", ca_file=str(tmp_path / "ca"), is_listed=True)
         async with RegistryClient(endpoint, RegistryCredentials("ann", "secret")).request(path, {}) as reply:
             return reply.status
 

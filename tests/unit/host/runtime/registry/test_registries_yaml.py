@@ -82,3 +82,16 @@ def test_mistake_is_found_without_a_pull(tmp_path, text, mistake):
     (tmp_path / "file").write_text(text)
     found = find_mistakes(tmp_path / "file")
     assert mistake in found[0] if mistake else not found
+
+
+def test_wildcard_does_not_list_a_registry_or_send_it_a_password(tmp_path):
+    file = tmp_path / "registries.yaml"
+    file.write_text(
+        "mirrors: {'*': {endpoint: [cache.lan]}}\nconfigs: {'*': {auth: {username: a, password: b}}}"
+    )
+    reference = parse_reference("localhost:30500/app")
+    found = configured_endpoints(file, reference, warn=pytest.fail)
+    assert [bool(each.credentials) for each in found] == [True, False]
+    assert [each.is_listed for each in found] == [True, False]
+    file.write_text("configs: {'localhost:30500': {}}")
+    assert configured_endpoints(file, reference, warn=pytest.fail)[0].is_listed

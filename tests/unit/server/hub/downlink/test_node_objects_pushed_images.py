@@ -15,7 +15,7 @@ async def test_node_receives_only_the_pushed_images_of_its_pods_and_their_update
         metadata = {"namespace": "default", "name": pushed_image_name(image)}
         pushed = {"metadata": metadata, "spec": {"image": image, "digest": FIRST}}
         await cluster.client.create(PUSHED_IMAGES, pushed, namespace="default")
-    await cluster.pod("p", spec={"containers": [{"name": "main", "image": "localhost/app:1"}]})
+    await cluster.pod("p", spec={"containers": [{"name": "main", "image": "library/app:1"}]})
     async with cluster.hub_running(), cluster.node_running() as link, cluster.node_running("n2") as other:
 
         def received():
