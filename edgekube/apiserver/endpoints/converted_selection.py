@@ -105,7 +105,8 @@ class ConvertedSelection:
         if not isinstance(item.line, WatchEvent):
             return item
         states = [entry.raw for entry in (item.line.previous, item.line.entry) if entry is not None]
-        matches = await self._matches([msgspec.json.decode(form) for form in states])
+        async with self.view.watch_slots:
+            matches = await self._matches([msgspec.json.decode(form) for form in states])
         if not any(matches):
             return None
         return (

@@ -4,8 +4,9 @@ Every served version of a resource is read and written through the storage versi
 built-in kinds are predefined. A custom resource is converted as its CustomResourceDefinition specifies.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -20,6 +21,8 @@ from edgekube.lib.json_types import JsonObject
 
 Convert = Callable[[list[JsonObject], str], Awaitable[list[JsonObject]]]
 """A function that converts objects to the given apiVersion. It raises StatusError if that fails."""
+CONVERTING_WATCHES = 2
+"""The watches of one version that may hold a decoded object while they wait for a conversion webhook."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +32,9 @@ class ServedVersion:
     resource: AnyResource
     storage: AnyResource
     convert: Convert
+    watch_slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(CONVERTING_WATCHES), compare=False
+    )
 
     async def to_storage(self, tree: JsonObject) -> JsonObject:
         """Convert an object to the storage version.
@@ -88,12 +94,11 @@ class ServedVersion:
             await close(events)
 
     async def _event(self, item: Event) -> Event:
-        tree = msgspec.json.decode(item.raw)
         if item.type == "BOOKMARK":
-            tree = {**tree, "kind": self.resource.kind, "apiVersion": self.resource.api_version}
-        else:
-            tree = await self.to_served(tree)
-        return item.converted(tree)
+            kind = {"kind": self.resource.kind, "apiVersion": self.resource.api_version}
+            return item.converted(msgspec.json.decode(item.raw) | kind)
+        async with self.watch_slots:
+            return item.converted(await self.to_served(msgspec.json.decode(item.raw)))
 
 
 class VersionRegistry:
