@@ -297,6 +297,7 @@ def _runtime(
         return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
     node = options.node
     pulls = PullOptions(
+        downloads=paths.podman / "downloads",
         registries=node.private_registry,
         lan=lan,
         cluster=cluster,

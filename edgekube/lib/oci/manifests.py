@@ -7,13 +7,9 @@ See https://github.com/opencontainers/image-spec/blob/main/spec.md.
 """
 
 import hashlib
-import re
 from typing import Annotated
 
 import msgspec
-from msgspec.structs import replace
-
-from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
@@ -91,36 +87,6 @@ class ImageConfiguration(msgspec.Struct, frozen=True):
         """The image's platform. The variant v8 is omitted for arm64, where it is the default."""
         is_default = (self.architecture, self.variant) == ("arm64", "v8")
         return Platform(self.os, self.architecture, "" if is_default else self.variant)
-
-
-def platforms_of(index: bytes) -> list[str]:
-    """Return the names of the platforms in an index, or no names if the document is not an index."""
-    try:
-        manifests = decode_json(index, Index).manifests
-    except MalformedData:
-        return []
-    return [each.platform.name for each in manifests if each.platform and each.platform.os != "unknown"]
-
-
-def convert_zstd_manifest(document: bytes) -> bytes | None:
-    """Convert a Docker manifest with zstd layers to an OCI manifest. Return None for any other document.
-
-    BuildKit writes such manifests and containerd accepts them, but podman does not. The blobs and the image
-    ID stay the same.
-    """
-    try:
-        manifest = decode_json(document, Manifest)
-    except MalformedData:
-        return None
-    compressions = [re.split(r"[.+]", layer.media_type)[-1] for layer in manifest.layers]
-    if manifest.media_type == MANIFEST_TYPE or "zstd" not in compressions:
-        return None
-    layers = tuple(
-        replace(layer, media_type=LAYER_TYPE if compression == "tar" else f"{LAYER_TYPE}+{compression}")
-        for layer, compression in zip(manifest.layers, compressions, strict=True)
-    )
-    config = replace(manifest.config, media_type=CONFIG_TYPE)
-    return msgspec.json.encode(Manifest(config=config, layers=layers))
 
 
 def digest_of(data: bytes) -> str:

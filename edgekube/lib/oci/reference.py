@@ -12,6 +12,7 @@ HUB_HOST = "registry-1.docker.io"
 """The host that serves the registry API of Docker Hub."""
 DIGEST_TAG_PREFIX = "edgekube-digest-"
 """The start of the tags that stand for a digest on a node. They are never pulled from a registry."""
+TEMPORARY_REPOSITORY = "edgekube-pull"
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,14 @@ class ImageReference:
         """This reference with a reserved tag in place of its digest, if it has one."""
         tag = f"{DIGEST_TAG_PREFIX}{self.digest.replace(':', '-')}"[:128]
         return ImageReference(self.host, self.path, tag) if self.digest else self
+
+    @property
+    def as_digest(self) -> "ImageReference":
+        """This reference with a digest in place of its reserved tag, if it has one."""
+        digest = self.tag.removeprefix(DIGEST_TAG_PREFIX)
+        return (
+            self if digest == self.tag else ImageReference(self.host, self.path, "", digest.replace("-", ":"))
+        )
 
 
 def parse_reference(image: str) -> ImageReference:
@@ -97,3 +106,8 @@ def is_local_registry(host: str) -> bool:
     """
     name, _, port = host.rpartition(":")
     return port.isdecimal() and is_loopback(name.strip("[]"))
+
+
+def is_temporary_name(image: str) -> bool:
+    """Return whether a name is of the kind that an image has on a node until its pull is complete."""
+    return image.startswith("127.0.0.1:") and parse_reference(image).path == TEMPORARY_REPOSITORY

@@ -137,10 +137,11 @@ def open_runtime(
     query = parse_qs(parts.query)
     folders = {name: Path(query[name][0]) for name in query.keys() & {"downloads", "storage", "data"}}
     insecure = tuple(query.get("insecure", ()))
+    pulls = pulls or PullOptions()
     return PodmanRuntime(
         Path(parts.path),
         timeout=float(query.get("timeout", ["30"])[0]),
-        pulls=replace(pulls or PullOptions(), insecure=insecure, downloads=folders.get("downloads")),
+        pulls=replace(pulls, insecure=insecure, downloads=folders.get("downloads", pulls.downloads)),
         storage=folders.get("storage"),
         data=folders.get("data"),
         problems=problems,

@@ -16,6 +16,7 @@ from edgekube.host.runtime.podman.private_files.event_log import PodmanEvent
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, parse_reference
 
 PHASES: Mapping[str, ContainerPhase] = {
     "created": ContainerPhase.CREATED,
@@ -199,10 +200,14 @@ def image(item: JsonObject) -> ImageInfo:
     # Podman lists the digests of the index and of this architecture's manifest in alphabetical order.
     pulled = f"@{item.get('Digest')}"
     digests = sorted(item.get("RepoDigests") or (), key=lambda each: not each.endswith(pulled))
+    # The manifest of a pulled image is the agent's own. Reserved tags hold the registry's digests.
+    tagged = {name: parse_reference(name).as_digest for name in names if f":{DIGEST_TAG_PREFIX}" in name}
+    repositories = {each.repository for each in tagged.values()}
+    others = (each for each in digests if each.partition("@")[0] not in repositories)
     return ImageInfo(
         id=item["Id"].removeprefix("sha256:"),
-        names=tuple(names),
-        digests=tuple(digests),
+        names=tuple(name for name in names if name not in tagged),
+        digests=(*(each.exact for each in tagged.values()), *others),
         size=item["Size"],
         architecture=item.get("Architecture") or "",
         user=item.get("User") or (item.get("Config") or {}).get("User") or "",

@@ -9,7 +9,7 @@ import re
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
-from contextlib import AsyncExitStack, aclosing, closing
+from contextlib import AsyncExitStack, aclosing, closing, suppress
 from itertools import takewhile
 from pathlib import Path
 
@@ -34,6 +34,10 @@ MAX_ATTEMPTS = 6
 EXPIRY_SECONDS = 86400.0
 """The age at which an unused partial blob is deleted."""
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}")
+
+
+class DamagedBlob(RegistryRefusal):
+    """A blob does not match its digest. Its cached part, which may be the cause, has been deleted."""
 
 
 class _PartialBlob:
@@ -155,7 +159,7 @@ class BlobCache:
         Raises:
             RegistryRefusal: The digest is malformed.
         """
-        # The digest becomes a file name, and podman forwards it from the manifest without validating it.
+        # The digest becomes a file name.
         if not DIGEST.fullmatch(digest):
             raise RegistryRefusal(f"the image blob ID {digest[:80]!r} is not a digest")
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
@@ -185,7 +189,32 @@ class BlobCache:
             async for chunk in chunks:
                 yield chunk
         self._delivered[digest] = path
+        with suppress(OSError):
+            await asyncio.to_thread(self._receipt(digest).touch)
         await asyncio.to_thread(_unlink, self._unpackable())
+
+    def _receipt(self, digest: str) -> Path:
+        """Return the empty file that shows a later attempt that this owner has received a whole blob."""
+        path = self.path(digest).with_suffix(".received")
+        self._blob_paths.add(path)
+        return path
+
+    async def require_access(self, digest: str, *, trusts_registry: bool) -> None:
+        """Raise an error of `read` unless this pull can download a blob.
+
+        Any registry can claim to have a blob, so the proof is normally its content. Set `trusts_registry` if
+        the registry has provided the content before. A HEAD request is then enough.
+        """
+        if self._delivered.get(digest) or await asyncio.to_thread(self._receipt(digest).exists):
+            return
+        for upstream in self._upstreams if trusts_registry else ():
+            with suppress(RegistryConnectionError, RegistryRefusal):
+                async with upstream.request(f"blobs/{digest}", {}, method="HEAD") as response:
+                    if response.status == 200:
+                        return
+        async with aclosing(self.read(digest)) as chunks:
+            async for _ in chunks:
+                pass
 
     def _unpackable(self) -> list[Path]:
         """Return the files of the layers that podman can unpack without any further download.
@@ -218,12 +247,11 @@ class BlobCache:
                     yield chunk
             if not file.is_valid():
                 file.delete()
-                raise RegistryRefusal(f"{digest}: the content from the registry does not match the digest")
+                raise DamagedBlob(f"{digest}: the content from the registry does not match the digest")
 
     def _check_size(self, digest: str, file: _PartialBlob) -> None:
         if (ticket := self._tickets.get(digest)) and 0 < ticket.size < file.length:
             file.delete()
-            # Do not raise RegistryRefusal, because podman would then try the pull directly.
             raise RegistryConnectionError(
                 f"cannot download image blob {digest}: the registry sent more than the manifest declares "
                 f"({ticket.size} bytes)"

@@ -1,6 +1,6 @@
-"""Reads registry mirrors, the signature policy and credentials from podman's configuration files.
+"""Reads registry mirrors and credentials from podman's configuration files.
 
-See containers-registries.conf(5), containers-policy.json(5) and containers-auth.json(5).
+See containers-registries.conf(5) and containers-auth.json(5).
 """
 
 import os
@@ -17,7 +17,6 @@ from edgekube.host.runtime.registry.keyring import matching_entries
 from edgekube.lib.oci.reference import ImageReference
 
 CONFIG_FOLDER = Path("/etc/containers")
-ACCEPT_ANYTHING = "insecureAcceptAnything"
 KUBELET_AUTH_FILE = Path("/var/lib/kubelet/config.json")
 
 
@@ -116,19 +115,6 @@ def read_registries_conf(folder: Path = CONFIG_FOLDER) -> list[Mapping[str, Any]
             for rule in tomllib.loads(path.read_text()).get("registry", ()):
                 found[_prefix(rule)] = rule
     return list(found.values())
-
-
-def allows_direct_pull(folder: Path = CONFIG_FOLDER) -> bool:
-    """Return whether edgekube may download images itself instead of leaving that to podman.
-
-    It may if no signatures must be verified.
-    """
-    try:
-        policy = msgspec.json.decode((folder / "policy.json").read_bytes())
-        scopes = [policy["default"], *(s for t in policy.get("transports", {}).values() for s in t.values())]
-        return all(rule["type"] == ACCEPT_ANYTHING for scope in scopes for rule in scope)
-    except (OSError, msgspec.DecodeError, KeyError, TypeError, AttributeError):
-        return False
 
 
 def stored_credentials(endpoint: RegistryEndpoint) -> RegistryCredentials | None:

@@ -5,7 +5,7 @@ After an interrupted pull, podman downloads each blob from the start and cannot 
 from the real one and caches blobs on disk as they arrive.
 
 A failed download resumes where it stopped, even in a later pull or after a reboot. Podman does not request
-layers that it already has.
+layers that it already has. It receives only the manifests that the agent has written (see `offer`).
 """
 
 import asyncio
@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from pathlib import Path
 from typing import Self
+
+import msgspec
 
 from edgekube.host.runtime.base import PullTooLarge, RegistryCredentials
 from edgekube.host.runtime.registry.blobs import BlobCache
@@ -30,11 +32,10 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.formats.decoding import has_more_values
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
-from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, digest_of
-from edgekube.lib.oci.reference import ImageReference
+from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, Manifest
+from edgekube.lib.oci.reference import TEMPORARY_REPOSITORY, ImageReference
 
-REPOSITORY = "edgekube-pull"
-ROOT = f"/v2/{REPOSITORY}/"
+ROOT = f"/v2/{TEMPORARY_REPOSITORY}/"
 MANIFEST_ATTEMPTS = 3
 """The number of consecutive manifest requests that must fail before the pull fails."""
 MANIFEST_RETRY_SECONDS = 0.5
@@ -52,7 +53,6 @@ MANIFEST_TYPES = (
     "application/vnd.docker.distribution.manifest.v2+json",
 )
 HEADERS = {"Docker-Distribution-Api-Version": "registry/2.0", "Connection": "close"}
-FORWARDED_HEADERS = ("content-type", "docker-content-digest", "content-length")
 
 
 class PullThroughRegistry:
@@ -77,15 +77,14 @@ class PullThroughRegistry:
         self.credentials = RegistryCredentials("edgekube", secrets.token_hex(16))
         self.connection_error: EdgekubeError | None = None
         """The reason why the registry was unreachable."""
-        self.refusal: EdgekubeError | None = None
-        """The errors of all registries, if none of them returned the manifest."""
         self.blob_error: EdgekubeError | None = None
         """The first failure to provide a blob. Podman sees only a closed connection."""
-        self.manifest = b""
-        """The last index or manifest that a registry has returned."""
         self.failed = asyncio.Event()
         """An event that is set together with `connection_error`, when the pull can no longer succeed."""
-        self.replacement: bytes | None = None
+        self.names: list[str] = []
+        """The temporary image names that `offer` has returned."""
+        self._documents: dict[str, bytes] = {}
+        self._layers: dict[str, str] = {}
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -101,22 +100,20 @@ class PullThroughRegistry:
         self._server.close()
         await cancel_and_wait(*self._tasks)
 
-    @property
-    def name(self) -> str:
-        """The temporary image name under which podman pulls from this local registry."""
+    def offer(self, manifest: Manifest, configuration: bytes, *, has_layers: bool) -> str:
+        """Serve this image instead of the previous one, and return the name under which podman pulls it."""
         assert self._server is not None
         port = self._server.sockets[0].getsockname()[1]
-        reference = self._reference.as_tag if self.replacement else self._reference
-        end = f"@{reference.digest}" if reference.digest else f":{reference.tag}"
-        return f"127.0.0.1:{port}/{REPOSITORY}{end}"
-
-    @staticmethod
-    def owns_name(name: str) -> bool:
-        """Return whether an image name is a temporary name that a pull-through registry created.
-
-        Such a name starts with `127.0.0.1:` and may be left over from an earlier pull.
-        """
-        return name.startswith("127.0.0.1:") and f"/{REPOSITORY}" in name
+        tag = secrets.token_hex(8)
+        self._documents = {
+            f"{ROOT}manifests/{tag}": msgspec.json.encode(manifest),
+            f"{ROOT}blobs/{manifest.config.digest}": configuration,
+        }
+        self._layers = {f"{ROOT}blobs/{each.digest}": each.digest for each in manifest.layers if has_layers}
+        self.blob_error = None
+        self.blobs.record_progress()
+        self.names.append(f"127.0.0.1:{port}/{TEMPORARY_REPOSITORY}:{tag}")
+        return self.names[-1]
 
     async def current_digest(self) -> str:
         """Return the digest that the image has in the registry, or "" if a HEAD request does not reveal it.
@@ -127,11 +124,11 @@ class PullThroughRegistry:
             RegistryConnectionError: The registry is unreachable or busy.
         """
         name = self._reference.digest or self._reference.tag
-        request = Request("HEAD", "", {"accept": ", ".join(MANIFEST_TYPES)})
-        status, headers, _ = await self._fetch_manifest(request, f"manifests/{name}")
-        if status != 200:
+        try:
+            digest, _ = await self._fetch_manifest("HEAD", f"manifests/{name}")
+        except RegistryRefusal:
             return ""
-        return self._reference.digest or headers.get("docker-content-digest", "")
+        return self._reference.digest or digest
 
     async def fetch(self, path: str) -> bytes:
         """Return a manifest or another small document, given its path within the repository.
@@ -140,19 +137,11 @@ class PullThroughRegistry:
             RegistryConnectionError: The registry is unreachable or busy.
             RegistryRefusal: No registry returned the document.
         """
-        request = Request("GET", "", {"accept": ", ".join(MANIFEST_TYPES)})
-        status, _, body = await self._fetch_manifest(request, path)
-        if status != 200:
-            message = str(self.refusal)
-            self.refusal = None
-            raise RegistryRefusal(message, status)
+        _, body = await self._fetch_manifest("GET", path)
+        if has_more_values(body, MAX_JSON_VALUES):
+            raise RegistryRefusal(f"the image's manifest has more than {MAX_JSON_VALUES} values")
+        self.blobs.add_manifest(self._reference.repository, body)
         return body
-
-    def replace_manifest(self, manifest: bytes | None) -> None:
-        """Serve this OCI manifest in the next pull, or the registry's own manifest if it is None."""
-        self.replacement = manifest
-        self.blob_error = None
-        self.blobs.record_progress()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
@@ -180,75 +169,50 @@ class PullThroughRegistry:
 
     async def _handle_request(self, request: Request, connection: ServerConnection) -> None:
         target = request.target
-        kind, _, name = target.removeprefix(ROOT).partition("/")
         if request.headers.get("authorization") != basic_authorization(self.credentials):
             await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
-        elif kind == "manifests" and self.replacement is not None:
-            headers = {"content-type": MANIFEST_TYPE, "content-length": str(len(self.replacement))}
-            await connection.respond(200, HEADERS | headers, self.replacement)
-        elif kind == "manifests" and target.startswith(ROOT):
-            status, headers, body = await self._fetch_manifest(request, f"manifests/{name}")
-            await connection.respond(status, HEADERS | headers, body)
-        elif kind == "blobs" and target.startswith(ROOT) and request.method == "GET":
+        elif document := self._documents.get(target):
+            headers = {"content-type": MANIFEST_TYPE, "content-length": str(len(document))}
+            await connection.respond(200, HEADERS | headers, document)
+        elif target in self._layers and request.method == "GET":
             await connection.start_response(200, HEADERS)
-            async with aclosing(self.blobs.read(name)) as chunks:
+            async with aclosing(self.blobs.read(self._layers[target])) as chunks:
                 async for chunk in chunks:
                     await connection.send(chunk)
             await connection.end_response()
         else:
             await connection.respond(200 if target == "/v2/" else 404, HEADERS)
 
-    async def _fetch_manifest(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
+    async def _fetch_manifest(self, method: str, path: str) -> tuple[str, bytes]:
         """Fetch a manifest, retrying after connection errors so that one lost response is not fatal."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + MANIFEST_DEADLINE_SECONDS
         for _ in range(MANIFEST_ATTEMPTS - 1):
             try:
-                return await self._fetch_manifest_once(request, path)
+                return await self._fetch_manifest_once(method, path)
             except RegistryConnectionError:
                 if loop.time() >= deadline:
                     raise
             await asyncio.sleep(MANIFEST_RETRY_SECONDS)
-        return await self._fetch_manifest_once(request, path)
+        return await self._fetch_manifest_once(method, path)
 
-    async def _fetch_manifest_once(self, request: Request, path: str) -> tuple[int, dict[str, str], bytes]:
+    async def _fetch_manifest_once(self, method: str, path: str) -> tuple[str, bytes]:
         """Try once to fetch a manifest, from the first registry or mirror that has it.
 
-        Return the HTTP status, the headers and the body.
+        Return the digest that the registry claims, and the body.
         """
-        status = 404
-        accept = {"Accept": request.headers.get("accept", "*/*")}
         errors: list[EdgekubeError] = []
         for upstream in self._upstreams:
             try:
-                async with upstream.request(path, accept, method=request.method) as response:
-                    headers = {
-                        key: response.headers[key] for key in FORWARDED_HEADERS if key in response.headers
-                    }
-                    if request.method == "HEAD":
-                        return 200, headers, b""
-                    body = await response.read(MAX_MANIFEST_BYTES)
-                    _check_complexity(body)
-                    # Podman cannot verify a manifest after its conversion.
-                    is_authentic = ":" not in path or path.endswith(digest_of(body))
-                    self.manifest = body if is_authentic else b""
-                    self.blobs.add_manifest(self._reference.repository, body)
-                    return 200, headers | {"content-length": str(len(body))}, body
+                async with upstream.request(
+                    path, {"Accept": ", ".join(MANIFEST_TYPES)}, method=method
+                ) as response:
+                    body = b"" if method == "HEAD" else await response.read(MAX_MANIFEST_BYTES)
+                    return response.headers.get("docker-content-digest", ""), body
             except RegistryConnectionError as error:
                 errors.append(error.with_traceback(None))
             except RegistryRefusal as error:
-                if request.method == "HEAD" and error.status == 405:
-                    return 405, {}, b""  # A GET request to this mirror may succeed, so do not skip it.
-                status = error.status
+                if method == "HEAD" and error.status == 405:
+                    raise  # A GET request to this mirror may succeed, so do not skip it.
                 errors.append(error.with_traceback(None))
-        if any(isinstance(each, RegistryConnectionError) for each in errors):
-            raise failure_of_all(errors)
-        if request.method == "GET":
-            self.refusal = failure_of_all(errors)
-        return status, {}, b""
-
-
-def _check_complexity(manifest: bytes) -> None:
-    if has_more_values(manifest, MAX_JSON_VALUES):
-        # After a RegistryRefusal, podman would try the pull directly.
-        raise RegistryConnectionError(f"the image's manifest has more than {MAX_JSON_VALUES} values")
+        raise failure_of_all(errors)

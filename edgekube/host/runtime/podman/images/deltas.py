@@ -14,11 +14,10 @@ as it is, and podman downloads it in full.
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from pathlib import Path
-
-import msgspec
 
 from edgekube.host.runtime.podman.private_files.layer_export import (
     LocalImage,
@@ -38,16 +37,13 @@ from edgekube.host.runtime.registry.deltas import (
     apply_delta,
     require_program,
 )
-from edgekube.host.runtime.registry.pull_through import MAX_MANIFEST_BYTES, PullThroughRegistry
+from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
+from edgekube.host.runtime.registry.resolution import ResolvedImage
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.oci.manifests import (
     LAYER_TYPE,
     Descriptor,
-    ImageConfiguration,
-    Index,
-    Manifest,
-    Platform,
 )
 from edgekube.lib.oci.reference import ImageReference
 
@@ -63,36 +59,16 @@ COPIES_DURING_PULL = 3
 FALLBACK_ERRORS = (DeltaError, MalformedData, OSError, RegistryRefusal)
 
 
-def select_manifest(index: Index, platforms: Collection[Platform]) -> Descriptor | None:
-    """Return the manifest for the best platform that podman has selected before, or None if there is none."""
-    matching = [entry for entry in index.manifests if entry.platform in platforms]
-    return max(matching, key=lambda entry: entry.platform.variant if entry.platform else "", default=None)
-
-
-def plan_manifest(manifest: Manifest, diff_ids: Sequence[str], *, sizes: Mapping[str, int]) -> Manifest:
-    """Return a manifest that lists the available layers without compression.
-
-    Args:
-        manifest: The manifest from the server.
-        diff_ids: The diff ID of each of its layers.
-        sizes: The uncompressed size of each layer that needs no download, by diff ID.
-    """
-    layers = tuple(
-        Descriptor(LAYER_TYPE, diff_id, sizes[diff_id]) if diff_id in sizes else layer
-        for layer, diff_id in zip(manifest.layers, diff_ids, strict=True)
-    )
-    return Manifest(config=manifest.config, layers=layers)
-
-
 async def prepare_layers(
     relay: PullThroughRegistry,
     reference: ImageReference,
     *,
+    image: ResolvedImage,
     paths: StoragePaths,
     is_metered: bool,
     on_fallback: Callable[[str], None],
-) -> bytes | None:
-    """Rebuild as many layers of a pushed image as possible, and return the manifest that podman should pull.
+) -> ResolvedImage | None:
+    """Rebuild as many layers of a pushed image as possible.
 
     Args:
         relay: The pull-through registry of this pull.
@@ -103,7 +79,7 @@ async def prepare_layers(
         on_fallback: Receives the reason whenever a delta cannot be used.
 
     Returns:
-        The encoded manifest, or None if podman should pull the image unchanged.
+        The image with its available layers listed without compression, or None if there are none.
 
     Raises:
         RegistryConnectionError: No server is reachable. The next pull continues where this one stopped.
@@ -111,29 +87,20 @@ async def prepare_layers(
     """
     try:
         images = await asyncio.to_thread(read_local_images, paths, reference)
-        if not images:
-            return None
-        index = decode_json(await relay.fetch(f"manifests/{reference.tag}"), Index)
-        entry = select_manifest(index, {image.platform for image in images})
-        if entry is None:
-            return None
-        manifest = decode_json(await relay.fetch(f"manifests/{entry.digest}"), Manifest)
-        diff_ids = await _read_diff_ids(relay.blobs, manifest)
-    except RegistryRefusal as error:
-        # A server refuses the node until it has received the pod. A plain pull might succeed a moment later.
-        raise RegistryConnectionError(str(error)) from error
     except FALLBACK_ERRORS as error:
         on_fallback(str(error))
         return None
-    local = {layer.diff_id: layer for image in images for layer in image.layers}
+    if not images:
+        return None
+    local = {layer.diff_id: layer for each in images for layer in each.layers}
     sizes = {diff_id: layer.size for diff_id, layer in local.items()}
     missing = {
         layer.digest: diff_id
-        for layer, diff_id in zip(manifest.layers, diff_ids, strict=True)
+        for layer, diff_id in zip(image.layers, image.diff_ids, strict=True)
         if diff_id not in local
     }
     found = (
-        await _list_deltas(relay, entry.digest, images=images, is_metered=is_metered)
+        await _list_deltas(relay, image.manifest_digest, images=images, is_metered=is_metered)
         if missing
         else DeltaList()
     )
@@ -154,22 +121,11 @@ async def prepare_layers(
         else:
             sizes[diff_id] = delta.layer_bytes
             rebuilt_bytes += delta.layer_bytes
-    planned = plan_manifest(manifest, diff_ids, sizes=sizes)
-    return None if planned.layers == manifest.layers else msgspec.json.encode(planned)
-
-
-async def _read_diff_ids(blobs: BlobCache, manifest: Manifest) -> Sequence[str]:
-    """Download an image's configuration, which stays in the cache for podman, and return its diff IDs."""
-    data = bytearray()
-    async with aclosing(blobs.read(manifest.config.digest)) as chunks:
-        async for chunk in chunks:
-            data += chunk
-            if len(data) > MAX_MANIFEST_BYTES:
-                raise MalformedData("the image's configuration is too large")
-    diff_ids = decode_json(bytes(data), ImageConfiguration).rootfs.diff_ids
-    if len(diff_ids) != len(manifest.layers):
-        raise MalformedData("the image's configuration and its manifest have different numbers of layers")
-    return diff_ids
+    layers = tuple(
+        Descriptor(LAYER_TYPE, diff_id, sizes[diff_id]) if diff_id in sizes else layer
+        for layer, diff_id in zip(image.layers, image.diff_ids, strict=True)
+    )
+    return None if layers == image.layers else replace(image, layers=layers)
 
 
 async def _list_deltas(

@@ -23,7 +23,7 @@ from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.translate import image as image_info
-from edgekube.lib.oci.reference import local_names, parse_reference
+from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, is_temporary_name, local_names, parse_reference
 
 if TYPE_CHECKING:
     from edgekube.host.runtime.podman.images.pull import ImagePuller
@@ -75,7 +75,7 @@ class PodmanImages:
         # Podman gets only full names. It would match `app` with `ghcr.io/someone/app`.
         *preferred, last = (image,) if IMAGE_ID.fullmatch(image) else local_names(image)
         if "@" in image:
-            # An image whose manifest was converted has another digest.
+            # Podman does not know the registry's digest of a pulled image.
             preferred.append(parse_reference(image).as_tag.exact)
         for name in preferred:
             with suppress(ImageNotFound):
@@ -84,11 +84,14 @@ class PodmanImages:
 
     async def _inspect_exactly(self, image: str) -> ImageInfo:
         try:
-            return image_info(await self._podman.call(lambda client: client.images.get(image).attrs))
+            item = await self._podman.call(lambda client: client.images.get(image).attrs)
         except EngineApiError as error:
             if error.status == 404:
                 raise ImageNotFound(str(error)) from error
             raise
+        if (names := item.get("RepoTags")) and all(map(is_temporary_name, names)):
+            raise ImageNotFound(f"{image}: the pull of this image is not complete")
+        return image_info(item)
 
     async def pull(
         self,
@@ -114,7 +117,7 @@ class PodmanImages:
             local = None
             # If podman cannot read the image, a complete pull may repair it.
             with suppress(ImageNotFound, EngineApiError):
-                local = await self._inspect_exactly(parse_reference(image).exact)
+                local = await self._inspect_exactly(parse_reference(image).as_tag.exact)
             pull = partial(puller.pull, image, credentials, max_bytes=max_bytes, on_fallback=on_fallback)
             try:
                 return await pull(local=local)
@@ -152,14 +155,31 @@ class PodmanImages:
             image_id = (await self.inspect(image)).id
         except ImageNotFound:
             return
-        request = ApiRequest("DELETE", f"/images/{quote(image, safe='')}", {"force": "false"})
         async with self._keeper.removing(image_id) if self._keeper else nullcontext():
             try:
-                await self._podman.request(request)
+                await self._remove(image, image_id)
             except EngineApiError as error:
                 if error.status != 404:
                     raise ContainerRuntimeError(str(error)) from error
         await self._mounts.forget_removed()
+
+    async def _remove(self, image: str, image_id: str) -> None:
+        """Remove one of several names, or else the image with all of its names."""
+        tags = (await self._podman.request(ApiRequest("GET", f"/images/{image_id}/json")))["RepoTags"] or ()
+        names = [name for name in tags if f":{DIGEST_TAG_PREFIX}" not in name]
+        if len(names) > 1 and not IMAGE_ID.fullmatch(image):
+            tags = [image]
+        try:
+            # Podman refuses the ID of an image that has several names.
+            for name in tags or (image_id,):
+                await self._podman.request(
+                    ApiRequest("DELETE", f"/images/{quote(name, safe='')}", {"force": "false"})
+                )
+        except EngineApiError:
+            # Podman checks for containers only at the last name.
+            for name in tags[:-1]:
+                await self._change_name("tag", image_id, name=name)
+            raise
 
     async def untag(self, name: str) -> None:
         """Remove the tag `name` from an image without deleting the image."""

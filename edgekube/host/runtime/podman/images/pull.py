@@ -6,8 +6,8 @@ import hashlib
 import logging
 import math
 import os
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,13 +29,13 @@ from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.options import PullOptions
-from edgekube.host.runtime.podman.images.worker import run_in_worker
+from edgekube.host.runtime.podman.images.staging import store_image
+from edgekube.host.runtime.podman.images.worker import Work, run_in_worker
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
-from edgekube.host.runtime.registry.blobs import remove_older_than
-from edgekube.host.runtime.registry.client import RegistryClient, RegistryConnectionError
+from edgekube.host.runtime.registry.blobs import DamagedBlob, remove_older_than
+from edgekube.host.runtime.registry.client import RegistryClient, RegistryConnectionError, RegistryRefusal
 from edgekube.host.runtime.registry.configuration import (
     RegistryEndpoint,
-    allows_direct_pull,
     read_registries_conf,
     registry_endpoints,
     stored_credentials,
@@ -43,14 +43,20 @@ from edgekube.host.runtime.registry.configuration import (
 from edgekube.host.runtime.registry.http_proxy import ProxySettings
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
-from edgekube.host.runtime.registry.pull_through import MAX_JSON_VALUES, PullThroughRegistry
+from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.rate_limits import RateLimits
 from edgekube.host.runtime.registry.registries_yaml import configured_endpoints
+from edgekube.host.runtime.registry.resolution import ResolvedImage, resolve
+from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE, REJECT, read_policy
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.lib.errors import combine_attempts
-from edgekube.lib.formats.decoding import has_more_values
-from edgekube.lib.oci.manifests import convert_zstd_manifest, platforms_of
-from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, ImageReference, is_local_registry, parse_reference
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.oci.reference import (
+    DIGEST_TAG_PREFIX,
+    ImageReference,
+    is_local_registry,
+    is_temporary_name,
+    parse_reference,
+)
 
 log = logging.getLogger(__name__)
 
@@ -100,11 +106,25 @@ class ImagePuller:
         Raises:
             ImagePullError: The pull failed.
         """
+        reference = parse_reference(image)
         self._active_pulls += 1
         try:
-            if (reference := parse_reference(image)).host == PUSHED_HOST:
+            if reference.host == PUSHED_HOST:
                 return await self._pull_pushed(reference, max_bytes, on_fallback=on_fallback)
-            return await self._pull(image, credentials, max_bytes=max_bytes, local=local)
+            with suppress(DamagedBlob):  # A power cut may have damaged the cached part of a blob.
+                return await self._pull(reference, credentials, max_bytes=max_bytes, local=local)
+            return await self._pull(reference, credentials, max_bytes=max_bytes, local=local)
+        except (RegistryConnectionError, RegistryRefusal) as error:
+            # A server refuses the node until it has received the pod and the push.
+            is_temporary = isinstance(error, RegistryConnectionError) or (
+                reference.host == PUSHED_HOST and error.problem_reason != "ImageWrongArchitecture"
+            )
+            error_type = RegistryUnavailable if is_temporary else ImagePullError
+            raise error_type(f"{reference.exact}: {error}", problem_reason=error.problem_reason) from error
+        except MalformedData as error:
+            raise ImagePullError(f"{reference.exact}: invalid image: {error}") from error
+        except OSError as error:
+            raise pull_error(reference.exact, str(error)) from error
         finally:
             self._active_pulls -= 1
 
@@ -116,7 +136,7 @@ class ImagePuller:
 
         if self._options.servers is None or self._options.downloads is None:
             raise ImagePullError(f"{reference.exact}: this container runtime cannot pull pushed images")
-        if not await asyncio.to_thread(allows_direct_pull):
+        if not (await asyncio.to_thread(read_policy, POLICY_FILE)).accepts_everything:
             raise ImagePullError(
                 f"{reference.exact}: pushed images have no signatures, and the node's "
                 "/etc/containers/policy.json does not accept all unsigned images"
@@ -128,28 +148,22 @@ class ImagePuller:
             owner=owner_of(reference.repository, None),
             exchange=self._lan_exchange(),
         )
-        relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
-        async with relay:
-            try:
-                image_id = await self._pull_with_deltas(
-                    relay, reference, is_metered=max_bytes is not None, on_fallback=on_fallback
-                )
-                image_id = image_id or await self._pull_through_relay(relay, reference)
-            except ImagePullError as error:
-                # A server refuses the node until it has received the pod and the push, which is temporary.
-                if relay.refusal or relay.blob_error:
-                    raise RegistryUnavailable(str(error)) from error
-                raise
-            await self._apply_real_name(relay, reference, None)
-            # A failed attempt may have left deltas and rebuilt layers that this one did not need.
-            relay.blobs.remove_all_attempts()
-            return image_id
+        async with self._serving(relay, max_bytes):
+            image = await resolve(relay, reference)
+            image_id = await self._pull_with_deltas(
+                relay, reference, image=image, is_metered=max_bytes is not None, on_fallback=on_fallback
+            ) or await self._pull_through_relay(relay, reference, image=image)
+            await self._tag(image_id, reference)
+        # A failed attempt may have left deltas and rebuilt layers that this one did not need.
+        relay.blobs.remove_all_attempts()
+        return image_id
 
     async def _pull_with_deltas(
         self,
         relay: PullThroughRegistry,
         reference: ImageReference,
         *,
+        image: ResolvedImage,
         is_metered: bool,
         on_fallback: Callable[[str], None],
     ) -> str:
@@ -162,38 +176,33 @@ class ImagePuller:
 
         if self._storage is None:
             return ""
-        try:
-            manifest = await prepare_layers(
-                relay, reference, paths=self._storage, is_metered=is_metered, on_fallback=report
-            )
-        except RegistryConnectionError as error:
-            raise RegistryUnavailable(f"{reference.exact}: {error}") from error
-        image_id = ""
-        if manifest is not None:
-            relay.replace_manifest(manifest)
+        if rebuilt := await prepare_layers(
+            relay, reference, image=image, paths=self._storage, is_metered=is_metered, on_fallback=report
+        ):
             try:
-                image_id = await self._pull_through_relay(relay, reference)
-            except ImagePullError as error:
-                if relay.failed.is_set() or isinstance(error, NoMemoryForImage):
+                return await self._pull_through_relay(relay, reference, image=rebuilt)
+            except (ImagePullError, RegistryRefusal) as error:
+                if relay.failed.is_set() or isinstance(error, NoMemoryForImage | PullTooLarge):
                     raise
                 report(f"podman cannot use the node's layers: {error}")
-        relay.replace_manifest(None)
-        return image_id
+        return ""
 
     def _lan_exchange(self) -> LayerExchange | None:
         return self._exchange if self._options.lan and self._options.lan.neighbors() else None
 
     async def _pull(
         self,
-        image: str,
+        reference: ImageReference,
         credentials: RegistryCredentials | None,
         *,
         max_bytes: int | None,
         local: ImageInfo | None,
     ) -> str:
-        reference = parse_reference(image)
-        if reference.tag.startswith(DIGEST_TAG_PREFIX):
-            raise ImagePullError(f"{image}: tags that start with {DIGEST_TAG_PREFIX} are reserved")
+        if reference.tag.startswith(DIGEST_TAG_PREFIX) or is_temporary_name(reference.exact):
+            raise ImagePullError(f"{reference.exact}: this name is reserved for the node's own use")
+        policy = await asyncio.to_thread(read_policy, POLICY_FILE)
+        if REJECT in (requirements := policy.requirements(reference)):
+            raise ImagePullError(f"{reference.exact}: the node's {POLICY_FILE} rejects this image")
         endpoints = (
             await asyncio.to_thread(
                 configured_endpoints, self._options.registries, reference, warn=self._warn_once
@@ -201,55 +210,61 @@ class ImagePuller:
             if self._options.registries
             else []
         )
-        relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
-        credentials_for_podman = credentials or next(
-            (endpoint.credentials for endpoint in endpoints if endpoint.host == reference.host), None
-        )
-        if relay is None:
+        if requirements != {ACCEPT}:
             if max_bytes is not None:
                 raise PullTooLarge(
                     f"the size of {reference.exact} is not known, and a download limit applies"
                 )
-            for endpoint in endpoints[:-1]:
-                self._warn_once(
-                    f"registry mirror {endpoint.host} from registries.yaml is ignored, because podman "
-                    "downloads the image itself. This happens if a SOCKS proxy or a signature policy is "
-                    "configured. To use the mirror, add it to podman's registries.conf"
-                )
-            return await self._pull_directly(reference, credentials_for_podman)
-        if local is not None and await _is_up_to_date(local, relay, reference=reference):
+            return await self._pull_signed(reference, credentials, endpoints=endpoints)
+        relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
+        if local is not None and f"{reference.repository}@{await relay.current_digest()}" in local.digests:
             return local.id
-        # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
-        needs_relay = endpoints or (self._options.localhost_fallback and is_local_registry(reference.host))
-        relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
-        try:
-            async with relay:
-                image_id = await self._pull_converting(relay, reference)
-                # Only a direct pull gives an image a digest name, so use a tag if podman cannot do that.
-                named = reference.as_tag if needs_relay or relay.replacement else reference
-                image_id = await self._apply_real_name(relay, named, credentials) or image_id
-        except ImagePullError as first:
-            is_final = relay.failed.is_set() or isinstance(first, NoMemoryForImage)
-            if is_final or max_bytes is not None or (relay.refusal and needs_relay):
-                raise
-            try:
-                return await self._pull_directly(reference, credentials_for_podman)
-            except NoMemoryForImage:
-                raise
-            except ImagePullError as second:
-                raise combine_attempts((first, second), type(first)) from first
+        async with self._serving(relay, max_bytes):
+            image = await resolve(relay, reference)
+            image_id = await self._pull_through_relay(
+                relay, reference, image=image, ignores_policy=not policy.accepts_everything
+            )
+            if not reference.digest:
+                await self._tag(image_id, reference)
+            await self._tag(image_id, replace(reference, digest=image.digest).as_tag)
         relay.blobs.remove()
         return image_id
 
-    async def _pull_converting(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
-        """Pull an image through `relay`, and convert the manifest that podman selects if it rejects it."""
+    async def _pull_signed(
+        self,
+        reference: ImageReference,
+        credentials: RegistryCredentials | None,
+        *,
+        endpoints: Sequence[RegistryEndpoint],
+    ) -> str:
+        """Let podman download an image. It stores nothing unless a key that the node trusts has signed it."""
+        for endpoint in endpoints[:-1]:
+            self._warn_once(
+                f"registry mirror {endpoint.host} from registries.yaml is ignored for images that need a "
+                "signature, because podman downloads them itself. Add the mirror to podman's registries.conf"
+            )
+        configured = next((each.credentials for each in endpoints if each.host == reference.host), None)
+        work = partial(
+            _send_pull,
+            image=reference.exact,
+            credentials=credentials or configured,
+            secure=reference.host not in self._options.insecure,
+            stall=PULL_STALL_SECONDS,
+        )
+        return await self._run(work, ignores_policy=False)
+
+    @asynccontextmanager
+    async def _serving(self, relay: PullThroughRegistry, max_bytes: int | None) -> AsyncIterator[None]:
+        """Run `relay`, and then remove its temporary names. After an interruption, a later pull does that."""
+        relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
         try:
-            return await self._pull_through_relay(relay, reference)
-        except ImagePullError:
-            if not (converted := convert_zstd_manifest(relay.manifest)):
-                raise
-        relay.replace_manifest(converted)
-        return await self._pull_through_relay(relay, reference)
+            async with relay:
+                yield
+        except (ImagePullError, RegistryRefusal) as error:
+            if relay.names and not isinstance(error, RegistryUnavailable):
+                await self._remove_temporary_names(relay.names)
+            raise
+        await self._remove_temporary_names(relay.names)
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings and len(self._warnings) < MAX_WARNINGS:
@@ -262,6 +277,8 @@ class ImagePuller:
             self._exchange.server.clear()
         if self._options.downloads is not None:
             await asyncio.to_thread(remove_older_than, self._options.downloads, 0.0)
+        with suppress(EngineApiError):
+            await self._remove_temporary_names(())
 
     def _create_relay(
         self,
@@ -269,19 +286,15 @@ class ImagePuller:
         credentials: RegistryCredentials | None,
         *,
         configured: Sequence[RegistryEndpoint],
-    ) -> PullThroughRegistry | None:
-        """Create a temporary local pull-through registry for one image pull.
-
-        Return None if podman must pull directly from the real registry, for example because of a signature
-        policy or a SOCKS proxy.
-        """
-        if self._options.downloads is None or not allows_direct_pull():
-            return None
+    ) -> PullThroughRegistry:
+        """Create a temporary local pull-through registry for one image pull."""
+        if self._options.downloads is None:
+            raise ImagePullError(f"{reference.exact}: the container runtime has no directory for downloads")
         try:
             proxies = ProxySettings.from_environment(os.environ)
             endpoints = configured or registry_endpoints(reference, read_registries_conf())
-        except (OSError, ValueError):
-            return None
+        except (OSError, ValueError) as error:
+            raise ImagePullError(f"the node's proxy or registries.conf is invalid: {error}") from error
         upstreams = [
             self._upstream(
                 endpoint, credentials if endpoint.host == reference.host else None, proxies=proxies
@@ -289,7 +302,7 @@ class ImagePuller:
             for endpoint in endpoints
         ]
         if not upstreams:
-            return None
+            raise ImagePullError(f"{reference.exact}: the node's registries.conf blocks this registry")
         owner = owner_of(reference.repository, credentials)
         exchange = self._lan_exchange()
         return PullThroughRegistry(
@@ -321,10 +334,22 @@ class ImagePuller:
             cluster=self._options.cluster,
         )
 
-    async def _pull_through_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
+    async def _pull_through_relay(
+        self,
+        relay: PullThroughRegistry,
+        reference: ImageReference,
+        *,
+        image: ResolvedImage,
+        ignores_policy: bool = False,
+    ) -> str:
         """Pull an image through the local pull-through registry `relay`, and return the image ID."""
-        work = self._run_podman_pull(relay.name, relay.credentials, secure=False, stall=None)
-        pull = asyncio.create_task(work, name="pull")
+
+        async def work(podman: PodmanClientPool) -> str:
+            send = partial(_send_pull, podman, credentials=relay.credentials, secure=False, stall=None)
+            return await store_image(image, relay, reference=reference, storage=self._storage, pull=send)
+
+        relay.blobs.record_progress()
+        pull = asyncio.create_task(self._run(work, ignores_policy=ignores_policy), name="pull")
         failed = asyncio.create_task(relay.failed.wait())
         try:
             while relay.blobs.idle_seconds() < PULL_STALL_SECONDS and not (pull.done() or failed.done()):
@@ -344,93 +369,61 @@ class ImagePuller:
             await cancel_and_wait(pull, failed)
             del pull  # A failed task would form a reference cycle with its exception.
 
-    async def _apply_real_name(
-        self, relay: PullThroughRegistry, reference: ImageReference, credentials: RegistryCredentials | None
-    ) -> str:
-        """Tag a pulled image with its real name, and remove its temporary names.
+    async def _run(self, work: Work[str], *, ignores_policy: bool) -> str:
+        if service := self._options.service:
+            return await run_in_worker(service, work, ignores_policy=ignores_policy)
+        return await work(self._podman)
 
-        The image got a temporary name because podman pulled it from the local pull-through registry.
-        """
-        image_id = ""
-        if reference.digest:
-            # Only a pull can give an image a digest name. This pull downloads nothing except the manifest.
-            image_id = await self._pull_directly(reference, credentials)
-        else:
-            name = {"repo": reference.repository, "tag": reference.tag}
-            await self._podman.request(ApiRequest("POST", f"/images/{quote(relay.name, safe='')}/tag", name))
+    async def _tag(self, image_id: str, reference: ImageReference) -> None:
+        name = {"repo": reference.repository, "tag": reference.tag}
+        await self._podman.request(ApiRequest("POST", f"/images/{image_id}/tag", name))
+
+    async def _remove_temporary_names(self, own: Sequence[str]) -> None:
+        """Remove the calling pull's temporary names, and all others unless another pull may need them."""
         for image in await self._podman.request(ApiRequest("GET", "/images/json")) or ():
             for name in image.get("Names") or ():
-                # Another temporary name may belong to a concurrent pull that has not tagged its image yet.
-                if name == relay.name or (self._active_pulls == 1 and relay.owns_name(name)):
+                is_alone = self._active_pulls == (1 if own else 0)
+                if name in own or (is_alone and is_temporary_name(name)):
                     path = f"/images/{quote(name, safe='')}"
-                    await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
-        return image_id
-
-    async def _pull_directly(self, reference: ImageReference, credentials: RegistryCredentials | None) -> str:
-        secure = reference.host not in self._options.insecure and not is_local_registry(reference.host)
-        return await self._run_podman_pull(
-            reference.exact, credentials, secure=secure, stall=PULL_STALL_SECONDS
-        )
-
-    async def _run_podman_pull(
-        self, image: str, credentials: RegistryCredentials | None, *, secure: bool, stall: float | None
-    ) -> str:
-        """Pull an image through podman's API and return the image ID.
-
-        Podman responds with status 200 at once, so errors must be read from the streamed response body.
-        """
-        query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
-        request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
-        work = partial(self._send_pull, request=request, image=image, stall=stall)
-        service = self._options.service
-        return await (run_in_worker(service, work) if service else work(self._podman))
-
-    async def _send_pull(
-        self, podman: PodmanClientPool, *, request: ApiRequest, image: str, stall: float | None
-    ) -> str:
-        image_id = ""
-        failure = ""
-        try:
-            async for line in podman.lines(request, stall=stall):
-                report: dict[str, Any] = msgspec.json.decode(line)
-                failure = report.get("error") or failure
-                image_id = report.get("id") or image_id
-        except (EngineApiError, msgspec.DecodeError) as error:
-            raise pull_error(image, str(error)) from error
-        if failure or not image_id:
-            raise pull_error(image, failure or "podman returned no image ID")
-        paths = self._storage
-        if paths is not None and await asyncio.to_thread(_is_too_complex, paths.configuration(image_id)):
-            with suppress(EngineApiError):
-                await podman.request(ApiRequest("DELETE", f"/images/{image_id}", {"force": "false"}))
-            raise NoMemoryForImage(f"the image's configuration has more than {MAX_JSON_VALUES} values")
-        return image_id
+                    # Podman refuses to remove the last name of an image that a container uses.
+                    with suppress(EngineApiError):
+                        await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
 
 
-def _is_too_complex(configuration: Path) -> bool:
-    """Check a file that the agent and the main service would decode. Podman limits it to 4 MiB."""
+async def _send_pull(
+    podman: PodmanClientPool,
+    image: str,
+    *,
+    credentials: RegistryCredentials | None,
+    secure: bool,
+    stall: float | None,
+) -> str:
+    """Pull an image through podman's API and return the image ID.
+
+    Podman responds with status 200 at once, so errors must be read from the streamed response body.
+    """
+    query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
+    request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
+    image_id = ""
+    failure = ""
     try:
-        return has_more_values(configuration.read_bytes(), MAX_JSON_VALUES)
-    except OSError:
-        return False
+        async for line in podman.lines(request, stall=stall):
+            report: dict[str, Any] = msgspec.json.decode(line)
+            failure = report.get("error") or failure
+            image_id = report.get("id") or image_id
+    except (EngineApiError, msgspec.DecodeError) as error:
+        raise pull_error(image, str(error)) from error
+    if failure or not image_id:
+        raise pull_error(image, failure or "podman returned no image ID")
+    return image_id
 
 
-def _original_error(error: ImagePullError, relay: PullThroughRegistry, *, image: str) -> ImagePullError:
+def _original_error(error: ImagePullError, relay: PullThroughRegistry, *, image: str) -> Exception:
     """Return the failure behind an error of podman, which knows only the pull-through registry."""
-    if cause := relay.refusal or relay.blob_error:
-        return ImagePullError(f"{image}: {cause}", problem_reason=cause.problem_reason)
-    message = str(error).replace(relay.name, image)
-    if error.problem_reason == "ImageWrongArchitecture" and (platforms := platforms_of(relay.manifest)):
-        message = f"{image}: no match for platform in manifest. It is built for {', '.join(platforms)}"
+    if cause := relay.blob_error:
+        return type(cause)(str(cause), problem_reason=cause.problem_reason)
+    message = str(error).replace(relay.names[-1], image) if relay.names else str(error)
     return type(error)(message, problem_reason=error.problem_reason)
-
-
-async def _is_up_to_date(local: ImageInfo, relay: PullThroughRegistry, *, reference: ImageReference) -> bool:
-    """Return whether the registry grants access to an image and still has the version that is on the node."""
-    try:
-        return f"{reference.repository}@{await relay.current_digest()}" in local.digests
-    except RegistryConnectionError as error:
-        raise RegistryUnavailable(f"{reference.exact}: {error}") from error
 
 
 def owner_of(repository: str, credentials: RegistryCredentials | None) -> str:

@@ -6,6 +6,7 @@ the containers. Both services use the same storage, which podman protects with f
 """
 
 import asyncio
+import json
 import os
 import secrets
 import signal
@@ -25,6 +26,7 @@ from edgekube.host.runtime.base import (
 from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.service import PodmanService, listen
+from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE
 from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.process.children import Child, ProgramFailed, running
@@ -43,8 +45,10 @@ START_TIMEOUT_SECONDS = 600.0
 EXIT_WAIT_SECONDS = 2.0
 
 
-async def run_in_worker(service: PodmanService, work: Work[T]) -> T:
+async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy: bool = False) -> T:
     """Call `work` with the client of a new podman service, and kill that service afterward.
+
+    Set `ignores_policy` if the caller has applied the node's signature policy to the image's real name.
 
     Raises:
         NoMemoryForImage: The worker has exceeded its memory limit, or the node has needed its memory.
@@ -62,8 +66,11 @@ async def run_in_worker(service: PodmanService, work: Work[T]) -> T:
         stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
         try:
             await finish_in_thread(temporary.mkdir)
+            launcher: tuple[str, ...] = LAUNCHER
+            if ignores_policy:
+                launcher += await finish_in_thread(partial(_hide_policy, temporary))
             listener = stack.enter_context(listen(socket))
-            program = service.program(listener, idle_seconds=0, launcher=LAUNCHER, temporary=temporary)
+            program = service.program(listener, idle_seconds=0, launcher=launcher, temporary=temporary)
             # The log file is in memory, and an image can cause a warning for each of its files.
             program = replace(
                 program, env={**program.env, **variables}, output=lambda _: None, has_own_session=True
@@ -76,6 +83,14 @@ async def run_in_worker(service: PodmanService, work: Work[T]) -> T:
         return await race(
             _call(work, podman), _raise_on_exit(child), _raise_above(child, limit_bytes), _keep_alive(service)
         )
+
+
+def _hide_policy(temporary: Path) -> tuple[str, ...]:
+    """Return a launcher that replaces the signature policy, for which podman's API has no parameter."""
+    file = temporary / POLICY_FILE.name
+    file.write_text(json.dumps({"default": [{"type": ACCEPT}]}))
+    script = f'mount --bind "$0" {POLICY_FILE} && exec "$@"'
+    return ("unshare", "--mount", "--propagation=slave", "sh", "-c", script, str(file))
 
 
 async def _call(work: Work[T], podman: PodmanClientPool) -> T:

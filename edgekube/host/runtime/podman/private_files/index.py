@@ -132,7 +132,12 @@ def locked_index(paths: StoragePaths) -> Iterator[Index]:
                 raise UnknownFormat(path)
         if not (paths.root / "overlay").is_symlink():
             raise UnknownFormat(paths.root / "overlay")
-        yield Index(_read(paths.layer_index), _read(paths.image_index))
+        yield read_index(paths)
+
+
+def read_index(paths: StoragePaths) -> Index:
+    """Return podman's index without waiting for its locks. Podman replaces each file atomically."""
+    return Index(_read(paths.layer_index), _read(paths.image_index))
 
 
 def write_index(paths: StoragePaths, index: Index) -> None:

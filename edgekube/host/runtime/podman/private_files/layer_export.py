@@ -20,7 +20,6 @@ from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.filesystem.beneath import open_beneath, open_regular
 from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.lib.oci.manifests import ImageConfiguration, Platform
 from edgekube.lib.oci.reference import ImageReference
 
 MAX_LINE_BYTES = 4 << 20
@@ -52,7 +51,6 @@ class LocalImage:
     """A pushed image in podman's storage. `digest` is that of its index on the server."""
 
     digest: str
-    platform: Platform
     layers: tuple[LocalLayer, ...]
 
 
@@ -75,11 +73,10 @@ def read_local_images(paths: StoragePaths, reference: ImageReference) -> list[Lo
             )
             for key in keys
         )
-        configuration = decode_json((paths.metadata / image_id).read_bytes(), ImageConfiguration)
         digest = names[0].rpartition(":")[2].replace("-", ":")
         # The time in the image itself is that of its build, which reproducible builds set to 1970.
         pulled_at = index.layers[keys[0]].get("created", "")
-        found.append((pulled_at, LocalImage(digest=digest, platform=configuration.platform, layers=layers)))
+        found.append((pulled_at, LocalImage(digest=digest, layers=layers)))
     return [image for _, image in sorted(found, key=lambda pair: pair[0], reverse=True)]
 
 

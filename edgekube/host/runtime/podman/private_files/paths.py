@@ -1,6 +1,5 @@
 """Defines which of podman's files are on the disk, and which are on a tmpfs."""
 
-import base64
 import contextlib
 import shutil
 from dataclasses import dataclass
@@ -90,10 +89,6 @@ class StoragePaths:
     def image_folder(self, image: str) -> Path:
         """Return the directory in which podman looks for an image's manifests and configuration."""
         return self.image_index.with_name(image)
-
-    def configuration(self, image: str) -> Path:
-        """Return the file with the configuration of the image with this ID."""
-        return self.image_folder(image) / f"={base64.b64encode(f'sha256:{image}'.encode()).decode()}"
 
 
 def remove_shared_caches(var: Path = Path("/var")) -> None:

@@ -19,7 +19,7 @@ from edgekube.host.runtime.registry.client import (
     failure_of_all,
 )
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
-from edgekube.host.runtime.registry.pull_through import ROOT, PullThroughRegistry
+from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.rate_limits import RateLimits
 from edgekube.lib.net.http1 import ServerConnection
 from edgekube.lib.oci.reference import parse_reference
@@ -114,26 +114,13 @@ async def test_registry_client_raises_distinct_errors_for_a_truncated_response_a
                 pass
 
 
-async def manifest(relay):
-    """Request the image's manifest as Podman does."""
-    reader, writer = await asyncio.open_connection(*relay.name.partition("/")[0].split(":"))
-    login = basic_authorization(relay.credentials)
-    writer.write(f"GET {ROOT}manifests/1 HTTP/1.1\r\nHost: x\r\nAuthorization: {login}\r\n\r\n".encode())
-    try:
-        return await reader.read()
-    except ConnectionError:
-        return b""
-    finally:
-        writer.close()
-
-
 async def test_image_manifest_request_is_retried_after_a_lost_response_or_http_503(tmp_path):
     async with FakeDockerHub() as hub:
         upstream = RegistryClient(RegistryEndpoint(hub.registry, "a/b", insecure=True, is_listed=True), None)
         hub.failures = [b"", b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n"]
         reference = parse_reference(f"{hub.registry}/a/b:1")
         async with PullThroughRegistry(reference, [upstream], tmp_path, owner="o") as relay:
-            assert (await manifest(relay)).endswith(BLOB)
+            assert await relay.fetch("manifests/1") == BLOB
         assert not relay.connection_error
 
 
@@ -157,8 +144,8 @@ async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fet
         async with PullThroughRegistry(
             parse_reference(f"{host}/a/b:1"), [upstream], tmp_path, owner="o"
         ) as relay:
-            assert await manifest(relay) == b""
-        assert "no response" in str(relay.connection_error)
+            with pytest.raises(RegistryConnectionError, match="no response"):
+                await relay.fetch("manifests/1")
         assert len(requests) == 1
 
 

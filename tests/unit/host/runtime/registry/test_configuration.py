@@ -8,7 +8,6 @@ import pytest
 
 from edgekube.host.runtime.registry.configuration import (
     RegistryEndpoint,
-    allows_direct_pull,
     read_registries_conf,
     registry_endpoints,
     stored_credentials,
@@ -109,15 +108,3 @@ def test_stored_registry_credentials_match_most_specific_repository(tmp_path, mo
         )
     ]
     assert [login and login.username for login in found] == ["ann", "bob", "hub", None]
-
-
-def test_image_pulls_are_left_to_podman_when_a_signature_policy_is_configured(tmp_path):
-    policy = tmp_path / "policy.json"
-    assert not allows_direct_pull(tmp_path)
-    policy.write_text('{"default": [{"type": "insecureAcceptAnything"}]}')
-    assert allows_direct_pull(tmp_path)
-    policy.write_text(
-        '{"default": [{"type": "insecureAcceptAnything"}], '
-        '"transports": {"docker": {"a.org": [{"type": "signedBy"}]}}}'
-    )
-    assert not allows_direct_pull(tmp_path)

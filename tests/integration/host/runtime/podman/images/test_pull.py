@@ -43,6 +43,7 @@ from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusa
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets_of
+from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from edgekube.lib import pki
 from edgekube.lib.architecture import goarch
 from edgekube.lib.oci.manifests import digest_of
@@ -153,7 +154,7 @@ def run_in_machine(registry, tmp_path):
         return PodmanRuntime(
             registry.paths.socket,
             pulls=PullOptions(
-                insecure=("127.0.0.1:5001",),
+                insecure=("127.0.0.1:5000", "127.0.0.1:5001"),
                 downloads=tmp_path / "downloads",
                 lan=lan,
                 service=registry.service,
@@ -190,9 +191,9 @@ def test_pull_over_unreliable_connection_downloads_image_only_once(run_in_machin
 
     run_in_machine(test)
     assert cached_bytes(tmp_path) == 0
-    assert registry.podman("images", "--noheading", "--format", "{{.Repository}}").split() == [
+    assert set(registry.podman("images", "--noheading", "--format", "{{.Repository}}").split()) == {
         "127.0.0.1:5001/big"
-    ]
+    }
 
 
 @pytest.fixture
@@ -475,17 +476,20 @@ def test_docker_manifest_with_zstd_layers_is_pulled_by_tag_and_by_digest(run_in_
             await images.remove(info.id)
         # A registry must not be able to replace the tag that stands for the digest.
         with pytest.raises(ImagePullError, match="reserved"):
-            await images.pull(info.names[0], CREDENTIALS)
+            await images.pull(f"{EXPORTER}:edgekube-digest-{digest.replace(':', '-')}", CREDENTIALS)
 
     run_in_machine(test)
 
 
 @pytest.mark.parametrize("has_relay", [True, False])
 def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
-    run_in_machine, registry, upload_zstd_image, has_relay
+    run_in_machine, upload_zstd_image, has_relay, monkeypatch
 ):
+    if not has_relay:
+        monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
+
     async def test(runtime):
-        images = (runtime() if has_relay else PodmanRuntime(registry.paths.socket)).images
+        images = runtime().images
         upload_zstd_image("s390x")
         for tag, credentials, expected in (
             ("timeout", CREDENTIALS, "ImageNotFound"),

@@ -1,4 +1,4 @@
-"""Tests which manifest an update of a pushed image selects, and when it trusts a delta."""
+"""Tests when an update of a pushed image trusts a delta."""
 
 from unittest.mock import AsyncMock, Mock
 
@@ -6,20 +6,9 @@ import msgspec
 import pytest
 
 from edgekube.host.runtime.podman.images import deltas
-from edgekube.host.runtime.podman.images.deltas import select_manifest
 from edgekube.host.runtime.registry.deltas import Delta, DeltaList
-from edgekube.lib.oci.manifests import Descriptor, Index, Manifest, Platform
-
-
-def test_manifest_is_selected_for_the_best_platform_that_the_node_already_runs():
-    v6 = Platform("linux", "arm", "v6")
-    v7 = Platform("linux", "arm", "v7")
-    arm64 = Platform("linux", "arm64")
-    index = Index(manifests=tuple(Descriptor("", each.name, 0, each) for each in (v7, v6, arm64)))
-    assert select_manifest(index, {v6, v7}).digest == "linux/arm/v7"
-    assert select_manifest(index, {v6}).digest == "linux/arm/v6"
-    assert select_manifest(index, {Platform("linux", "amd64")}) is None
-
+from edgekube.host.runtime.registry.resolution import ResolvedImage
+from edgekube.lib.oci.manifests import Descriptor
 
 DIGEST = "sha256:" + "0" * 64
 DELTA = Delta(layer=DIGEST, layer_bytes=100, base=DIGEST, digest=DIGEST, size=1)
@@ -28,10 +17,9 @@ DELTA = Delta(layer=DIGEST, layer_bytes=100, base=DIGEST, digest=DIGEST, size=1)
 @pytest.fixture
 def prepare(tmp_path, monkeypatch):
     """Return a function that prepares the pull of one changed layer. xdelta3 and podman are simulated."""
-    part = Descriptor("gzip", DIGEST, 50, Platform("linux", "arm64"))
-    local = Mock(digest=DIGEST, platform=part.platform, layers=[Mock(diff_id=DIGEST, size=100)])
+    part = Descriptor("gzip", DIGEST, 50)
+    local = Mock(digest=DIGEST, layers=[Mock(diff_id=DIGEST, size=100)])
     monkeypatch.setattr(deltas, "read_local_images", lambda *_: [local])
-    monkeypatch.setattr(deltas, "_read_diff_ids", AsyncMock(return_value=["changed"]))
     monkeypatch.setattr(deltas, "apply_delta", AsyncMock())
     monkeypatch.setattr(deltas, "export_layer", Mock())
     monkeypatch.setattr(deltas, "require_program", Mock())
@@ -41,14 +29,14 @@ def prepare(tmp_path, monkeypatch):
 
     async def prepare(offer, *, is_intact=True, free=300, is_metered=False):
         monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(free=free))
-        responses = map(
-            msgspec.json.encode, (Index(manifests=(part,)), Manifest(config=part, layers=(part,)), offer)
-        )
         blobs = Mock(has=AsyncMock(side_effect=[False, is_intact]), read=read, path=tmp_path.joinpath)
         reasons = []
         manifest = await deltas.prepare_layers(
-            Mock(fetch=AsyncMock(side_effect=responses), blobs=blobs),
+            Mock(fetch=AsyncMock(return_value=msgspec.json.encode(offer)), blobs=blobs),
             Mock(),
+            image=ResolvedImage(
+                digest=DIGEST, manifest_digest=DIGEST, configuration=b"", layers=(part,), diff_ids=["changed"]
+            ),
             paths=Mock(),
             is_metered=is_metered,
             on_fallback=reasons.append,

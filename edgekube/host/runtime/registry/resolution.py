@@ -1,0 +1,124 @@
+"""Finds the manifest and the configuration of an image for this node, and validates them."""
+
+import hashlib
+import platform
+import sys
+from collections.abc import Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+
+import msgspec
+
+from edgekube.host.runtime.base import NoMemoryForImage
+from edgekube.host.runtime.registry.blobs import DIGEST, BlobCache
+from edgekube.host.runtime.registry.client import RegistryRefusal
+from edgekube.host.runtime.registry.pull_through import (
+    MAX_JSON_VALUES,
+    MAX_MANIFEST_BYTES,
+    PullThroughRegistry,
+)
+from edgekube.lib.architecture import goarch
+from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_values
+from edgekube.lib.oci.manifests import Descriptor, ImageConfiguration, Manifest, Platform, digest_of
+from edgekube.lib.oci.reference import ImageReference
+
+MAX_LAYERS = 256
+
+
+class _Document(msgspec.Struct, rename="camel"):
+    """An index, or a manifest if `manifests` is None."""
+
+    schema_version: int = 2
+    manifests: tuple[Descriptor, ...] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResolvedImage:
+    """An image whose layers have not been verified yet."""
+
+    digest: str
+    """The digest of the index, or of the manifest if the image has no index."""
+    manifest_digest: str
+    configuration: bytes
+    layers: Sequence[Descriptor]
+    diff_ids: Sequence[str]
+
+
+def node_platforms(machine: str, *, is_64_bit: bool) -> list[Platform]:
+    """Return the platforms for a `uname -m` value, best first. A 32-bit system can have a 64-bit kernel."""
+    architecture = goarch(machine)
+    if not is_64_bit:
+        architecture = {"arm64": "arm", "amd64": "386"}.get(architecture, architecture)
+    newest_arm = {"armv6l": 6, "armv7l": 7}.get(machine, 8)
+    variants = {
+        "arm": [*(f"v{version}" for version in range(newest_arm, 4, -1)), ""],
+        "arm64": ["v8", "", "8"],
+        "amd64": ["", "v1"],
+    }
+    return [Platform("linux", architecture, variant) for variant in variants.get(architecture, [""])]
+
+
+def _select(entries: Sequence[Descriptor], platforms: Sequence[Platform]) -> Descriptor:
+    for wanted in (*platforms, None):
+        for entry in entries:
+            if entry.platform == wanted:
+                return entry
+    names = [each.platform.name for each in entries if each.platform and each.platform.os != "unknown"]
+    raise RegistryRefusal(
+        f"no match for platform in manifest. It is built for {', '.join(names)[:400]}",
+        problem_reason="ImageWrongArchitecture",
+    )
+
+
+async def resolve(relay: PullThroughRegistry, reference: ImageReference) -> ResolvedImage:
+    """Download everything of an image except its layers.
+
+    Raises:
+        RegistryConnectionError: The registry is unreachable or busy.
+        RegistryRefusal: The registry does not provide the image for this node's platform.
+        MalformedData: The image is invalid.
+    """
+    data = await _fetch(relay, reference.digest or reference.tag)
+    digest = reference.digest or digest_of(data)
+    document = decode_json(data, _Document)
+    if document.schema_version != 2:
+        raise MalformedData(f"schema version {document.schema_version} is not supported. Rebuild the image")
+    if document.manifests is not None:
+        platforms = node_platforms(platform.machine(), is_64_bit=sys.maxsize > 1 << 32)
+        data = await _fetch(relay, _select(document.manifests, platforms).digest)
+    manifest = decode_json(data, Manifest)
+    configuration, diff_ids = await _read_configuration(relay.blobs, manifest)
+    return ResolvedImage(
+        digest=digest,
+        manifest_digest=digest_of(data),
+        configuration=configuration,
+        layers=manifest.layers,
+        diff_ids=diff_ids,
+    )
+
+
+async def _fetch(relay: PullThroughRegistry, name: str) -> bytes:
+    data = await relay.fetch(f"manifests/{name}")
+    algorithm, is_digest, expected = name.partition(":")
+    if is_digest and not (DIGEST.fullmatch(name) and hashlib.new(algorithm, data).hexdigest() == expected):
+        raise MalformedData("the manifest does not match its digest")
+    return data
+
+
+async def _read_configuration(blobs: BlobCache, manifest: Manifest) -> tuple[bytes, Sequence[str]]:
+    """Download an image's configuration, and return it with the diff ID that it claims for each layer."""
+    if len(manifest.layers) > MAX_LAYERS:
+        raise MalformedData(f"the image has more than {MAX_LAYERS} layers")
+    buffer = bytearray()
+    async with aclosing(blobs.read(manifest.config.digest)) as chunks:
+        async for chunk in chunks:
+            buffer += chunk
+            if len(buffer) > MAX_MANIFEST_BYTES:
+                raise MalformedData("the image's configuration is too large")
+    data = bytes(buffer)
+    if has_more_values(data, MAX_JSON_VALUES):
+        raise NoMemoryForImage(f"the image's configuration has more than {MAX_JSON_VALUES} values")
+    diff_ids = decode_json(data, ImageConfiguration).rootfs.diff_ids
+    if len(diff_ids) != len(manifest.layers):
+        raise MalformedData("the image's configuration and its manifest have different numbers of layers")
+    return data, diff_ids
