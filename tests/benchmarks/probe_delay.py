@@ -61,7 +61,8 @@ def measure(options, seconds):
         "logs, 2 MB": "kubectl logs web -c chatty",
         "cp, 20 MB": "kubectl cp -c chatty web:big big",
         "exec": "kubectl exec web -c chatty -- true",
-        "pull, 30 MB": f"{podman} rmi {image}; kubectl run big --image={image} --restart=Never -- true;"
+        "pull, 30 MB": f"{podman} images -q {image} | xargs -r {podman} rmi -f;"
+        f" kubectl run big --image={image} --restart=Never -- true;"
         " kubectl wait --for=jsonpath={.status.phase}=Succeeded pod/big --timeout=120s && kubectl delete "
         "pod big",
         "lists": "kubectl get --raw /api/v1/nodes/edge1/proxy/logs/containers/; kubectl get all -A",

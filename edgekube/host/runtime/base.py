@@ -15,6 +15,7 @@ from typing import Protocol
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.errors import EdgekubeError
 
+POD_NAMESPACE_LABEL = "edgekube.io/pod-namespace"
 POD_UID_LABEL = "edgekube.io/pod-uid"
 """The label that is set on every container that belongs to a pod."""
 

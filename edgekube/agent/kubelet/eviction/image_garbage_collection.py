@@ -247,6 +247,7 @@ class ImageGc:
         for handover in self._handovers:
             ids.update(handover.image_ids.values(), handover.fallback_ids)
         names = self._pushed.references()
+        names.update(self._pulled.never_pulled())
         for pod in pods:
             with self._errors.isolate(pod, component="image-gc"):
                 names.update(image_references(pod), self._revision_images(pod, keeps_spares=keeps_spares))

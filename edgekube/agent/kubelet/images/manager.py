@@ -516,7 +516,7 @@ class NodeImages:
                 is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
             else:
                 info = await self._images.inspect(identity)
-                await self._pulled.add(image, identity, login, digests=info.digests)
+                await self._pulled.add(image, identity, login, digests=info.digests, names=info.names)
                 self._backoff.forget(image)
                 return info
         error_type = RegistryUnavailable if is_unavailable else ImagePullError

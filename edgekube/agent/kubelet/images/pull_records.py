@@ -23,7 +23,7 @@ import msgspec
 from edgekube.host.runtime.base import ImageInfo, RegistryCredentials
 from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.checked import StateFile
-from edgekube.lib.oci.reference import parse_reference
+from edgekube.lib.oci.reference import is_temporary_name, parse_reference
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +126,10 @@ class PulledImages:
         """Return the IDs of the images that were pulled from the repository of `image` with this digest."""
         return [each for each in self._records.images if digest in self.digests_of(image, each)]
 
+    def never_pulled(self) -> set[str]:
+        """Return the names of the preloaded images that were also pulled, but only under other names."""
+        return self._records.preloaded.keys() - self._records.names
+
     def is_prepared(self, identity: str, namespace: str) -> bool:
         """Return whether an image was downloaded in advance for an update in a namespace."""
         return identity in self and namespace in self._records.images[identity].prepared_for
@@ -183,7 +187,13 @@ class PulledImages:
                 raise
 
     async def add(
-        self, image: str, identity: str, login: PullLogin | None, *, digests: Iterable[str] = ()
+        self,
+        image: str,
+        identity: str,
+        login: PullLogin | None,
+        *,
+        digests: Iterable[str] = (),
+        names: Iterable[str] = (),
     ) -> None:
         """Record a successful pull and the credentials that it used.
 
@@ -194,9 +204,15 @@ class PulledImages:
             identity: The ID of the pulled image.
             login: The credentials, or None for an anonymous pull.
             digests: The repository digests that the runtime reports for the image.
+            names: All tags of the image. Those that the agent has never pulled stay usable for all pods.
         """
         reference = parse_reference(image)
         identity = identity.removeprefix("sha256:")
+        if identity not in self and not self._records.is_incomplete:
+            others = {parse_reference(name).exact for name in names if not is_temporary_name(name)}
+            self._records.preloaded |= dict.fromkeys(
+                others - self._records.names - {reference.exact}, identity
+            )
         record = self._records.images.get(identity) or PulledImage(float(int(self._clock())))
         access = record.access.get(reference.repository, RepositoryAccess())
         if login is None:

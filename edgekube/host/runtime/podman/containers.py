@@ -30,6 +30,7 @@ from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.errors import to_runtime_error
 from edgekube.host.runtime.podman.exec.oci_exec import OciExecutor
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
+from edgekube.host.runtime.podman.locks import LockShares
 from edgekube.host.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.host.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.host.runtime.podman.private_files.bundles import read_user
@@ -104,6 +105,7 @@ class PodmanContainers:
         self._starts = starts
         self._cgroup_paths: dict[str, str] = {}
         """The cgroup path of each running container, by container ID."""
+        self._locks = LockShares(self._list_items, images.count_volumes)
         self._handler = ""
         self._oom_score_floor = oom_score_floor()
         self._unstarted: dict[str, str] = {}
@@ -124,6 +126,10 @@ class PodmanContainers:
             body = create_body(spec, read_node_defaults(self._cgroups))
         except (ValueError, KeyError) as error:
             raise InvalidContainerSpec(str(error)) from error
+        async with self._locks.reserve(spec):
+            return await self._create_or_replace(spec, body)
+
+    async def _create_or_replace(self, spec: ContainerSpec, body: JsonObject) -> str:
         try:
             return await self._create(body)
         except EngineApiError as error:

@@ -29,7 +29,13 @@ PHASES: Mapping[str, ContainerPhase] = {
     "stopped": ContainerPhase.EXITED,
     "removing": ContainerPhase.EXITED,
 }
-RUNTIME_ANNOTATIONS = ("run.oci.", "org.systemd.property.", "org.criu.", "io.containers.trace-syscall")
+RUNTIME_ANNOTATIONS = (
+    "run.oci.",
+    "org.systemd.property.",
+    "org.criu.",
+    "module.wasm.",
+    "io.containers.trace-syscall",
+)
 """Prefixes of annotations that configure crun, runc or OCI hooks.
 
 They can replace the seccomp filter or refer to files and sockets on the host.
@@ -233,6 +239,10 @@ def _unsafe_settings(item: JsonObject) -> Iterator[str]:
         yield f"more than {MAX_IMAGE_VOLUMES} volumes"
     if len(item.get("User") or "") > MAX_USER_LENGTH:
         yield f"a user of more than {MAX_USER_LENGTH} characters"
+    for name in item.get("Labels") or ():
+        # A container inherits its image's labels, and the agent keeps its own state in labels.
+        if name.startswith("edgekube.io/"):
+            yield f"the reserved label {name[:60]!r}"
     for name in item.get("Annotations") or ():
         if name.startswith(RUNTIME_ANNOTATIONS):
             yield f"the annotation {name[:60]!r}, which configures the container runtime"

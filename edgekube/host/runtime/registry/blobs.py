@@ -205,7 +205,7 @@ class BlobCache:
         Any registry can claim to have a blob, so the proof is normally its content. Set `trusts_registry` if
         the registry has provided the content before. A HEAD request is then enough.
         """
-        if self._delivered.get(digest) or await asyncio.to_thread(self._receipt(digest).exists):
+        if self._delivered.get(digest) is not None or await asyncio.to_thread(self._receipt(digest).exists):
             return
         for upstream in self._upstreams if trusts_registry else ():
             with suppress(RegistryConnectionError, RegistryRefusal):

@@ -262,8 +262,6 @@ class RegistryClient:
 
     def _require_tls(self, url: str) -> None:
         if self._is_downgrade(url):
-            # Do not raise RegistryRefusal, because podman would then try directly and follow the insecure
-            # URL.
             raise RegistryConnectionError(
                 f"the registry {self._endpoint.host} returned a URL on {urlsplit(url).netloc[:80]!r} without "
                 "TLS, which is not allowed. Set the registry's external URL to an https:// URL, or "
@@ -492,6 +490,8 @@ async def _request(
 def _describe_error(error: Exception, seconds: float = STALL_TIMEOUT_SECONDS) -> str:
     if isinstance(error, TimeoutError):
         return f"no response within {seconds:.0f} s"
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
     if isinstance(error, HttpError):
         # The parser quotes what it has received, which may be the greeting of a private service.
         return re.split(r"""(?:bytearray\()?\bb['"]""", str(error))[0].rstrip(": ")

@@ -91,6 +91,8 @@ class PodmanImages:
             raise
         if (names := item.get("RepoTags")) and all(map(is_temporary_name, names)):
             raise ImageNotFound(f"{image}: the pull of this image is not complete")
+        if "@" in image and image not in (item.get("RepoDigests") or ()):
+            raise ImageNotFound(f"{image}: only an image of another repository has this digest")
         return image_info(item)
 
     async def pull(

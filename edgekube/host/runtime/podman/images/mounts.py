@@ -33,13 +33,19 @@ class ImageDefaults:
     user: str
     env: Mapping[str, str]
     account: Account
+    volume_count: int = 0
+
+
+def volume_count(item: JsonObject) -> int:
+    """Return the number of volumes that an image declares, given its inspect response."""
+    return len(item["Config"].get("Volumes") or ())
 
 
 def image_defaults(item: JsonObject, account: Account) -> ImageDefaults:
     """Extract the defaults from the response of GET /images/{name}/json."""
     entries = (entry.partition("=") for entry in item["Config"].get("Env") or ())
     env = {name: value[:MAX_VALUE_LENGTH] for name, _, value in entries if name in DEFAULTED_VARIABLES}
-    return ImageDefaults(user=item["User"], env=env, account=account)
+    return ImageDefaults(user=item["User"], env=env, account=account, volume_count=volume_count(item))
 
 
 def with_image_defaults(spec: ContainerSpec, image: ImageDefaults) -> ContainerSpec:
@@ -83,6 +89,16 @@ class ImageMounts:
             return spec
         found = [await self._bind_mount(mount) if mount.sub_path else mount for mount in spec.mounts]
         return replace(spec, mounts=tuple(found))
+
+    async def count_volumes(self, image: str) -> int:
+        """Return the number of volumes that an image declares, or 0 if podman cannot read the image."""
+        for (image_id, _), defaults in self._accounts.items():
+            if image_id == image:
+                return defaults.volume_count
+        try:
+            return volume_count(await self._podman.call(lambda client: client.images.get(image).attrs))
+        except EngineApiError:
+            return 0
 
     async def _image_defaults(self, spec: ContainerSpec) -> ImageDefaults:
         user = spec.security.user

@@ -12,13 +12,13 @@ whose digest a manifest names. It therefore never receives a registry's manifest
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import msgspec
 
 from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.host.runtime.base import ImagePullError
-from edgekube.host.runtime.podman.private_files.index import Index, read_index
+from edgekube.host.runtime.podman.private_files.image_layers import ImageLayers, read_image_layers
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.resolution import ResolvedImage
@@ -45,11 +45,11 @@ async def store_image(
     staged = _staged_configuration(image.diff_ids, nonce=secrets.token_hex(16))
     staged_id = await pull(relay.offer(_manifest(staged, image.layers), staged, has_layers=True))
     if storage is not None:
-        index = await asyncio.to_thread(read_index, storage)
-        if _diff_ids(index, staged_id) != list(image.diff_ids):
+        stored = await asyncio.to_thread(read_image_layers, storage)
+        if staged_id not in stored or stored[staged_id].diff_ids != tuple(image.diff_ids):
             raise ImagePullError(f"{reference.exact}: the image's layers do not match its configuration")
-        own = _layers_named(index, _access_prefix(reference))
-        same_registry = _layers_named(index, f"{reference.host}/")
+        own = _layers_named(stored.values(), _access_prefix(reference))
+        same_registry = _layers_named(stored.values(), f"{reference.host}/")
         for layer, diff_id in zip(image.layers, image.diff_ids, strict=True):
             if diff_id not in own:
                 await relay.blobs.require_access(layer.digest, trusts_registry=diff_id in same_registry)
@@ -90,16 +90,11 @@ def _access_prefix(reference: ImageReference) -> str:
     return f"{reference.repository}:"
 
 
-def _diff_ids(index: Index, image_id: str) -> list[str]:
-    """Return the diff IDs that podman has computed for an image's layers, from the bottom up."""
-    return [index.layers[key].get("diff-digest", "") for key in reversed(index.layers_of(image_id))]
-
-
-def _layers_named(index: Index, prefix: str) -> set[str]:
+def _layers_named(images: Iterable[ImageLayers], prefix: str) -> set[str]:
     """Return the diff IDs in all images that have a name with this prefix."""
     return {
         diff_id
-        for image_id, entry in index.images.items()
-        if any(name.startswith(prefix) and not is_temporary_name(name) for name in entry.get("names") or ())
-        for diff_id in _diff_ids(index, image_id)
+        for image in images
+        if any(name.startswith(prefix) and not is_temporary_name(name) for name in image.names)
+        for diff_id in image.diff_ids
     }

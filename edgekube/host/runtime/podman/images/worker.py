@@ -25,6 +25,7 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import PodmanClientPool
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.service import PodmanService, listen
 from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE
 from edgekube.lib.aio import finish_in_thread, race
@@ -37,6 +38,8 @@ T = TypeVar("T")
 Work = Callable[[PodmanClientPool], Coroutine[Any, Any, T]]
 
 MIN_LIMIT_BYTES = 256 << 20
+MAX_TMPFS_BYTES = 24 << 20
+"""The space for tar headers that have not been moved to the disk yet."""
 MEMORY_POLL_SECONDS = 0.2
 PING_INTERVAL_SECONDS = 0.5
 PING_TIMEOUT_SECONDS = 30.0
@@ -81,7 +84,11 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
         stack.callback(_kill_group, child.pid)
         podman = stack.enter_context(closing(PodmanClientPool(socket, timeout=START_TIMEOUT_SECONDS)))
         return await race(
-            _call(work, podman), _raise_on_exit(child), _raise_above(child, limit_bytes), _keep_alive(service)
+            _call(work, podman),
+            _raise_on_exit(child),
+            _raise_above(child, limit_bytes),
+            _keep_alive(service),
+            _guard_tmpfs(StoragePaths(service.paths.storage, service.paths.data)),
         )
 
 
@@ -121,6 +128,19 @@ async def _raise_above(child: Child, limit_bytes: int) -> NoReturn:
         f"unpacking the image needs more than {limit_bytes >> 20} MiB of memory. "
         "Compress its layers with gzip, or reduce their number of files"
     )
+
+
+async def _guard_tmpfs(paths: StoragePaths) -> NoReturn:
+    while _file_bytes(paths.layer_index.parent) <= MAX_TMPFS_BYTES:  # noqa: ASYNC110 - a folder has no quota
+        await asyncio.sleep(MEMORY_POLL_SECONDS)
+    raise NoMemoryForImage(f"the layers' lists of files need more than {MAX_TMPFS_BYTES >> 20} MiB of memory")
+
+
+def _file_bytes(folder: Path) -> int:
+    """Return the size of the regular files in a folder, or 0 if one of them has just been renamed."""
+    with suppress(OSError), os.scandir(folder) as entries:
+        return sum(each.stat().st_size for each in entries if each.is_file(follow_symlinks=False))
+    return 0
 
 
 async def _keep_alive(service: PodmanService) -> NoReturn:

@@ -10,6 +10,7 @@ Security corrections fail closed:
 - `config.json` for exec, probes and hooks (`bundles`). The command does not run. Podman's API is no fallback,
   because its exec can give a command more privileges than the container has.
 - Podman's `seccomp.json` (`seccomp`). Containers with the profile RuntimeDefault do not start.
+- The diff IDs in `layers.json` (`image_layers`). Pulls fail.
 
 Repairs do not change what they do not recognize:
 

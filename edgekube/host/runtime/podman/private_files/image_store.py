@@ -169,9 +169,15 @@ class ImageStore:
                 raise OSError(errno.ENOENT, "podman's root directory has not been built", str(paths.root))
             old = self.catalog()
             with self._index() as index:
-                finished = index.finished()
+                # Podman writes these files only while it holds the lock, so a killed podman has left them.
+                for file in paths.layer_index.parent.glob(".tmp-*"):
+                    _remove(file)
+                trimmed = index.without_long_owner_lists()
+                finished = trimmed.finished()
                 headers = {key: self._save_tar_headers(key) for key in finished.layers}
                 images = {key: self._saved_image(entry) for key, entry in finished.images.items()}
+                if trimmed != index:
+                    write_index(paths, trimmed)
             layers = {
                 key: self._saved_layer(entry, old.layers.get(key), tar_headers=headers[key])
                 for key, entry in finished.layers.items()

@@ -20,6 +20,7 @@ from edgekube.lib.json_types import JsonObject
 
 WRITER_ID_BYTES = 64
 """The size of the value in a lock file. Podman reloads a list when this value changes."""
+MAX_OWNERS = 64
 KNOWN_FILE = re.compile(r"(volatile-)?(layers|images|containers)\.(json|lock)|.*\.tar-split\.gz|\..*")
 KNOWN_FIELD = re.compile(
     "id|names|names-history|created|metadata|flags|parent|layer|mapped-layers|image|mountlabel|compression"
@@ -108,6 +109,18 @@ class Index:
             {key: layer for key, layer in self.layers.items() if key not in selection.layers},
             {key: image for key, image in self.images.items() if key not in selection.images},
         )
+
+    def without_long_owner_lists(self) -> "Index":
+        """Drop the long lists of a layer's users and groups, with which an image could fill the tmpfs."""
+        layers = {
+            key: {
+                name: value
+                for name, value in layer.items()
+                if name not in {"uidset", "gidset"} or len(value) <= MAX_OWNERS
+            }
+            for key, layer in self.layers.items()
+        }
+        return Index(layers, self.images)
 
     def name_of(self, image: str) -> str:
         """Return the first name of an image, or its ID if it has no name."""

@@ -11,7 +11,8 @@ The script also corrects two settings in a new container's config.json that podm
 - Podman 5 mounts /dev read-only if the root file system is read-only.
 
 Each correction overwrites one byte in place, so the script needs no JSON parser. Before the container's
-program runs, the script verifies the capabilities in /proc, which does not depend on podman's formats.
+program runs, the script verifies the capabilities in /proc, which does not depend on podman's formats. It
+also refuses annotations that configure the runtime, wherever podman has taken them from.
 """
 
 import contextlib
@@ -52,6 +53,8 @@ _CORRECTIONS_PATTERN = r'''"(ambient|inheritable)":\[|"destination":"/dev","type
 
 The script turns "ro" into "rw". It renames the capability sets, and OCI runtimes ignore unknown fields.
 """
+_ANNOTATIONS_PATTERN = r'(^|[{,])\s*"(run\.oci\.|org\.criu\.|module\.wasm\.)([^"\\]|\\.)*" *:'
+"""A grep pattern for the JSON keys of annotations that crun or runc interprets without systemd."""
 
 _SCRIPT = """\
 #!/bin/sh
@@ -71,6 +74,9 @@ case " $* " in
         esac
         printf $byte | dd of="$config" bs=1 seek=$offset conv=notrunc status=none || exit
     done || exit
+    if grep -qE '{annotations}' "$config" || [ $? != 1 ]; then
+        echo "the container has an annotation that configures the runtime" >&2; exit 1
+    fi
     timeout --foreground --verbose --signal KILL {seconds} {program} "$@" || exit
     read -r pid <"$pidfile"
     if facts=$(cat "/proc/$pid/status" "/proc/$pid/mountinfo" 2>/dev/null); then
@@ -128,6 +134,7 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
         bundles=bundles,
         seconds=CREATE_TIMEOUT_SECONDS,
         verification=_VERIFICATION,
+        annotations=_ANNOTATIONS_PATTERN,
         corrections=_CORRECTIONS_PATTERN,
     )
     write_changed(script, text.encode(), mode=0o755)

@@ -187,3 +187,13 @@ async def test_failed_pull_does_not_expose_the_image_of_a_slower_pull_of_the_sam
     await asyncio.sleep(86400)
     await pulled.keep(())
     assert not await load_pulled_images(tmp_path).may_use(IMAGE, "i", ())
+
+
+async def test_pull_of_a_copy_does_not_make_a_preloaded_image_private(tmp_path):
+    records = PulledImages(tmp_path / "pulled", lambda: 0.0)
+    names = ("localhost/app:1", "private.example/app:1", "hostile.example/copy:1")
+    for name in names[1:]:
+        await records.begin(name)
+    await records.add(names[2], "id", None, names=names)
+    assert [await records.may_use(name, "id", ()) for name in names] == [True, False, True]
+    assert records.never_pulled() == {names[0]}

@@ -16,6 +16,7 @@ from edgekube.host.runtime.podman.images.manager import PodmanImages
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from tests.support.waiting import until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -220,7 +221,9 @@ async def test_concurrent_podman_requests_use_bounded_thread_pool(tmp_path):
         assert 0 < sum(thread.name.startswith("podman") for thread in threads) <= THREADS
 
 
-async def test_image_pull_error_inside_http_200_stream_is_raised(tmp_path):
+async def test_image_pull_error_inside_http_200_stream_is_raised(monkeypatch, tmp_path):
+    monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
+
     async def pulled(service):
         async with pool(service) as podman:
             puller = PodmanImages(

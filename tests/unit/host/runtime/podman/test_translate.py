@@ -167,5 +167,6 @@ def test_image_is_marked_unsafe_if_it_has_a_wildcard_env_variable_or_an_oci_runt
     }
     assert image(plain).unsafe == ""
     assert "'*'" in image(plain | {"Config": {"Env": ["*"]}}).unsafe
+    assert "label" in image(plain | {"Labels": {"edgekube.io/volume-epochs": "x"}}).unsafe
     assert "run.oci" in image(plain | {"Annotations": {"run.oci.seccomp_bpf_data": "x"}}).unsafe
     assert body(image_id="1")["image"] == "1"

@@ -132,11 +132,13 @@ async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fet
     # Loading the system's CA certificates may take longer than these timeouts.
     monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
     requests = []
+    closed = asyncio.Event()
 
     async def silent(reader, writer):
         requests.append(await reader.read(1))
         await reader.read()
         writer.close()
+        closed.set()
 
     async with await asyncio.start_server(silent, "127.0.0.1", 0) as server:
         host = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
@@ -146,6 +148,7 @@ async def test_unresponsive_registry_is_not_retried_after_the_time_limit_for_fet
         ) as relay:
             with pytest.raises(RegistryConnectionError, match="no response"):
                 await relay.fetch("manifests/1")
+        await closed.wait()
         assert len(requests) == 1
 
 

@@ -4,13 +4,15 @@ import asyncio
 import gzip
 import json
 import subprocess
+import tarfile
 from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from edgekube.host.network.netns import run_inside
-from edgekube.host.runtime.base import ImagePullError
+from edgekube.host.runtime.base import ImageNotFound, ImagePullError
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.lib.net.http1 import HttpError, ServerConnection
@@ -101,6 +103,9 @@ def test_second_manifest_for_an_image_id_changes_nothing(run, machine):
         [manifest] = {data for file in folder.iterdir() if b"schemaVersion" in (data := file.read_bytes())}
         assert b"run.oci" not in manifest
         assert "/foreign" not in honest.downloads
+        assert (await images.inspect(f"127.0.0.1:5001/twin@{digest(manifest)}")).id == image_id
+        with pytest.raises(ImageNotFound):
+            await images.inspect(f"trusted.example/app@{digest(manifest)}")
         await images.remove(image_id)
         assert not await images.list()
 
@@ -199,3 +204,24 @@ def test_unsigned_image_is_validated_under_a_policy_that_rejects_other_registrie
         run(test)
     finally:
         subprocess.run([*machine.enter, "umount", "/etc/containers/policy.json"], check=True)
+
+
+def test_tar_headers_cannot_occupy_the_tmpfs(run, machine, monkeypatch):
+    def header(number):
+        entry = tarfile.TarInfo(Random(number).randbytes(50).hex())
+        entry.uid = entry.gid = number
+        return entry.tobuf()
+
+    async def test(images, _honest, hostile):
+        name = hostile.add("owners", [b"".join(map(header, range(500))) + bytes(1024)])
+        with monkeypatch.context() as patch:
+            patch.setattr("edgekube.host.runtime.podman.images.worker.MAX_TMPFS_BYTES", 10_000)
+            patch.setattr("edgekube.host.runtime.podman.images.worker.MEMORY_POLL_SECONDS", 0.001)
+            with pytest.raises(ImagePullError, match="lists of files need more than"):
+                await images.pull(name)
+        folder = machine.paths.storage / "overlay-layers"
+        (folder / ".tmp-left-by-a-killed-podman").write_bytes(bytes(10_000))
+        await images.pull(name)
+        assert sum(file.lstat().st_size for file in folder.iterdir()) < 3000
+
+    run(test)

@@ -52,6 +52,13 @@ async def test_container_does_not_start_if_it_cannot_be_corrected(node, run_befo
         await node.run(*SLEEP, security=ADDED)
 
 
+async def test_container_does_not_start_with_an_annotation_for_the_runtime(node, run_before):
+    await node.run("true", "run.oci.a", env={"run.oci.b": '{"run.oci.c":"1"}'})
+    run_before("grep -boE", """sed -i 's/"annotations":{/&"run.oci.a":"1",/' "$config" """)
+    with pytest.raises(ContainerRuntimeError, match="annotation that configures the runtime"):
+        await node.run("true")
+
+
 async def test_dev_stays_unchanged_if_its_entry_has_an_unknown_format(node, run_before):
     make_read_only = """sed -i 's/"type":"tmpfs","source":"tmpfs","options":[^]]*/"type":%s"tmpfs","source":"tmpfs","options":["ro"/' "$config" """  # noqa: E501
     for space, exit_code in (("", 0), (" ", 1)):
