@@ -5,10 +5,11 @@ It combines Kubernetes' pkg/controller/endpointslice and pkg/controller/endpoint
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists
+from edgekube.api.errors import AlreadyExists, Forbidden, Invalid
 from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
@@ -26,8 +27,10 @@ from edgekube.server.controllers.endpoints.plan import (
     MAX_ENDPOINTS,
     MAX_ENDPOINTS_PER_SLICE,
     Plan,
+    Slice,
     endpoints_object,
     plan,
+    plan_removals,
 )
 from edgekube.server.controllers.endpoints.pod_endpoints import PodEndpoint
 from edgekube.server.controllers.endpoints.selected_pods import SelectedPods
@@ -59,17 +62,18 @@ class EndpointSliceReconciler:
     async def reconcile(self, key: Key) -> float | None:
         """Update the EndpointSlices and Endpoints of one Service."""
         service = self.services.get(key)
-        existing = [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY_LABEL) == MANAGER]
+        existing = self._managed_slices(key)
         if service is None:
             self.services.require_readable(key)
             await self._delete_endpoints(key)
             return None
-        if service.metadata.deletion_timestamp:
-            return None
+        # Endpoints that are no longer updated would lead to the pods that get these addresses next, in any
+        # namespace. They are therefore removed with the selector, and updated during a deletion.
         if not service.spec.selector or service.spec.type == "ExternalName":
-            for endpoint_slice in existing if service.spec.type == "ExternalName" else ():
+            for endpoint_slice in existing:
                 await self._slice_writer.delete(endpoint_slice)
             return None
+        is_deleted = bool(service.metadata.deletion_timestamp)
         families = service.spec.ip_families or ("IPv4",)
         requeue_after = None
         for number, family in enumerate(families):
@@ -81,13 +85,23 @@ class EndpointSliceReconciler:
             family_slices = [
                 s for s in existing if s.address_type == family and not s.metadata.deletion_timestamp
             ]
-            await self._write(plan(service, backends, family_slices, family))
-            if number == 0:
+            planned = plan(service, backends, family_slices, family)
+            try:
+                await self._write(replace(planned, create=()) if is_deleted else planned)
+            except (Forbidden, Invalid):
+                # A user can cause this, for example by filling the namespace.
+                current = [each for name in families for each in self.selected.endpoints(service, name)]
+                await self._write(plan_removals(current, self._managed_slices(key)))
+                raise
+            if number == 0 and not is_deleted:
                 requeue_after = await self._write_endpoints_when_due(service, backends)
         for endpoint_slice in existing:
             if endpoint_slice.address_type not in families:
                 await self._slice_writer.delete(endpoint_slice)
         return requeue_after
+
+    def _managed_slices(self, key: Key) -> list[Slice]:
+        return [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY_LABEL) == MANAGER]
 
     async def _write(self, planned: Plan) -> None:
         for endpoint_slice in planned.create:

@@ -71,6 +71,17 @@ def plan(
     return Plan(tuple(create), tuple(update), tuple(delete))
 
 
+def plan_removals(backends: Iterable[PodEndpoint], existing: Sequence[Slice]) -> Plan:
+    """Return only the updates that remove the addresses of former pods, which no size limit refuses."""
+    current = {each.endpoint.addresses for each in backends}
+    update = []
+    for endpoint_slice in existing:
+        kept = tuple(each for each in endpoint_slice.endpoints if each.addresses in current)
+        if kept != endpoint_slice.endpoints:
+            update.append(msgspec.structs.replace(endpoint_slice, endpoints=kept))
+    return Plan(update=tuple(update))
+
+
 def pack_slices(
     desired: dict[tuple[str, ...], discovery_v1.Endpoint], slices: Sequence[Slice]
 ) -> list[tuple[discovery_v1.Endpoint, ...]]:

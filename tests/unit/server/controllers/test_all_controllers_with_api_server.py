@@ -4,13 +4,14 @@ import asyncio
 
 import pytest
 
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.apiserver.server import ApiServerConfig
+from edgekube.client.control.writer import ObjectWriter
 
 WEB = Key("default", "web")
 
@@ -522,3 +523,36 @@ async def test_replication_controller_maintains_the_desired_number_of_pods(contr
         core.REPLICATION_CONTROLLERS, Key("default", "old"), {"spec": {"replicas": 1}}
     )
     await control_plane.eventually(lambda: ready(1))
+
+
+@pytest.mark.parametrize("state", ["without selector", "held by a finalizer", "full namespace"])
+async def test_service_does_not_keep_the_addresses_of_former_pods(control_plane, monkeypatch, state):
+    await control_plane.node("n1")
+    meta = meta_v1.ObjectMeta(name="web", namespace="default", finalizers=("example.com/hold",))
+    spec = core_v1.ServiceSpec(selector={"app": "web"}, ports=(core_v1.ServicePort(port=80),))
+    await control_plane.client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=spec))
+    await control_plane.deploy(replicas=1)
+
+    async def has_endpoints(count):
+        found = await control_plane.list(discovery.ENDPOINT_SLICES, labels="kubernetes.io/service-name=web")
+        return sum(len(each.endpoints) for each in found) == count
+
+    await control_plane.eventually(lambda: has_endpoints(1))
+    client = control_plane.client
+    if state == "held by a finalizer":
+        await client.delete(core.SERVICES, WEB)
+    elif state == "without selector":
+        await client.patch(core.SERVICES, WEB, {"spec": {"selector": None}})
+    else:
+        # The slice inherits the labels, so each of its regular updates enlarges it and is refused.
+        update = ObjectWriter.update
+
+        async def refuse_growth(writer, obj, **options):
+            if "large" in obj.metadata.labels:
+                raise Forbidden("the namespace is full")
+            return await update(writer, obj, **options)
+
+        monkeypatch.setattr(ObjectWriter, "update", refuse_growth)
+        await client.patch(core.SERVICES, WEB, {"metadata": {"labels": {"large": "x"}}})
+    await client.patch(apps.DEPLOYMENTS, WEB, {"spec": {"replicas": 0}})
+    await control_plane.eventually(lambda: has_endpoints(0))
