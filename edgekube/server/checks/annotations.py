@@ -12,6 +12,7 @@ SETTINGS: Mapping[str, tuple[str, ...]] = {
     "address-pool": ("Service",),
     "address-sharing-key": ("Service",),
     "allow-conversion": ("PersistentVolumeClaim",),
+    "allow-external-names": ("IngressClass",),
     "balance": ("Service",),
     "connection": ("Node",),
     "copies": ("PersistentVolumeClaim",),

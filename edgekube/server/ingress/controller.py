@@ -44,6 +44,7 @@ from edgekube.server.ingress.plan import (
     DEFAULT_CLASS,
     IngressInputs,
     RoutingTable,
+    allows_external_names,
     backends_of,
     certificate_parts,
     ingresses_to_serve,
@@ -369,6 +370,8 @@ def _external_names(inputs: IngressInputs) -> set[str]:
     """Return the externalName of each ExternalName Service that an Ingress uses as a backend."""
     names = set()
     for ingress in ingresses_to_serve(inputs):
+        if not allows_external_names(ingress.metadata.namespace, inputs.classes):
+            continue
         for backend in backends_of(ingress):
             key = Key(ingress.metadata.namespace, backend.name)
             if (service := inputs.services.get(key)) and service.spec.type == "ExternalName":

@@ -25,6 +25,8 @@ from edgekube.server.ingress.host_certificates import CertificateOffer, plan_cer
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = DEFAULT_INGRESS_CLASS[0]
+EXTERNAL_NAMES_ANNOTATION = "edgekube.io/allow-external-names"
+"""The IngressClass annotation that lists the namespaces with ExternalName backends, or "*" for all."""
 K3S_CLASS = "traefik"
 """The default class of k3s. Its Ingresses are also served, unless an IngressClass with this name exists."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
@@ -109,6 +111,19 @@ class IngressInputs:
 def class_name(ingress: networking_v1.Ingress) -> str:
     """Return the class that an Ingress names, or "" if it uses the default class."""
     return ingress.spec.ingress_class_name or ingress.metadata.annotations.get(INGRESS_CLASS_ANNOTATION, "")
+
+
+def allows_external_names(namespace: str, classes: Iterable[networking_v1.IngressClass]) -> bool:
+    """Return whether the Ingresses of a namespace may use ExternalName Services.
+
+    The proxy connects from its node's address, which NetworkPolicies and firewalls trust (CVE-2021-25740).
+    """
+    return any(
+        name.strip() in {namespace, "*"}
+        for each in classes
+        if each.spec.controller == CONTROLLER
+        for name in each.metadata.annotations.get(EXTERNAL_NAMES_ANNOTATION, "").split(",")
+    )
 
 
 def backends_of(ingress: networking_v1.Ingress) -> Iterator[networking_v1.IngressServiceBackend]:
@@ -377,6 +392,14 @@ class _TableBuilder:
             if (p.name == desired.name if desired.name else p.port == desired.number)
         ]
         external = service.spec.external_name if service.spec.type == "ExternalName" else ""
+        if external and not allows_external_names(key.namespace, self._inputs.classes):
+            message = (
+                f"Service {key} has the type ExternalName, which is refused by default. To allow it, an "
+                f"administrator must add {key.namespace} to the annotation {EXTERNAL_NAMES_ANNOTATION} of "
+                "the IngressClass edgekube"
+            )
+            self._add_problem(ingress, "BadBackend", message)
+            return ()
         if external and not ports and desired.number:
             ports = [core_v1.ServicePort(port=desired.number)]
         if not ports:

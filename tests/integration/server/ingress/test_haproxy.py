@@ -25,7 +25,7 @@ from edgekube.server.ingress.haproxy import ProxyOptions
 from edgekube.server.ingress.haproxy_process import HaProxy
 from edgekube.server.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from tests.support.ingress.certificates import GOOD, openssl
-from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, rule, to
+from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, klass, rule, to
 from tests.support.ports import free_port
 
 # The sample handshake from RFC 6455, section 1.3.
@@ -349,7 +349,11 @@ async def test_ingress_supports_external_https_backend_and_nginx_annotations(pro
         service = core_v1.Service(
             spec=core_v1.ServiceSpec(type="ExternalName", external_name="nas", ports=ports)
         )
-        inputs = replace(ingress_inputs(*sites), services={WEB: service})
+        inputs = replace(
+            ingress_inputs(*sites),
+            services={WEB: service},
+            classes=(klass(**{"edgekube.io/allow-external-names": "*"}),),
+        )
         await proxy.serve(plan(inputs))
         await proxy.serve(table := plan(replace(inputs, external_names={"nas": "127.0.0.1"})))
         assert [(await get(proxy, host))[0] for host in annotations_by_host] == ["200", "403", "503"]

@@ -339,7 +339,12 @@ CASES = {
     "working": ("", "", *APP, secret(*GOOD), ingress("a", tls=TLS), waves("canary"), budget(2)),
     "scaled-to-zero": ("", "", deployment(), service(), autoscaler("ScalingDisabled")),
     "suspended": ("", "", cron_job(suspend=True), service(), claim("local-path")),
-    "external": ("", "", service(type="ExternalName", externalName="example.com"), ingress("b")),
+    "external": (
+        "BadBackend",
+        "allow-external-names",
+        service(type="ExternalName", externalName="example.com"),
+        ingress("b"),
+    ),
     "chart": ("", "", service(meta=HELM)),
     "undeclared-port": ("", "", pod(), service(8080)),
     "optional-port": ("", "", pod("80/TCP, 9000/TCP"), service("http", 443, "metrics", meta=HELM)),

@@ -216,3 +216,18 @@ def test_repeated_tls_entries_need_no_memory():
         tracemalloc.stop()
     assert table.certificates["default_s"][1] == ("h",)
     assert peak_bytes < 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("allowed", "is_served"), [("", False), ("shop", False), ("shop, default", True), ("*", True)]
+)
+def test_external_name_backend_needs_the_permission_of_the_ingress_class(allowed, is_served):
+    inputs = replace(
+        ingress_inputs(ingress(rule("a.test", ("/", "Prefix", to())))),
+        classes=(klass(**{"edgekube.io/allow-external-names": allowed}),),
+        services={WEB: core_v1.Service(spec=core_v1.ServiceSpec(type="ExternalName", external_name="nas"))},
+        external_names={"nas": "192.0.2.9"},
+    )
+    table = plan(inputs)
+    assert ("192.0.2.9:80" in str(table)) == is_served
+    assert any("allow-external-names" in each.message for each in table.problems) != is_served
