@@ -163,7 +163,7 @@ class Leader:
         self.hub = hub = build_hub(
             options, secret, api=api, informers=informers, transport=transport, downward=downward
         )
-        relay = RelayProcess(options.broker_port)
+        relay = RelayProcess(options.broker_port, bind=options.broker_bind)
         hub.serve_tunnels(relay)
         self._scheduler = Scheduler(
             component_client(api, "system:kube-scheduler"), informers, profiles=scheduler_profiles(options)

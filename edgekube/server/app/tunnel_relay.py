@@ -17,7 +17,8 @@ class RelayProcess:
 
     name = "tunnel-relay"
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, *, bind: tuple[str, ...] = ()) -> None:
+        self._bind = bind
         self.port = port
         self._supervisor = ProgramSupervisor(self.name)
         self._keys: dict[bytes, bytes] = {}
@@ -43,7 +44,7 @@ class RelayProcess:
     async def _run_when_needed(self) -> None:
         await self._changed.until(lambda: bool(self._keys))
         program = python_module(
-            "edgekube.host.network.wireguard.relay", self.port, stdin=asyncio.subprocess.PIPE
+            "edgekube.host.network.wireguard.relay", self.port, *self._bind, stdin=asyncio.subprocess.PIPE
         )
         async with running(program) as child:
             assert child.stdin is not None

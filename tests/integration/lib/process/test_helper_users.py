@@ -225,3 +225,14 @@ def test_helper_of_a_server_without_root_runs_as_the_same_user(tmp_path):
         [sys.executable, "-c", WITHOUT_ROOT, tmp_path], capture_output=True, text=True, check=False
     )
     assert (result.stdout, result.stderr) == ("text 1234\n", "")
+
+
+@pytest.mark.usefixtures("paths")
+async def test_wireguard_relay_listens_only_on_the_bound_addresses():
+    relay = RelayProcess(443, bind=("127.0.0.2", "127.0.0.1"))
+    relay.add(bytes(16), bytes(32))
+    async with running(relay.run()):
+        await until(lambda: subprocess.getoutput("ss -Huln sport 443"), seconds=60)
+        for address in ("127.0.0.2", "127.0.0.1"):
+            await find_relay([address], 443, secret=bytes(16))
+        assert "*:443" not in subprocess.getoutput("ss -Huln sport 443")
