@@ -8,6 +8,7 @@ from edgekube.api.schema import Normalized
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
+from edgekube.apiserver.admission.confined_services import ConfinedServices
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
 from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
@@ -116,6 +117,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             CriticalPods(storage, pod_security),
             ProtectedFinalizers(authorization),
             ServiceAddressAnnouncer(),
+            ConfinedServices(storage, pod_security),
             MutatingAdmissionPolicies(
                 scheme,
                 caches,

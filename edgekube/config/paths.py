@@ -157,6 +157,11 @@ class ServerPaths:
         return self.root / "admin.kubeconfig"
 
     @property
+    def ports(self) -> Path:
+        """The file that lists the server's ports, so that the agent on this machine does not forward them."""
+        return self.root / "ports"
+
+    @property
     def merged_contexts(self) -> Path:
         """The file that lists the kubeconfig files to which the administrator's context was added."""
         return self.root / "merged-contexts.json"
@@ -275,6 +280,11 @@ class AgentPaths:
     def network(self) -> Path:
         """The directory that records the IP addresses allocated to pods."""
         return self.root / "network"
+
+    @property
+    def used_ports(self) -> Path:
+        """The directory that records the ports that the machine's other programs have used."""
+        return self.root / "used-ports"
 
     @property
     def podman(self) -> Path:

@@ -41,6 +41,7 @@ from edgekube.agent.network.routing.firewall import FirewallKeeper
 from edgekube.agent.network.services import proxy_health
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
 from edgekube.agent.network.services.cluster_addresses import cluster_addresses
+from edgekube.agent.network.services.machine_sockets import MachineSockets
 from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
@@ -155,7 +156,12 @@ async def build_agent(
     usage = ServiceUsage(
         link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
     )
-    guard = PortGuard(name, servers=_servers(options, member), reporter=link.reporter)
+    guard = PortGuard(
+        name,
+        servers=_servers(options, member),
+        reporter=link.reporter,
+        sockets=MachineSockets(paths.used_ports, server_ports=paths.local_server.ports),
+    )
     proxy = ServiceProxy(
         link.cache,
         rules,
@@ -260,7 +266,7 @@ async def build_agent(
         firewall=build_firewall_keeper(facts, link.cache, network=network, guard=guard, problems=problems),
         policies=policies,
         dns=dns,
-        localhost_ports=LocalhostNodePorts(link.cache),
+        localhost_ports=LocalhostNodePorts(link.cache, may_listen=guard.may_listen),
         service_addresses=ServiceAddressAnnouncer(link.cache, name, problems=problems),
     )
 
@@ -364,12 +370,12 @@ async def _node_network(
 
 
 def _probe_key(paths: AgentPaths) -> str:
-    """Return the key for reachability probes. It derives from the node's key, so it stays the same."""
+    """Return the private key for neighbor probes. It derives from the node's key, so it stays the same."""
     try:
         seed = read_checked_mirror(paths.key)
     except (FileNotFoundError, DamagedFile):
         seed = os.urandom(32)
-    return hmac.digest(seed, b"neighbor probes", "sha256")[:16].hex()
+    return hmac.digest(seed, b"neighbor key agreement", "sha256").hex()
 
 
 def _kubelet_config(

@@ -1,14 +1,10 @@
 """Find the addresses and programs of the machine that conflict with the cluster. This sends no traffic."""
 
-import asyncio
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
-from pathlib import Path
 
-from edgekube.agent.app.listeners import read_listeners
 from edgekube.agent.network.services.proxy import ServiceProxy
-from edgekube.api.edge.listeners import Listener
 from edgekube.config.membership import ClusterFacts
 from edgekube.host.network.base import NetworkError, NodeAddress
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
@@ -40,31 +36,15 @@ def plan_address_problems(
                 yield Problem(reason="NetworkOverlapsCluster", message=message)
 
 
-def find_shadowed_ports(ports: Iterable[tuple[Listener, str]], folder: Path) -> list[Problem]:
-    """Return a problem for each forwarded port on which a program listens, according to a /proc/net."""
-    sockets = set(read_listeners(folder, only_wildcard=True))
-    return [
-        Problem(
-            reason="PortShadowed",
-            message=f"A program on the machine listens on {port}, and gets the connections for {owner}.",
-            values={"port": str(port.port)},
-        )
-        for port, owner in sorted(ports)
-        if port in sockets
-    ]
-
-
 async def report_conflicts(proxy: ServiceProxy, facts: ClusterFacts, *, node: AddressPreference) -> None:
     """Report each conflict that two consecutive checks find, until canceled."""
     cidrs = (facts.cluster_cidr, facts.cluster_cidr6, facts.service_cidr, facts.service_cidr6)
 
     async def find() -> list[Problem]:
-        found: list[Problem] = []
+        found = proxy.port_conflicts()
         with suppress(NetworkError, OSError):
             async with LinuxHostAddresses() as host:
                 found += plan_address_problems(await host.addresses(), node, cidrs=cidrs)
-            if ports := set(proxy.machine_ports()):
-                found += await asyncio.to_thread(find_shadowed_ports, ports, Path("/proc/net"))
         return found
 
     await keep_reporting(find, grace_seconds=PERIOD_SECONDS / 2, interval_seconds=PERIOD_SECONDS)

@@ -12,7 +12,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from edgekube.agent.kubelet.pod.worker import PodWorker
-from edgekube.api.edge.listeners import IPV4_ONLY, Listener, host_port_targets, target_of
+from edgekube.api.edge.listeners import (
+    FIRST_EPHEMERAL_PORT,
+    IPV4_ONLY,
+    Listener,
+    host_port_targets,
+    target_of,
+)
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
 
@@ -23,12 +29,11 @@ STARTUP_ROUNDS = 7
 """The number of intervals that a pod gets to open its first port. Without a probe, it is ready at once."""
 MAX_SOCKETS = 256
 MAX_UNLISTED = 10
-FIRST_EPHEMERAL_PORT = 32768
 _LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
 """Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
 
 
-def read_listeners(folder: Path, *, ipv4: bool = True, only_wildcard: bool = False) -> Iterator[Listener]:
+def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
     """Yield the listening sockets of the network namespace that a folder such as /proc/1/net describes.
 
     Raises:
@@ -46,8 +51,6 @@ def read_listeners(folder: Path, *, ipv4: bool = True, only_wildcard: bool = Fal
                 if count == MAX_SOCKETS:
                     raise OSError(f"{table.name} has too many sockets")
                 address, _, port = local.partition(":")
-                if only_wildcard and int(address, 16):
-                    continue
                 yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
 
 

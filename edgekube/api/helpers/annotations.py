@@ -24,6 +24,8 @@ DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
 """The container that logs, exec and attach use if the user names none."""
 ANNOUNCED_BY_ANNOTATION = "edgekube.io/announced-by"
 """The node that announces a Service's load balancer address on the LAN."""
+CONFINED_ANNOTATION = "edgekube.io/confined"
+"""Marks a Service whose namespace may not use hostPorts. Only the API server can set or remove it."""
 
 
 def annotations_of(tree: JsonObject) -> dict[str, str]:

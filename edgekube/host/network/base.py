@@ -328,6 +328,8 @@ class ForwardingRule:
 
     If another machine has the address, connections to it are not changed.
     """
+    passes: bool = False
+    """Whether connections to an own address stay unchanged, even if a node port has the same number."""
     loopback: bool = False
     """Whether a frontend at ANY_IPV4 also accepts the node's own connections to 127.0.0.0/8."""
     watched: bool = False

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import logging
 import os
 import signal
 from functools import partial
@@ -21,6 +22,7 @@ from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier, is_listening
 from edgekube.lib.aio import race
+from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.reserve import DiskReserve
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problems
@@ -46,6 +48,8 @@ from edgekube.server.snapshots.recovery import recover_files
 from edgekube.server.snapshots.restore import pre_restore_file
 from edgekube.server.snapshots.server_lock import exclusive_use
 from edgekube.server.snapshots.succession import Succession
+
+log = logging.getLogger(__name__)
 
 YOUNG_COLLECTION_THRESHOLD = 10_000
 """The number of new objects after which Python's garbage collector scans the youngest generation.
@@ -110,6 +114,7 @@ async def _serve(
 ) -> None:
     if options.cloud:
         open_cloud(options.cloud)  # Reject an invalid URL now, not only when this server becomes the leader.
+    _publish_ports(options, paths)
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
         from edgekube.server.app.ha import startup  # noqa: PLC0415 - only for several servers
 
@@ -132,6 +137,16 @@ async def _serve(
         await _run_standalone(options, secret, encryption=encryption, problems=problems, ingress=ingress)
     finally:
         await store.close()
+
+
+def _publish_ports(options: ServerOptions, paths: ServerPaths) -> None:
+    """List the server's ports for the agent on this machine, including those that are not open yet."""
+    try:
+        write_changed(paths.ports, "".join(f"{port}/TCP\n" for port in sorted(options.server_ports)).encode())
+    except OSError as error:
+        log.warning(
+            "cannot write %s, so a Service could take the port of a dashboard: %s", paths.ports, error
+        )
 
 
 async def _run_standalone(

@@ -138,6 +138,8 @@ class AddressAssignment:
     ports: frozenset[Port]
     sharing_key: str = ""
     """The value of the Service's `SHARING_ANNOTATION`, or "" if it does not share its address."""
+    follows_nodes: bool = False
+    """Whether the ports are also held at the addresses of nodes that are not ready or have no endpoint."""
 
 
 AddressAssignments = Mapping[str, AddressAssignment]
@@ -161,7 +163,9 @@ def assign_addresses(
     """
     others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
     if not config.pools:
-        return LoadBalancerStatus(_node_addresses(balancer, nodes, others))
+        held = assignments.get(balancer.uid)
+        is_new = held is None or not balancer.ports <= held.ports
+        return LoadBalancerStatus(_node_addresses(balancer, nodes, others, is_new=is_new))
     pool = balancer.annotations.get(POOL_ANNOTATION) or (
         DEFAULT_POOL if DEFAULT_POOL in config.pools else min(config.pools)
     )
@@ -243,12 +247,12 @@ def _restrict_to_requested(
 
 
 def _node_addresses(
-    balancer: LoadBalancer, nodes: Sequence[CloudNode], others: Sequence[AddressAssignment]
+    balancer: LoadBalancer, nodes: Sequence[CloudNode], others: Sequence[AddressAssignment], *, is_new: bool
 ) -> tuple[str, ...]:
     """Return the nodes' own IP addresses, for a load balancer that has no address pool.
 
     Each node contributes one address per IP family. If two load balancers need the same port, the one that
-    was assigned first keeps it.
+    was assigned first keeps it. `is_new` is true if the load balancer does not hold all of its ports yet.
     """
     found: dict[str, None] = {}
     for family in balancer.ip_families:
@@ -271,7 +275,11 @@ def _node_addresses(
                 "address pool is configured"
             )
     for assignment in others:
-        if (both := assignment.ports & balancer.ports) and set(addresses) & set(assignment.addresses):
+        is_foreign = assignment.name.partition("/")[0] != balancer.name.partition("/")[0]
+        overlaps = (is_new and is_foreign and (assignment.follows_nodes or not balancer.requested_ip)) or set(
+            addresses
+        ) & set(assignment.addresses)
+        if overlaps and (both := assignment.ports & balancer.ports):
             protocol, number = min(both)
             raise AddressUnavailable(
                 f"port {number}/{protocol} of the nodes is taken by {assignment.name}, and there "
@@ -347,7 +355,9 @@ class EdgeCloud:
             if not balancer.current_ips:
                 continue
             key = balancer.annotations.get(SHARING_ANNOTATION, "")
-            restored = AddressAssignment(balancer.name, balancer.current_ips, balancer.ports, key)
+            restored = AddressAssignment(
+                balancer.name, balancer.current_ips, balancer.ports, key, self._follows_nodes(balancer)
+            )
             clashes = (
                 other
                 for other in self._assignments.values()
@@ -372,13 +382,20 @@ class EdgeCloud:
         try:
             assigned = assign_addresses(balancer, nodes, self._config, self._assignments)
         except AddressUnavailable:
-            self._assignments.pop(balancer.uid, None)
+            held = self._assignments.pop(balancer.uid, None)
+            # The requested node may only be restarting, so no other Service may take the port there.
+            is_unchanged = held and (held.addresses, held.ports) == ((balancer.requested_ip,), balancer.ports)
+            if held and is_unchanged and not self._config.pools:
+                self._assignments[balancer.uid] = held
             raise
         key = balancer.annotations.get(SHARING_ANNOTATION, "")
         self._assignments[balancer.uid] = AddressAssignment(
-            balancer.name, assigned.addresses, balancer.ports, key
+            balancer.name, assigned.addresses, balancer.ports, key, self._follows_nodes(balancer)
         )
         return replace(assigned, proxied=is_proxied)
+
+    def _follows_nodes(self, balancer: LoadBalancer) -> bool:
+        return not (self._config.pools or balancer.requested_ip)
 
     async def delete(self, uid: str) -> None:
         """Release a load balancer's addresses."""

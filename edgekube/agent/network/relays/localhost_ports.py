@@ -7,6 +7,7 @@ another program flushes the rules (CVE-2020-8558).
 
 import logging
 import socket
+from collections.abc import Callable
 
 from edgekube.agent.network.relays.relay import PortRelays, connect_socket
 from edgekube.agent.state.cluster_cache import ClusterCache
@@ -18,7 +19,7 @@ log = logging.getLogger(__name__)
 
 CONNECTIONS_PER_PORT = 64
 CONNECT_SECONDS = 10.0
-RETRY_SECONDS = 30.0
+RETRY_SECONDS = 10.0
 
 
 def plan_localhost_ports(service: core_v1.Service) -> dict[int, tuple[str, int]]:
@@ -36,9 +37,10 @@ class LocalhostNodePorts:
     Its work queue is keyed by port number.
     """
 
-    def __init__(self, cache: ClusterCache) -> None:
-        self._targets: dict[int, dict[str, tuple[str, int]]] = {}
-        """The targets by node port and Service UID.
+    def __init__(self, cache: ClusterCache, *, may_listen: Callable[[core_v1.Service, int], bool]) -> None:
+        self._may_listen = may_listen
+        self._targets: dict[int, dict[str, core_v1.Service]] = {}
+        """The Services by node port and UID.
 
         The event for a port's new Service may arrive before the deletion of its old Service.
         """
@@ -63,6 +65,8 @@ class LocalhostNodePorts:
         if not self._targets.get(port):
             await self._relays.stop(port)
         elif port not in self._relays.ports:
+            if not all(self._may_listen(each, port) for each in self._targets[port].values()):
+                return RETRY_SECONDS
             try:
                 listener = socket.create_server(("127.0.0.1", port))
             except OSError as error:
@@ -76,12 +80,13 @@ class LocalhostNodePorts:
             for port in plan_localhost_ports(old):
                 self._targets.get(port, {}).pop(old.metadata.uid, None)
         if new is not None:
-            for port, target in plan_localhost_ports(new).items():
-                self._targets.setdefault(port, {})[new.metadata.uid] = target
+            for port in plan_localhost_ports(new):
+                self._targets.setdefault(port, {})[new.metadata.uid] = new
 
     async def _connect(self, port: int) -> socket.socket:
         if not self._targets[port]:
             raise ConnectionError(f"cannot relay the connection, because no Service uses node port {port}")
-        *_, target = self._targets[port].values()
+        *_, service = self._targets[port].values()
+        target = plan_localhost_ports(service)[port]
         upstream = socket.socket(socket_family(target[0]))
         return await connect_socket(upstream, target, timeout_seconds=CONNECT_SECONDS)

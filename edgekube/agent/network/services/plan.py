@@ -16,7 +16,7 @@ from edgekube.agent.network.services.endpoints import (
 )
 from edgekube.agent.network.services.reachability import Reachability
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
-from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION, CONFINED_ANNOTATION
 from edgekube.api.helpers.endpoint_slices import is_proxied
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -44,6 +44,11 @@ class NodeContext:
     addresses: frozenset[str] = field(default=frozenset())
     """The addresses that this node reports in its status."""
     reachability: Reachability = field(default_factory=Reachability)
+
+
+def is_confined(service: core_v1.Service) -> bool:
+    """Return whether Pod Security forbids hostPorts in the namespace of a Service."""
+    return CONFINED_ANNOTATION in service.metadata.annotations
 
 
 def plan_service(
@@ -95,6 +100,10 @@ def _plan_family(
     spec = service.spec
     external = family.of(spec.external_ips)
     load_balancer_ips = family.of(_load_balancer_ips(service))
+    # A connection to a node's address goes to that node, which decides whether to forward it. The status can
+    # still list an address that a node no longer reports.
+    is_announced = bool(service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION))
+    is_on_nodes = not is_announced and not node.nodes.isdisjoint(load_balancer_ips)
     for port in spec.ports:
         try:
             transport = Transport[port.protocol or "TCP"]
@@ -113,20 +122,17 @@ def _plan_family(
         rules |= {Frontend(address, transport, port.port): internal_rule for address in cluster_ips}
         if port.node_port and spec.type in {"NodePort", "LoadBalancer"}:
             rules[Frontend(family.any_address, transport, port.node_port)] = external_rule
-        rules |= {Frontend(address, transport, port.port): external_rule for address in external}
-        restricted = replace(external_rule, source_ranges=_sources(spec, family))
-        # If no node announces the address, it may be a node's own address. The connection then goes to that
-        # node, which forwards it.
-        unannounced = node.nodes if not service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) else ()
         rules |= {
-            Frontend(address, transport, port.port): replace(restricted, own_address=address in unannounced)
-            for address in load_balancer_ips
+            Frontend(address, transport, port.port): replace(external_rule, own_address=address in node.nodes)
+            for address in external
         }
-        if any(address in unannounced and address in node.addresses for address in load_balancer_ips):
+        restricted = replace(external_rule, source_ranges=_sources(spec, family), own_address=is_on_nodes)
+        rules |= {Frontend(address, transport, port.port): restricted for address in load_balancer_ips}
+        if is_on_nodes and not node.addresses.isdisjoint(load_balancer_ips):
             # As on k3s, the port is also open at the machine's other addresses, such as those of Wi-Fi or a
             # VPN. A node port with the same number takes precedence.
             everywhere = Frontend(family.any_address, transport, port.port)
-            rules.setdefault(everywhere, replace(restricted, own_address=True))
+            rules.setdefault(everywhere, restricted)
 
 
 def _internal_rule(
@@ -200,22 +206,28 @@ class DesiredRules:
     """The desired forwarding rules of all Services.
 
     If two Services use the same address, protocol and port, the Service that sorts first by namespace and
-    name gets the rule.
+    name gets the rule. Confined Services come last, in the order of their requests, so that none of them
+    can displace another Service.
     """
 
     def __init__(self) -> None:
         self._services: dict[Key, Rules] = {}
         self._claims: dict[Frontend, list[Key]] = {}
+        self._confined: set[Key] = set()
+        self._withheld: set[tuple[Key, Frontend]] = set()
 
-    def put(self, service: Key, rules: Rules) -> set[Frontend]:
+    def put(self, service: Key, rules: Rules, *, confined: bool = False) -> set[Frontend]:
         """Replace the forwarding rules of a Service. Empty rules remove the Service.
 
         Returns:
             The frontends (address, protocol and port) whose rules may have changed.
         """
         old = self._services.pop(service, {})
+        self._confined.discard(service)
         if rules:
             self._services[service] = rules
+            if confined:
+                self._confined.add(service)
         for frontend in old.keys() - rules.keys():
             claims = self._claims[frontend]
             claims.remove(service)
@@ -224,18 +236,34 @@ class DesiredRules:
         for frontend in rules.keys() - old.keys():
             claims = self._claims.setdefault(frontend, [])
             claims.append(service)
-            claims.sort()
+            claims.sort(key=lambda key: (1,) if key in self._confined else (0, key))
         return {
             frontend for frontend in old.keys() | rules.keys() if old.get(frontend) != rules.get(frontend)
         }
+
+    def withhold(self, rules: set[tuple[Key, Frontend]]) -> set[Frontend]:
+        """Replace the set of rules that must not be programmed, and return the affected frontends."""
+        changed = {frontend for _service, frontend in rules ^ self._withheld}
+        self._withheld = rules
+        return changed
+
+    def _owner(self, frontend: Frontend) -> Key | None:
+        owner = None
+        for service in self._claims.get(frontend, ()):
+            if (service, frontend) not in self._withheld:
+                # A node can report any address as its own, which must not disable a cluster IP.
+                if not self._services[service][frontend].own_address:
+                    return service
+                owner = owner or service
+        return owner
 
     def get(self, frontend: Frontend) -> ForwardingRule | None:
         """Return the desired forwarding rule for an address, protocol and port (`frontend`).
 
         Return None if no Service uses that frontend.
         """
-        claims = self._claims.get(frontend)
-        return self._services[claims[0]][frontend] if claims else None
+        owner = self._owner(frontend)
+        return self._services[owner][frontend] if owner else None
 
     def owner_of(self, destination: Frontend) -> Key | None:
         """Return the Service that a connection's destination belongs to, or None.
@@ -243,14 +271,11 @@ class DesiredRules:
         The destination is matched by its exact address and port first, and then as a node port.
         """
         family = IPFamily.IPV6 if ":" in destination.address else IPFamily.IPV4
-        claims = self._claims.get(destination) or self._claims.get(
-            destination._replace(address=family.any_address)
-        )
-        return claims[0] if claims else None
+        return self._owner(destination) or self._owner(destination._replace(address=family.any_address))
 
     def all(self) -> dict[Frontend, ForwardingRule]:
         """Return the desired forwarding rules of all Services."""
-        return {frontend: self._services[claims[0]][frontend] for frontend, claims in self._claims.items()}
+        return {frontend: rule for frontend in self._claims if (rule := self.get(frontend))}
 
     def services(self) -> Collection[Key]:
         """Return the Services that have forwarding rules."""

@@ -10,12 +10,17 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from edgekube.agent.network.services.endpoints import unreachable_nodes
-from edgekube.agent.network.services.health_check_ports import HealthCheckServer, plan_health_check
+from edgekube.agent.network.services.health_check_ports import (
+    HealthCheckServer,
+    ServiceHealthCheck,
+    plan_health_check,
+)
 from edgekube.agent.network.services.host_ports import plan_host_ports
 from edgekube.agent.network.services.plan import (
     DesiredRules,
     NodeContext,
     Rules,
+    is_confined,
     plan_change,
     plan_dns,
     plan_service,
@@ -41,6 +46,7 @@ from edgekube.host.network.base import (
     ServiceRules,
 )
 from edgekube.host.network.sysctl import has_ipv6
+from edgekube.lib.problems import Problem
 from edgekube.lib.supervisor import Component, LoopGroup
 
 log = logging.getLogger(__name__)
@@ -53,6 +59,7 @@ This process's own changes also cause notifications, and counting the rules is s
 """
 _KEY = "services"
 _DNS = Key("", "dns")
+_PROGRAMS = Key("", "programs")
 _KUBERNETES = Key("default", "kubernetes")
 
 
@@ -111,6 +118,7 @@ class ServiceProxy:
             lambda: cache.nodes.get(Key("", node_name)), ("IPv4", "IPv6") if has_ipv6() else ("IPv4",)
         )
         self.health = HealthCheckServer(self.own, own_port=health_port, status_port=status_port)
+        self._health_checks: dict[Key, tuple[core_v1.Service, ServiceHealthCheck]] = {}
         self._desired = DesiredRules()
         self.programmed = asyncio.Event()
         """An event that is set once the rules have been written."""
@@ -180,23 +188,25 @@ class ServiceProxy:
         self._controller.queue.add(_KEY)
         await self._controller.run()
 
-    def machine_ports(self) -> Iterable[tuple[Listener, str]]:
-        """Yield each port that is forwarded at this machine's own addresses, with the name of its rule.
+    def port_conflicts(self) -> list[Problem]:
+        """Return a problem for each Service or pod that does not get a port of this machine.
 
         This omits a Service with a local pod on the host network, which may listen on the port itself.
         """
         on_host = [pod.metadata for pod in self._cache.pods if pod.spec.host_network]
-        for frontend, rule in (self._programmed or {}).items():
-            if not (frontend.is_node_port or frontend.address in self._guard.reserved.own):
+        ports = {}
+        for claim, reason in self._guard.plan.refused.items():
+            if not claim.is_here:
                 continue
-            key = self._desired.owner_of(frontend)
-            service = self._cache.services.get(key) if key else None
+            service = self._cache.services.get(claim.owner)
             # A Service without a selector may lead to a program of the machine.
             if service is None or (
                 service.spec.selector
                 and not any(has_labels(service.spec.selector, each.labels) for each in on_host)
             ):
-                yield Listener(frontend.port, frontend.transport.name), rule.name.partition(":")[0]
+                port = Listener(claim.frontend.port, claim.frontend.transport.name)
+                ports[f"Port {port} is not forwarded to {claim.owner}, because {reason}."] = str(port.port)
+        return [Problem(reason="PortShadowed", message=each, values={"port": ports[each]}) for each in ports]
 
     def rules_changed(self) -> None:
         """Schedule a check that the forwarding rules are intact, after nftables has changed."""
@@ -305,6 +315,7 @@ class ServiceProxy:
         # The programmed state is unknown until the write has succeeded.
         programmed = self._programmed
         self._programmed = None
+        frontends |= await self._plan_machine_ports(now)
         if programmed is not None and await self._apply_change(programmed, frontends):
             self._programmed = programmed
         else:
@@ -317,7 +328,18 @@ class ServiceProxy:
             self.programmed.set()
             if self._usage is not None:
                 self._usage.rules_written()
-        return self._check_seconds
+        return min(self._check_seconds, self._guard.scan_seconds)
+
+    async def _plan_machine_ports(self, now: float) -> set[Frontend]:
+        """Withhold the rules and health checks for taken ports, and return the affected frontends."""
+        guard = self._guard
+        frontends: set[Frontend] = set()
+        if await guard.decide(now):
+            frontends |= self._desired.withhold({(each.owner, each.frontend) for each in guard.plan.refused})
+            frontends |= self._desired.put(_PROGRAMS, guard.plan.exemptions)
+        for key, (service, check) in self._health_checks.items():
+            self.health.put(key, check if guard.may_listen(service, check.port) else None)
+        return frontends
 
     def _plan(self) -> set[Frontend]:
         """Compute the forwarding rules of all changed Services.
@@ -343,14 +365,18 @@ class ServiceProxy:
         if self._usage is not None:
             rules = self._usage.adjust(key, rules)
         health = plan_health_check(service, slices, self._context.node_name) if service else None
-        self.health.put(key, health)
+        if service is not None and health is not None:
+            self._health_checks[key] = (service, health)
+        elif self._health_checks.pop(key, None):
+            self.health.put(key, None)
         self.unreachable.pop(key, None)
         may_use_other_nodes = (
             service is not None and rules and service.spec.internal_traffic_policy != "Local"
         )
         if may_use_other_nodes and (nodes := unreachable_nodes(slices, self._context.reachability)):
             self.unreachable[key] = nodes
-        return self._desired.put(key, self._guard.admit(key, rules, service))
+        confined = service is not None and is_confined(service)
+        return self._desired.put(key, self._guard.admit(key, rules, service), confined=confined)
 
     async def _plan_pods(self) -> set[Frontend]:
         """Compute the hostPort forwarding rules again if a pod has changed.

@@ -4,16 +4,20 @@ A Service can use the IP address of a control plane server, for example as an ex
 apply the Service's forwarding rules to that address. They send the connection to the server unchanged, and
 the server's own rules decide whether to forward it.
 
-On a node's own addresses, every port can be forwarded except those in `ReservedPorts`. Connections from
-outside are also not forwarded while a local program listens on the port. This protects sshd on any port (see
-`network.nftables.service_layout`).
+On a node's own addresses, the ports in `ReservedPorts` are never forwarded. `machine_ports` decides about the
+other ports.
 """
 
+import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from edgekube.agent.network.services.machine_ports import Claim, PortPlan, claims_of, plan_ports
+from edgekube.agent.network.services.machine_sockets import MachineSockets, UsedPorts, listener_of
+from edgekube.agent.network.services.plan import is_confined
 from edgekube.agent.state.reporter import NodeEvent, Reporter
+from edgekube.api.edge.listeners import Listener
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS, SERVER_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
@@ -28,6 +32,9 @@ REASON = "PortReserved"
 """The reason of the event that reports a reserved port."""
 ServerPort = tuple[str, int]
 """The address and TCP port of an API server or broker."""
+SCAN_SECONDS = 5.0
+"""The interval between two searches for programs while a Service is confined or waits for a port."""
+IDLE_SCAN_SECONDS = 30.0
 _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
 
 
@@ -111,17 +118,32 @@ class PortGuard:
     """Removes forwarding rules for ports that the cluster's machines need themselves.
 
     Each refused port is reported in an event. `servers` lists the MQTT brokers, and any API servers that the
-    `kubernetes` Service might not list.
+    `kubernetes` Service might not list. Without `sockets`, the machine has no other programs.
     """
 
     def __init__(
-        self, node_name: str, *, servers: Collection[ServerPort] = (), reporter: Reporter | None = None
+        self,
+        node_name: str,
+        *,
+        servers: Collection[ServerPort] = (),
+        reporter: Reporter | None = None,
+        sockets: MachineSockets | None = None,
     ) -> None:
         self._node_name = node_name
         self._servers = frozenset(servers)
         self._reporter = reporter
         self._reserved = ReservedPorts()
         self._refused: dict[Key, list[Frontend]] = {}
+        self._sockets = sockets
+        self._used = UsedPorts()
+        self._claims: dict[Key, tuple[Claim, ...]] = {}
+        self._owners: dict[Key, core_v1.Service | core_v1.Pod] = {}
+        self._has_new_claims = True
+        self._next_scan_at = 0.0
+        self.plan = PortPlan()
+        """The latest result of `decide`."""
+        self.scan_seconds = IDLE_SCAN_SECONDS
+        """The time after which `decide` must be called again."""
 
     @property
     def reserved(self) -> ReservedPorts:
@@ -159,19 +181,63 @@ class PortGuard:
         # A load balancer uses one port at several addresses, which needs only one event.
         for frontend in {(each.transport, each.port): each for each in refused}.values():
             if owner is not None and frontend not in before:
-                self._report(owner, frontend)
+                self._report(owner, frontend, reason="the node needs it for SSH or for the cluster itself")
         if refused != before:
             ports = sorted({each.port for frontends in self._refused.values() for each in frontends})
             messages = (f"A Service or a pod requests port {port}, which the node needs." for port in ports)
             current_problems().update(REASON, (Problem(reason=REASON, message=each) for each in messages))
+        claims = claims_of(
+            key,
+            allowed,
+            is_pod=isinstance(owner, core_v1.Pod),
+            is_confined=isinstance(owner, core_v1.Service) and is_confined(owner),
+            addresses=self._reserved.own,
+        )
+        self._has_new_claims |= claims != self._claims.pop(key, ())
+        self._owners.pop(key, None)
+        if claims and owner is not None:
+            self._claims[key] = claims
+            self._owners[key] = owner
         return allowed
 
-    def _report(self, owner: core_v1.Service | core_v1.Pod, frontend: Frontend) -> None:
+    async def decide(self, now: float) -> bool:
+        """Update `plan` for the admitted rules and the machine's programs. Return whether they changed."""
+        if not self._has_new_claims and now < self._next_scan_at:
+            return False
+        claims = [claim for each in self._claims.values() for claim in each]
+        requested = {each.frontend.port for each in claims if each.is_confined}
+        before = self._used
+        if self._sockets is not None:
+            host_ports = {listener_of(each.frontend) for each in claims if each.is_host_port}
+            self._used = await asyncio.to_thread(self._sockets.scan, host_ports, requested=requested)
+        has_changed = self._has_new_claims or self._used != before
+        if has_changed:
+            self._has_new_claims = False
+            known = {(each.owner, each.frontend[1:]) for each in self.plan.refused}
+            self.plan = plan_ports(claims, self._used)
+            for claim, reason in self.plan.refused.items():
+                # The user of a confined namespace cannot read the node's problems.
+                if claim.is_confined and claim.is_here and (claim.owner, claim.frontend[1:]) not in known:
+                    known.add((claim.owner, claim.frontend[1:]))
+                    self._report(self._owners[claim.owner], claim.frontend, reason=reason)
+        self.scan_seconds = SCAN_SECONDS if requested or self.plan.refused else IDLE_SCAN_SECONDS
+        self._next_scan_at = now + self.scan_seconds / 2
+        return has_changed
+
+    def may_listen(self, service: core_v1.Service, port: int) -> bool:
+        """Return whether the agent may open a TCP port for a Service.
+
+        The socket would keep a program that has used the port from starting again.
+        """
+        uses = (Listener(port, "TCP"), Listener(port, "TCP", is_loopback=True))
+        return not is_confined(service) or (self._next_scan_at > 0 and self._used.remembered.isdisjoint(uses))
+
+    def _report(self, owner: core_v1.Service | core_v1.Pod, frontend: Frontend, *, reason: str) -> None:
         kind = "services" if isinstance(owner, core_v1.Service) else "pods"
         meta = owner.metadata
         message = (
             f"port {frontend.port}/{frontend.transport.name} of node {self._node_name} is not "
-            "forwarded: the node needs it for SSH or for the cluster itself. Choose another port"
+            f"forwarded: {reason}. Choose another port"
         )
         log.warning("%s/%s: %s", meta.namespace, meta.name, message, extra=EXPECTED)
         if self._reporter is not None:

@@ -57,6 +57,7 @@ def has_chain(forwarding: ForwardingRule) -> bool:
         or forwarding.internal_backends
         or forwarding.source_ranges
         or forwarding.drop_without_backends
+        or forwarding.passes
     )
 
 

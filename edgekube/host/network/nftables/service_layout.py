@@ -104,6 +104,10 @@ def write_base_rules(
     change.add_chain("refuse")
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
     change.add_chain("output", hook=Hook("nat", OUTPUT, -100))
+    # Docker and podman publish their ports at priority -100, and the first translation wins.
+    change.add_chain("node-dispatch")
+    change.add_chain("node-prerouting", hook=Hook("nat", PREROUTING, -90))
+    change.add_chain("node-output", hook=Hook("nat", OUTPUT, -90))
     change.add_chain("postrouting", hook=Hook("nat", POSTROUTING, 100))
     for name, hook in (("refuse-input", INPUT), ("refuse-forward", FORWARD), ("refuse-output", OUTPUT)):
         change.add_chain(name, hook=Hook("filter", hook, 0))
@@ -115,7 +119,11 @@ def write_base_rules(
             if cidrs.service_cidr
             else ()
         )
-        _write_listening(change, *no_service)
+        _write_listening(change, "prerouting", *no_service)
+        _write_listening(change, "node-prerouting")
+        _write_listening(
+            change, "refuse-input", _load_protocol_and_port(nft.FIRST), nft.lookup(REFUSED_PORTS)
+        )
     if logs:
         change.add_rule("dispatch", _load_service_key(cidrs.family), nft.lookup(WATCHED), log_statement())
         port = (_load_protocol_and_port(nft.FIRST), nft.lookup(WATCHED_PORTS), nft.match_local_destination())
@@ -134,13 +142,14 @@ def _load_service_key(family: AddressFamily) -> bytes:
     return family.destination(nft.FIRST) + _load_protocol_and_port(family.port_register)
 
 
-def _write_listening(change: Transaction, *matches: bytes) -> None:
+def _write_listening(change: Transaction, chain: str, *matches: bytes) -> None:
     """Write rules that stop Services from taking over ports on which a local program listens.
 
-    Examples of such programs are sshd, the API server and the MQTT broker.
+    The kernel cannot do this in the output hook, so the agent also removes the rules for such ports. These
+    rules cover the time until the agent has found a new program.
     """
     expressions = (nft.match_local_destination(), nft.match_listening_socket(), nft.accept())
-    change.add_rule("prerouting", *matches, *expressions, comment="a local program listens on this port")
+    change.add_rule(chain, *matches, *expressions, comment="a local program listens on this port")
 
 
 def write_socket_probe(change: Transaction) -> None:
@@ -150,7 +159,7 @@ def write_socket_probe(change: Transaction) -> None:
     """
     change.recreate_table()
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
-    _write_listening(change)
+    _write_listening(change, "prerouting")
     change.delete_table()
 
 
@@ -166,21 +175,22 @@ def write_log_probe(change: Transaction) -> None:
 
 
 def _write_dispatch(change: Transaction, family: AddressFamily) -> None:
-    for chain in ("prerouting", "output"):
-        change.add_rule(chain, nft.jump("dispatch"))
-        change.add_rule(chain, nft.drop(), comment="rules were being changed, the client will retry")
+    for prefix in ("", "node-"):
+        for chain in (f"{prefix}prerouting", f"{prefix}output"):
+            change.add_rule(chain, nft.jump(f"{prefix}dispatch"))
+            change.add_rule(chain, nft.drop(), comment="rules were being changed, the client will retry")
     change.add_rule("dispatch", _load_service_key(family), nft.lookup(SERVICES, into=nft.VERDICT))
     own = (
         nft.match_local_destination(),
         _load_service_key(family),
         nft.lookup(OWN_ADDRESSES, into=nft.VERDICT),
     )
-    change.add_rule("dispatch", *own)
+    change.add_rule("node-dispatch", *own)
     # This map contains only hostPorts, not node ports, because only pods with hostPorts are reachable from
     # 127.0.0.0/8 (see `pod_masquerade`). Packets from ::1 cannot be routed, so the map is empty for IPv6.
     loopback = (family.destination(nft.FIRST), nft.match_cidr(family.loopback))
     change.add_rule(
-        "dispatch",
+        "node-dispatch",
         *loopback,
         _load_protocol_and_port(nft.FIRST),
         nft.lookup(LOOPBACK_PORTS, into=nft.VERDICT),
@@ -191,13 +201,14 @@ def _write_dispatch(change: Transaction, family: AddressFamily) -> None:
         nft.match_cidr(family.loopback, equal=False),
     )
     change.add_rule(
-        "dispatch", *local, _load_protocol_and_port(nft.FIRST), nft.lookup(NODE_PORTS, into=nft.VERDICT)
+        "node-dispatch", *local, _load_protocol_and_port(nft.FIRST), nft.lookup(NODE_PORTS, into=nft.VERDICT)
     )
     # Accept all other traffic here. A packet then returns from `dispatch` only if it entered a Service's
     # chain and found no backend. That happens when it is in the old rules while new rules are committed,
     # because the kernel removes a deleted element at the generation change, without waiting for readers. Such
     # a packet is dropped so that the client retries. Otherwise, one connection in 20,000 would be refused.
-    change.add_rule("dispatch", nft.accept(), comment="not a service")
+    for chain in ("dispatch", "node-dispatch"):
+        change.add_rule(chain, nft.accept(), comment="not a service")
 
 
 def _write_postrouting(change: Transaction, cidrs: FamilyCidrs) -> None:

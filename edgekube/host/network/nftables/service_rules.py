@@ -182,8 +182,8 @@ class NftablesServiceRules:
                 self._sockets = True
             except NetlinkError as error:
                 log.warning(
-                    "the kernel lacks the module nft_socket, so Services may take over ports "
-                    "that local programs listen on: %s",
+                    "the kernel lacks the module nft_socket, so a program that starts on the port of a "
+                    "Service gets its connections only after some seconds: %s",
                     error,
                 )
                 self._sockets = False

@@ -227,7 +227,7 @@ ENTRIES = {
     ),
     "PortShadowed": Entry(
         is_external=True,
-        summary="runs a program that takes the port of a Service or a pod",
+        summary="uses the port of a Service or a pod for another program",
         remedy="Stop that program, or choose another port or an address pool. Show the program:",
         command="sudo ss -tulnp sport = :{port}",
         docs="network.md#the-machine-conflicts-with-the-cluster",

@@ -15,6 +15,7 @@ from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
+from edgekube.api.managed_fields.entries import ANCIENT_CHANGES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.events import subject_of
@@ -293,7 +294,8 @@ def _status_of(service: core_v1.Service) -> core_v1.LoadBalancerStatus:
 
 def _other_managers(owners: FieldOwners, path: Sequence[str]) -> frozenset[str]:
     """Return the managers of a field, or nothing if this controller is one of them."""
-    managers = owners.of(path)
+    # Any user can make the API server merge this controller's entry into that of the oldest changes.
+    managers = owners.of(path) - {ANCIENT_CHANGES}
     return frozenset() if FIELD_MANAGER in managers else managers
 
 

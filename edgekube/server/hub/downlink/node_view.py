@@ -22,6 +22,7 @@ from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, SWITCHED, UPDATE_DIGESTS, UPDATE_READY
 from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION, CONFINED_ANNOTATION
 from edgekube.api.helpers.device_taints import device_id, results_of
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.taints import TO_BE_DELETED
@@ -59,6 +60,8 @@ The same limit applies to its annotations.
 """
 AGENT_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
 """The prefixes of the labels and annotations that agents may read. They are kept first."""
+_PROTECTED = frozenset({ANNOUNCED_BY_ANNOTATION, CONFINED_ANNOTATION})
+"""The annotations that a user cannot change, and so must not be able to displace with others."""
 
 
 def is_kubelet_condition(kind: str) -> bool:
@@ -155,7 +158,7 @@ def _limit_size(pairs: Mapping[str, str]) -> dict[str, str]:
     """
     kept = {}
     remaining = MAX_METADATA_CHARACTERS
-    for name in sorted(pairs, key=lambda name: not name.startswith(AGENT_PREFIXES)):
+    for name in sorted(pairs, key=lambda name: (name not in _PROTECTED, not name.startswith(AGENT_PREFIXES))):
         if (size := len(name) + len(pairs[name])) <= remaining:
             kept[name] = pairs[name]
             remaining = remaining - size

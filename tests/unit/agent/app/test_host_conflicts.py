@@ -2,8 +2,7 @@
 
 import pytest
 
-from edgekube.agent.app.host_conflicts import find_shadowed_ports, plan_address_problems
-from edgekube.api.edge.listeners import Listener
+from edgekube.agent.app.host_conflicts import plan_address_problems
 from edgekube.host.network.base import NodeAddress
 from edgekube.host.network.node_address import AddressPreference
 
@@ -22,15 +21,3 @@ from edgekube.host.network.node_address import AddressPreference
 def test_addresses_must_match_the_settings_and_avoid_the_cluster(address, preference, expected):
     found = plan_address_problems([NodeAddress("eth0", address)], preference, cidrs=["10.42.0.0/16", ""])
     assert [each.reason for each in found] == expected
-
-
-def test_only_a_program_on_all_addresses_shadows_a_port(tmp_path):
-    (tmp_path / "tcp").write_text("head\n0: 0A002B0A:0035 0:0 0A x\n1: 00000000:075B 0:0 0A x\n")
-    (tmp_path / "udp").write_text("head\n")
-    ports = [
-        (Listener(53, "TCP"), "a/dns"),
-        (Listener(1883, "TCP"), "a/mqtt"),
-        (Listener(1883, "UDP"), "a/b"),
-    ]
-    (problem,) = find_shadowed_ports(ports, tmp_path)
-    assert "a/mqtt" in problem.message

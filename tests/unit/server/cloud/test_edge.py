@@ -1,5 +1,6 @@
 """Tests how the edge cloud provider assigns load balancer addresses, and the errors that it reports."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -283,3 +284,17 @@ async def test_load_balancer_reports_the_configured_published_address_instead_of
     with pytest.raises(AddressUnavailable, match="port 80/TCP of the nodes is taken by default/u"):
         await cloud.load_balancers.ensure(load_balancer("other"), NODES)
     assert (await cloud.instances.instance(NODES[0])).external_addresses == ("127.0.0.1",)
+
+
+@pytest.mark.parametrize("requested_ip", ["", "10.0.0.9"])
+async def test_load_balancer_keeps_its_port_while_it_has_no_ready_node(requested_ip):
+    cloud = EdgeCloud()
+    owner = load_balancer(requested_ip=requested_ip)
+    thief = replace(load_balancer("thief"), name="shop/thief")
+    await cloud.ensure(owner, NODES)
+    with suppress(AddressUnavailable):
+        await cloud.ensure(owner, ())
+    with pytest.raises(AddressUnavailable, match="taken by default/u"):
+        await cloud.ensure(thief, NODES[:1])
+    await cloud.delete(owner.uid)
+    assert (await cloud.ensure(thief, NODES)).addresses

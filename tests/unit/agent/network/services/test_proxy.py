@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from edgekube.agent.network.services import proxy_health
+from edgekube.agent.network.services.machine_sockets import MachineSockets
 from edgekube.agent.network.services.proxy import ServiceProxy
+from edgekube.agent.network.services.reserved_ports import PortGuard
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
@@ -277,15 +279,18 @@ class TestServiceProxy:
             assert dns == [(53, "10.96.0.10", 253)] * 2
 
 
-@pytest.mark.looptime
-async def test_machine_ports_omit_a_service_whose_pod_is_on_the_host_network():
+async def test_port_conflicts_omit_a_service_whose_pod_is_on_the_host_network(tmp_path):
     cache = synced_cache()
     meta = meta_v1.ObjectMeta(namespace="a", name="web", labels={"app": "web"})
     ports = (core_v1.ServicePort(port=80, node_port=30080),)
     spec = core_v1.ServiceSpec(type="NodePort", cluster_ip=WEB.address, selector=meta.labels, ports=ports)
     cache.services.set(core_v1.Service(metadata=meta, spec=spec))
-    proxy = ServiceProxy(cache, MemoryServiceRules(), "here")
+    (tmp_path / "ports").write_text("30080/TCP")
+    guard = PortGuard("here", sockets=MachineSockets(tmp_path / "used", server_ports=tmp_path / "ports"))
+    proxy = ServiceProxy(cache, MemoryServiceRules(), "here", guard=guard)
     async with running(proxy):
-        assert [(str(port), name) for port, name in proxy.machine_ports()] == [("30080/TCP", "a/web")]
+        await proxy.programmed.wait()
+        (problem,) = proxy.port_conflicts()
+        assert "30080/TCP is not forwarded to a/web" in problem.message
         cache.pods.set(core_v1.Pod(metadata=meta, spec=core_v1.PodSpec(containers=(), host_network=True)))
-        assert not list(proxy.machine_ports())
+        assert not proxy.port_conflicts()

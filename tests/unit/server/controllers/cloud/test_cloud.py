@@ -362,3 +362,11 @@ async def test_service_of_another_class_keeps_its_status_and_finalizer(control_p
     await create(control_plane, service("later"))
     await wait_for_addresses(control_plane, "later", "192.0.2.101")
     assert (await wait_for_addresses(control_plane, "web", "192.0.2.240")).metadata.finalizers == (FINALIZER,)
+
+
+async def test_status_in_the_merged_entry_of_old_changes_is_still_maintained(control_plane):
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service())
+    await wait_for_addresses(control_plane, "web", "192.0.2.101")
+    await write_status(control_plane, "ancient-changes", "192.0.2.240")
+    await wait_for_addresses(control_plane, "web", "192.0.2.101")
