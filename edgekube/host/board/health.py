@@ -94,6 +94,10 @@ class KernelLog:
                 )
         return self._found
 
+    def skip_loop_devices(self) -> None:
+        """Discard the errors of loop devices so far, because other files had those devices before."""
+        self._found = {key: found for key, found in self.read().items() if not key.startswith("loop")}
+
     def _records(self) -> Iterator[bytes]:
         for _ in range(MAX_RECORDS):
             try:
@@ -150,6 +154,8 @@ class HealthSensors:
         Readings that put load on the disk are refreshed only rarely.
         """
         files = self._files
+        if self._sync_due is None:  # This is the first reading.
+            self._log.skip_loop_devices()
         logged = self._log.read()
         uptime = float(files.text("/proc/uptime").partition(" ")[0] or 0)
         flags = _throttled_flags(files)

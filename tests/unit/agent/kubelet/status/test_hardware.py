@@ -88,6 +88,17 @@ def test_hardware_health_data_from_the_kernel_is_converted_to_node_conditions_an
     assert expected_metrics.items() <= health_metrics(sample).items()
 
 
+def test_errors_of_a_loop_device_count_only_after_the_start(pi):
+    file_trees.disk(pi, "7:3", "virtual/block/loop3", {"size": "8"})
+    record = f"3,7,5000000,-;{IO_ERROR.replace('mmcblk0', 'loop3')}"
+    file_trees.write(pi, {"proc/self/mountinfo": "22 1 7:3 / / rw - ext4 /dev/loop3 rw", "dev/kmsg": record})
+    sensors = HealthSensors(SystemFiles(pi), Path("/data"))
+    assert sensors.read().io_errors.total == 0
+    with (pi / "dev/kmsg").open("a") as log:
+        log.write(record)
+    assert sensors.read().io_errors.total == 1
+
+
 def test_nvme_smart_log_is_parsed_into_disk_wear():
     page = bytearray(512)
     page[0] = 0x04
