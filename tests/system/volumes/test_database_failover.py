@@ -103,10 +103,16 @@ def databases(tmp_path):
     shutil.rmtree(tmp_path / "lab/disks")
 
 
+def is_agent(process):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return "agent" in process.cmdline()
+    return False
+
+
 def cut_power(lab, node, *, generator, waits_for_copy):
     """Cut a node's power, and return whether it was certainly taking or sending a snapshot."""
     init = psutil.Process(lab.machine(node).handle.pid)
-    (agent, *_) = (each for each in init.children(recursive=True) if "agent" in each.cmdline())
+    agent = next(filter(is_agent, init.children(recursive=True)))
 
     def stop_btrfs():
         # The program runs for only milliseconds. Once it is stopped, the copy cannot end before the power.
