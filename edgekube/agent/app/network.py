@@ -19,7 +19,6 @@ from edgekube.agent.network.routing.blocking_chains import (
 )
 from edgekube.agent.network.routing.peers import plan_peers
 from edgekube.agent.network.routing.routes import NodeRoutes
-from edgekube.agent.network.sites.key_agreement import public_key
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.edge.reserved_ports import NEIGHBORS
@@ -66,7 +65,7 @@ class NetworkOptions:
     """The routing mode: `auto`, `routes` or `vxlan`. "" uses the cluster's setting."""
     node: AddressPreference
     probe_key: str = ""
-    """The private key for the probes with which nodes detect their neighbors."""
+    """The key that signs the probes with which nodes detect their neighbors."""
     kubelet_port: int = 0
     """The kubelet port, which the host's firewall must not block for pods. 0 means that it is closed."""
 
@@ -112,7 +111,7 @@ class NodeNetwork:
         """
         if not self._probes:
             return config
-        key = {PROBE_KEY_ANNOTATION: public_key(self._options.probe_key)}
+        key = {PROBE_KEY_ANNOTATION: self._options.probe_key}
         return replace(config, labels={**config.labels, PROBES_LABEL: "true"}, annotations=key)
 
     def lan(self, paths: AgentPaths) -> Lan:

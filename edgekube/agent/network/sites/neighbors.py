@@ -2,9 +2,8 @@
 
 An address alone does not identify a neighbor, because many separate networks use the same private addresses,
 such as 192.168.1.10. This node therefore sends a random challenge to each node's address. A node is a
-neighbor if it responds from that address, with no NAT in between. Each Node object holds a public key.
-An answer is authenticated with the secret that the two nodes' keys agree on, so reading Nodes is not enough
-to forge one. A probe needs only the public keys, because computing that secret for every remote node is slow.
+neighbor if it responds from that address, with no NAT in between. Messages are authenticated with keys that
+are stored in the two Node objects, which hosts outside the cluster cannot read.
 
 A datagram consists of a type byte, an 8-byte hash of the sender's name, an 8-byte challenge and a 16-byte
 MAC. Times are seconds on the monotonic clock. The code in this module does no I/O.
@@ -18,7 +17,6 @@ from dataclasses import dataclass
 from hashlib import blake2s
 from typing import NamedTuple
 
-from edgekube.agent.network.sites.key_agreement import public_key, shared_secret
 from edgekube.host.network.base import Peer
 
 SIZE = 33
@@ -65,19 +63,17 @@ class _Candidate:
     lost_at: float = math.inf
     unanswered: int = 0
     challenge: bytes = b""
-    secret: str | None = None
 
 
 class NeighborTable:
     """Tracks which other nodes respond to this node's UDP probes and so are directly reachable.
 
-    `name` is the name of this node, and `key` is its private key for authenticating the probes.
+    `name` is the name of this node, and `key` is its key for authenticating the probes.
     """
 
     def __init__(self, name: str, key: str) -> None:
         self._name = name
-        self._private_key = key
-        self._key = public_key(key)
+        self._key = key
         self._address = ""
         self._candidates: dict[bytes, _Candidate] = {}
         self.interval = INTERVAL_SECONDS
@@ -121,8 +117,6 @@ class NeighborTable:
                 known = before.get(_name_hash(name))
                 if known is None or known.peer.address != peer.address or own != self._address:
                     known = _Candidate(name, peer, is_neighbor=known is None and peer.pod_cidr in routed)
-                if known.peer.probe_key != peer.probe_key:
-                    known.secret = None
                 known.peer = peer
                 self._candidates[_name_hash(name)] = known
         self._address = own
@@ -188,8 +182,9 @@ class NeighborTable:
         challenge = data[9:17]
         if sender is None or source != sender.peer.address:
             return None
-        ends = (sender.peer.probe_key, source, self._key, self._address)
-        if not hmac.compare_digest(data[17:], _mac(data[:17], self._secret(kind, sender), *ends)):
+        if not hmac.compare_digest(
+            data[17:], _mac(data[:17], sender.peer.probe_key, source, self._key, self._address)
+        ):
             return None
         if kind == _PROBE:
             if sender.unanswered:
@@ -218,16 +213,7 @@ class NeighborTable:
 
     def _message(self, kind: bytes, challenge: bytes, receiver: _Candidate) -> bytes:
         head = kind + _name_hash(self._name) + challenge
-        ends = (self._key, self._address, receiver.peer.probe_key, receiver.peer.address)
-        return head + _mac(head, self._secret(kind, receiver), *ends)
-
-    def _secret(self, kind: bytes, other: _Candidate) -> str:
-        if kind == _PROBE:
-            return ""
-        if other.secret is None:
-            # With an invalid public key, no answer may be valid.
-            other.secret = shared_secret(self._private_key, other.peer.probe_key) or secrets.token_hex()
-        return other.secret
+        return head + _mac(head, self._key, self._address, receiver.peer.probe_key, receiver.peer.address)
 
 
 def _name_hash(name: str) -> bytes:

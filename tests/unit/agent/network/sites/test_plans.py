@@ -3,11 +3,9 @@
 from ipaddress import ip_network
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from edgekube.agent.network.services.endpoints import select_endpoints, unreachable_nodes
 from edgekube.agent.network.services.reachability import HOST_ADDRESS, Reachability
-from edgekube.agent.network.sites.key_agreement import public_key, shared_secret
 from edgekube.agent.network.sites.neighbors import LOST_SECONDS, VERIFY_SECONDS, NeighborTable
 from edgekube.agent.network.sites.tunnel_state import IDLE_SECONDS, NO_ANSWER, TunnelState
 from edgekube.api.types import core_v1, discovery_v1
@@ -16,17 +14,16 @@ from edgekube.host.network.wireguard.base import PeerCounters
 
 ADDRESS_A = "192.168.1.10"
 ADDRESS_B = "192.168.1.11"
-KEYS = {"a": "aa" * 32, "b": "bb" * 32, "far": "ff" * 32}
 NODES = {
-    "a": Peer(ADDRESS_A, "10.244.1.0/24", probe_key=public_key(KEYS["a"])),
-    "b": Peer(ADDRESS_B, "10.244.2.0/24", probe_key=public_key(KEYS["b"])),
-    "far": Peer(ADDRESS_B, "10.244.3.0/24", probe_key=public_key(KEYS["far"])),
+    "a": Peer(ADDRESS_A, "10.244.1.0/24", probe_key="ka"),
+    "b": Peer(ADDRESS_B, "10.244.2.0/24", probe_key="kb"),
+    "far": Peer(ADDRESS_B, "10.244.3.0/24", probe_key="kf"),
     "old": Peer("192.168.1.12", "10.244.4.0/24"),
 }
 
 
 def table(name, *, key="", routed=()):
-    neighbors = NeighborTable(name, key or KEYS[name])
+    neighbors = NeighborTable(name, key or NODES[name].probe_key)
     neighbors.update(
         {other: peer for other, peer in NODES.items() if other != name}, NODES[name].address, routed=routed
     )
@@ -49,7 +46,7 @@ def test_only_the_node_that_replies_is_a_lan_neighbor_when_two_nodes_have_the_sa
 def test_lan_neighbor_detection_rejects_forged_reflected_replayed_and_nat_translated_replies():
     a = table("a")
     (recorded,) = exchange(table("a"), table("b"))
-    exchange(a, table("b", key="11" * 32))
+    exchange(a, table("b", key="guessed"))
     exchange(a, table("b"), now=10, seen_as="10.0.0.1")
     challenge = a.probes(20)[0].data
     for data in (b"", recorded, challenge, recorded[:9] + challenge[9:17] + recorded[17:]):
@@ -120,22 +117,3 @@ def test_unreachable_endpoints_are_excluded_from_service_backends():
     assert chosen() == ["10.244.2.2", "10.244.3.2"]
     assert chosen(prefers_site=True) == ["10.244.2.2"]
     assert unreachable_nodes(slices, reachability) == {"far": HOST_ADDRESS, "cut": "why"}
-
-
-def test_host_that_has_read_all_nodes_cannot_pose_as_a_neighbor():
-    a = table("a")
-    impostor = table("b", key=KEYS["far"])
-    impostor._key = NODES["b"].probe_key
-    assert exchange(a, impostor)
-    assert "b" in a.remote_nodes
-    exchange(a, table("b"), now=10)
-    assert "b" not in a.remote_nodes
-
-
-def test_key_agreement_matches_openssl_and_rejects_invalid_keys():
-    for _ in range(5):
-        own, other = X25519PrivateKey.generate(), X25519PrivateKey.generate()
-        public = public_key(other.private_bytes_raw().hex())
-        assert public == other.public_key().public_bytes_raw().hex()
-        assert shared_secret(own.private_bytes_raw().hex(), public) == own.exchange(other.public_key()).hex()
-    assert not any(shared_secret(KEYS["a"], invalid) for invalid in ("00", "01", "text"))
