@@ -165,6 +165,7 @@ class Hub:
             presence=self.presence,
             leases=leases,
             downlink=self.downlink,
+            ping=self.messenger.ping,
         )
 
         self.pod_leases = PodLeases(informers)

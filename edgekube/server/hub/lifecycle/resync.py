@@ -3,11 +3,14 @@
 The state machine is defined in `resync_state`.
 """
 
+import asyncio
+
+from edgekube.api.edge.board_annotations import board_identity
 from edgekube.api.types import core_v1
 from edgekube.protocol.wire import Ack, Envelope, Resync, UsedServices
 from edgekube.server.hub.downlink.sender import Downlink
 from edgekube.server.hub.sessions import resync_state
-from edgekube.server.hub.sessions.registry import NodeSessions, ReportId
+from edgekube.server.hub.sessions.registry import NodeSessions, RemovedBoard, ReportId
 from edgekube.server.hub.uplink.confirmation import MarkWritten
 
 
@@ -52,12 +55,40 @@ class ResyncHandler:
         self._mark_written(node, (ReportId(envelope.epoch, envelope.seq),))
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        """End a node's session when its Node object is deleted.
+        """Tie a node's session to the UID and the key of its Node object.
 
         When a Node object is created, answer any resync request that the node sent before the object existed.
         """
-        if new is None and old is not None:
-            self._sessions.remove(old.metadata.name)
-            self._downlink.set_used(old.metadata.name, UsedServices(()))
-        elif old is None and new is not None:
-            self._downlink.send_now(new.metadata.name)
+        if old is not None and new is not None and old.metadata.uid == new.metadata.uid:
+            session = self._sessions.get(new.metadata.name)
+            if session is not None and _access(old) != _access(new):
+                session.board_changed_at = asyncio.get_running_loop().time()
+            return
+        if old is not None:
+            session = self._sessions.get_or_create(old.metadata.name)
+            identity = board_identity(old.metadata.annotations)
+            session.removed_board = RemovedBoard(identity, session.receiver.epoch)
+            self._end_session(old.metadata.name)
+        if new is not None:
+            self._node_created(new)
+
+    def _node_created(self, node: core_v1.Node) -> None:
+        name = node.metadata.name
+        session = self._sessions.get(name)
+        if session is not None and session.removed_board is not None:
+            session.board_changed_at = asyncio.get_running_loop().time()
+            session.former_epoch = None
+            if session.removed_board.identity != board_identity(node.metadata.annotations):
+                session.former_epoch = session.removed_board.epoch
+                # Messages that were in transit during the deletion may have resumed the session.
+                self._end_session(name)
+        self._downlink.send_now(name)
+
+    def _end_session(self, node: str) -> None:
+        self._sessions.remove(node)
+        self._downlink.set_used(node, UsedServices(()))
+
+
+def _access(node: core_v1.Node) -> str:
+    """Return the ID of the key that may connect as this Node, or "" if there is none."""
+    return "" if node.metadata.deletion_timestamp else board_identity(node.metadata.annotations)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 
 from edgekube.api.edge.offline_pods import reconnect_grace_seconds
 from edgekube.api.kinds.core_v1 import NODES
@@ -20,6 +21,8 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_SECONDS = 10.0
 RECONNECT_TIMEOUT_SECONDS = 45.0
 """The time within which each node must send a message after the hub has reconnected to the broker."""
+PING_TIMEOUT_SECONDS = 30.0
+"""The time within which a node must answer a PING after its Node has changed boards."""
 STALL_SECONDS = 5.0
 """If a check starts this much too late, the hub was stalled, and the reconnect timeout starts again."""
 
@@ -40,6 +43,7 @@ class SessionSupervisor:
         presence: NodePresence,
         leases: NodeLeases,
         downlink: Downlink,
+        ping: Callable[[str], None],
     ) -> None:
         self._sessions = sessions
         self._nodes = informers.of(NODES)
@@ -47,6 +51,7 @@ class SessionSupervisor:
         self._presence = presence
         self._leases = leases
         self._downlink = downlink
+        self._ping = ping
 
     async def run(self) -> None:
         """Run the checks on all node sessions every CHECK_INTERVAL_SECONDS until canceled."""
@@ -60,15 +65,16 @@ class SessionSupervisor:
                 # The messages that nodes sent during the stall have not been read yet.
                 resumed_at = now
             due = now + CHECK_INTERVAL_SECONDS
-            self._expire_sessions(now - max(self._epochs.started_at, resumed_at))
+            self._expire_sessions(now - max(self._epochs.started_at, resumed_at), now)
             await self._maintain_sessions(now)
 
-    def _expire_sessions(self, waited_seconds: float) -> None:
+    def _expire_sessions(self, waited_seconds: float, now: float) -> None:
         timeout_seconds = RECONNECT_TIMEOUT_SECONDS + reconnect_grace_seconds(len(self._nodes))
         if not self._epochs.is_connected or waited_seconds <= timeout_seconds:
             return
         for node, session in self._connected_sessions().items():
-            if not session.has_reported:
+            idle_seconds = now - max(session.received_at, session.board_changed_at)
+            if not session.has_reported or (session.is_unverified and idle_seconds > PING_TIMEOUT_SECONDS):
                 self._presence.connection_lost(node, session)
 
     async def _maintain_sessions(self, now: float) -> None:
@@ -76,6 +82,8 @@ class SessionSupervisor:
         async with TaskGroup() as group:
             group.create_task(self._leases.renew_some(list(connected)), name="hub-leases")
             for node, session in connected.items():
+                if session.is_unverified:
+                    self._ping(node)
                 if is_ack_overdue(session.sync, now):
                     group.create_task(self._probe(node, session), name=f"hub-probe-{node}")
 

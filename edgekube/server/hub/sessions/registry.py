@@ -13,6 +13,8 @@ from edgekube.server.hub.sessions import resync_state
 from edgekube.server.hub.sessions.flap_damping import FlapDamper
 from edgekube.server.hub.sessions.resync_state import NodeSync
 
+HANDOVER_SECONDS = 120.0
+"""The time for which messages of a Node's previous board may still arrive."""
 MAX_EPOCHS = 8
 MIN_REAPPEARANCES = 3
 """The number of times that an older epoch must reappear before the newer agent counts as a duplicate."""
@@ -80,6 +82,13 @@ class ReportId(NamedTuple):
     seq: int
 
 
+class RemovedBoard(NamedTuple):
+    """The ID of a removed board's key, and the epoch of its agent at the time of the removal."""
+
+    identity: str
+    epoch: str | None
+
+
 class NodeConnectivity(Enum):
     """Whether a node is connected to the MQTT broker."""
 
@@ -113,6 +122,27 @@ class NodeSession:
     pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
     written: set[ReportId] = field(default_factory=set)
     """The node's reports that have been written but not confirmed yet."""
+    received_at: float = -math.inf
+    """The monotonic time of the node's last message."""
+    board_changed_at: float = -math.inf
+    """The monotonic time at which the Node last got another key or UID, or its deletion started."""
+    removed_board: RemovedBoard | None = None
+    """The board that had this name when a Node was last deleted."""
+    former_epoch: str | None = None
+    """The epoch of that board's agent, if the name now belongs to another key."""
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether the last message may have come from the Node's previous board.
+
+        The broker drops the will message of a board that has lost its access, so only a PING can show whether
+        such a session is still connected.
+        """
+        return self.received_at < self.board_changed_at + HANDOVER_SECONDS
+
+    def is_from_former_board(self, epoch: str, now: float) -> bool:
+        """Return whether a message is known to come from a removed board that had this name."""
+        return epoch == self.former_epoch and now < self.board_changed_at + HANDOVER_SECONDS
 
     def disconnect(self, connectivity: NodeConnectivity) -> None:
         """Record that the node is no longer connected.

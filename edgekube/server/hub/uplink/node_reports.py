@@ -57,6 +57,8 @@ FLAPPING = (
 @dataclass(slots=True)
 class _PendingReport:
     raw: bytes
+    epoch: str = ""
+    received_at: float = 0.0
     report_ids: list[ReportId] = field(default_factory=list)
 
     @property
@@ -116,6 +118,8 @@ class NodeReportWriter:
             return
         pending = self._pending.setdefault(name, _PendingReport(raw))
         pending.raw = raw
+        pending.received_at = asyncio.get_running_loop().time()
+        pending.epoch = report_id.epoch
         add_report_id(pending.report_ids, report_id)
         self.controller.queue.add(name)
 
@@ -145,6 +149,10 @@ class NodeReportWriter:
         if session is None:
             return None
         epoch = session.receiver.epoch
+        if report is not None and report.received_at <= session.board_changed_at and report.epoch != epoch:
+            # The report may describe the Node's previous board. The current agent sends its own.
+            del self._pending[name]
+            report = None
         now = asyncio.get_running_loop().time()
         if session.connectivity is not NodeConnectivity.CONNECTED:
             session.flaps.lost(epoch, now)

@@ -80,6 +80,9 @@ class Uplink:
         except MalformedMessage:
             self.malformed += 1
             return
+        session = self.sessions.get(node)
+        if session and session.is_from_former_board(envelope.epoch, asyncio.get_running_loop().time()):
+            return
         for each in envelopes:
             self._budgets[node].charge(RESYNC_KIB if each.kind == MessageKind.RESYNC else int(is_bundle))
             if each.epoch == envelope.epoch:
@@ -94,6 +97,7 @@ class Uplink:
             return
         session = self.sessions.get_or_create(node)
         now = asyncio.get_running_loop().time()
+        session.received_at = now
         has_restarted = session.receiver.epoch != envelope.epoch
         if session.receiver.receive(envelope) is ReceiveResult.DUPLICATE:
             return
