@@ -6,8 +6,18 @@ import ssl
 from contextlib import suppress
 from datetime import timedelta
 
-from edgekube.api.edge.join_tokens import NODE_NAMES, SERIALS, SERVER_TOKEN_SECONDS, USED_BY, USES, TokenTerms
-from edgekube.api.errors import NotFound
+from edgekube.api.edge import node_names
+from edgekube.api.edge.board_annotations import KEY_ANNOTATION
+from edgekube.api.edge.join_tokens import (
+    NODE_NAMES,
+    SERIALS,
+    SERVER_TOKEN_SECONDS,
+    SUCCEEDS,
+    USED_BY,
+    USES,
+    TokenTerms,
+)
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.admin import etcd
 from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
@@ -83,7 +93,8 @@ def add_add(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME",
-        help="allow only the board with this name to join with the token (default: any name)",
+        help="allow only the board with this name to join with the token. It can be the name of a node "
+        "that you have already removed (default: any name that no node has had)",
     )
     parser.add_argument(
         "--serial",
@@ -209,11 +220,23 @@ def _create(session: Session, options: argparse.Namespace) -> object:
     token = JoinToken.new(authority_hash(session))
     seconds = AGENT_TOKEN_SECONDS if options.ttl is None else options.ttl
     expires = format_time(utcnow() + timedelta(seconds=seconds)) if seconds else ""
-    secret = build_token_secret(
-        token, description=options.description, expiration=expires, terms=_terms(options)
-    )
+    removed = filter(None, (_removed_holder(session, name) for name in options.node_name))
+    terms = {**_terms(options), SUCCEEDS: ",".join(removed)}
+    secret = build_token_secret(token, description=options.description, expiration=expires, terms=terms)
     session.client.send("POST", SECRETS, msgspec.to_builtins(secret))
     return token
+
+
+def _removed_holder(session: Session, name: str) -> str:
+    """Return the UID of the join request of the removed node with this name, or "" if there is none."""
+    with suppress(NotFound, Forbidden):
+        path = f"/api/v1/namespaces/{node_names.NAMESPACE}/configmaps/{node_names.PREFIX}{name}"
+        record = session.get(path).get("data", {})
+        with suppress(NotFound):
+            if KEY_ANNOTATION in session.get(f"/api/v1/nodes/{name}")["metadata"].get("annotations", {}):
+                return ""
+        return str(record.get(node_names.REQUEST, ""))
+    return ""
 
 
 def current_authority(session: Session) -> bytes:

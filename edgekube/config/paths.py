@@ -211,6 +211,12 @@ class AgentPaths:
         """The node's private key. It is the node's identity, and both client certificates use it."""
         return self.root / "tls" / "node.key"
 
+    def pending_key(self, serial: str) -> Path:
+        """Return the file that holds a board's new key until the cluster has accepted it."""
+        import hashlib  # noqa: PLC0415 - loads OpenSSL, which most users of this module do not need
+
+        return self.key.with_name(f"applicant-{hashlib.sha256(serial.encode()).hexdigest()[:16]}.key")
+
     @property
     def next_key(self) -> Path:
         """The key with which the agent on a server's machine replaces its own key after a CA rotation."""

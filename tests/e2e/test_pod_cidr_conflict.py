@@ -100,6 +100,7 @@ def test_older_node_keeps_its_pod_cidr_when_two_nodes_have_the_same_cidr(cluster
         assert TrafficSource(cluster.lab, node).ask("get", f"http://{older.address}:8080/") == ["older"]
     cluster.kubectl("delete", "node", "node2")
     rejoin(cluster.lab, "node2")
+    eventually(lambda: cluster.edgekube("node", "approve", "node2").returncode == 0, "node2 is approved")
     eventually(lambda: ready_with_own(cluster, shared_cidr), "node2 has a pod CIDR of its own")
     newer = web(cluster, "newer", "node2")
     for source, target, name in ((newer, older, "older"), (older, newer, "newer"), (outside, older, "older")):

@@ -1,6 +1,5 @@
 """Prepare a node's key and certificate request for joining, and save the server's response."""
 
-import hashlib
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -42,11 +41,6 @@ def read_credential(path: Path) -> bytes | None:
         return read_checked_mirror(path)
     except (FileNotFoundError, DamagedFile):
         return None
-
-
-def _pending_key_file(paths: AgentPaths, serial: str) -> Path:
-    """Return the file that holds a board's new key until the cluster has accepted it."""
-    return paths.key.with_name(f"applicant-{hashlib.sha256(serial.encode()).hexdigest()[:16]}.key")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +91,7 @@ class Applicant:
         if key is None:
             # Create a separate key for each board that this SD card, or a copy of it, is used in. The old key
             # is kept until the new one is approved, so that the card still works in its original board.
-            key_file = _pending_key_file(paths, serial)
+            key_file = paths.pending_key(serial)
             key = read_credential(key_file)
         elif replace_key or read_credential(paths.next_key):
             key_file = paths.next_key
@@ -157,7 +151,7 @@ class Applicant:
         write_checked_mirror(paths.key, self.key)
         if self.key_file != paths.key or not paths.key_serial.exists():
             write_checked_mirror(paths.key_serial, self.serial.encode())
-        _pending_key_file(paths, self.serial).unlink(missing_ok=True)
+        paths.pending_key(self.serial).unlink(missing_ok=True)
         remove_mirrored(paths.next_key)
         if answer.certificates:
             save_certificates(answer.certificates.encode(), paths)

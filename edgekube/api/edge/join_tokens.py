@@ -29,6 +29,11 @@ USED_BY = "used-by"
 """The Secret key with the comma-separated IDs of the join requests that used the token."""
 NODE_NAMES = "node-names"
 """The Secret key with the comma-separated node names that may use the token."""
+SUCCEEDS = "succeeds"
+"""The Secret key that lets the token assign the names of removed nodes, each of them once.
+
+It has the comma-separated UIDs of the join requests in the records of those names. See `node_names`.
+"""
 SERIALS = "serials"
 """The Secret key with the comma-separated serial numbers of the boards that may use the token."""
 

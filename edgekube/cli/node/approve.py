@@ -32,7 +32,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         A board waits for approval if it has no valid join token, or if its name or serial number belongs to
-        another node.
+        another node. The name of a removed node is reused only if you specify it.
 
         Any host on the LAN can claim any name and serial number. Compare the code with the one that the
         board shows on its screen, in `edgekube status`, and in `edgekube-join.txt` on its boot partition.
@@ -167,9 +167,13 @@ def _node_name(application: Application, word: str, options: argparse.Namespace)
             f"{word} was not approved, because it has the key of the node {application.name}. If it is that "
             f"node's board, run: edgekube node approve {application.code} --name {application.name}"
         )
-    if options.name or reason not in {"NameTaken", "NewCard"}:
+    if options.name or reason not in {"NameTaken", "NewCard", "NameReserved"}:
         return str(options.name or application.name)
-    if options.replace and word == application.requested_name and not is_code(word):
+    if (
+        (options.replace or reason == "NameReserved")
+        and word == application.requested_name
+        and not is_code(word)
+    ):
         return word
     if options.replace:
         raise UsageError("--replace needs the name of the node to replace. Add --name NODE")
@@ -199,8 +203,8 @@ def _approval_annotations(
             f"{application.code} --pin PIN"
         )
     reason = application.annotation(board_annotations.REASON_ANNOTATION)
-    may_replace = options.replace and reason in {"NameTaken", "NewCard"} and not application.conditions
-    if name == application.name and not may_replace:
+    has_conflict = reason in {"NameTaken", "NewCard", "NameReserved"} and not application.conditions
+    if name == application.name and not (has_conflict and (options.replace or options.name)):
         return annotations
     if application.conditions:
         raise UsageError(

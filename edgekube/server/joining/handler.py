@@ -20,6 +20,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import printable, short_code
@@ -236,7 +237,8 @@ class JoinHandler:
         The agent's files are the proof, because only root on this machine can write them. A key is new until
         the agent has saved a certificate for it.
         """
-        current, following = await asyncio.to_thread(_key_fingerprints, self.local_agent)
+        files = (self.local_agent.key, self.local_agent.next_key)
+        current, following = await asyncio.to_thread(_key_fingerprints, files)
         if attempt.csr_info.key == following and current and await _is_member(client, attempt.name, current):
             patch = {"metadata": {"annotations": {board_annotations.KEY_ANNOTATION: following}}}
             await client.patch(NODES, Key("", attempt.name), patch)
@@ -353,7 +355,11 @@ class JoinHandler:
             self._quota.reserve(client, pool, address=attempt.address) if pool else contextlib.nullcontext()
         )
         async with reservation:
-            fresh = await asyncio.to_thread(_new_request, attempt, pool, self.authorities[0])
+            files = (self.local_agent.key, self.local_agent.pending_key(attempt.csr_info.serial))
+            is_local = attempt.csr_info.key in await asyncio.to_thread(_key_fingerprints, files)
+            fresh = await asyncio.to_thread(
+                _new_request, attempt, pool, authority=self.authorities[0], is_local=is_local
+            )
             try:
                 return await client.create(CERTIFICATE_SIGNING_REQUESTS, fresh)
             except AlreadyExists as error:
@@ -431,10 +437,10 @@ def _certified_identity(paths: AgentPaths) -> str:
         return ""
 
 
-def _key_fingerprints(paths: AgentPaths) -> list[str]:
-    """Return the fingerprints of an agent's key and of its next key, with "" for one that is unreadable."""
+def _key_fingerprints(files: Sequence[Path]) -> list[str]:
+    """Return the fingerprints of an agent's key files, with "" for one that is unreadable."""
     found = []
-    for path in (paths.key, paths.next_key):
+    for path in files:
         try:
             found.append(pki.key_fingerprint(read_checked_mirror(path)))
         except (OSError, DamagedFile, ValueError):
@@ -442,7 +448,7 @@ def _key_fingerprints(paths: AgentPaths) -> list[str]:
     return found
 
 
-def _new_request(attempt: _ValidatedRequest, pool: str, authority: bytes) -> Request:
+def _new_request(attempt: _ValidatedRequest, pool: str, *, authority: bytes, is_local: bool) -> Request:
     # Generate the nonce only after the key has arrived. Otherwise, an attacker could try keys until one gives
     # the same verification code as a legitimate node.
     nonce = secrets.token_hex(16)
@@ -457,6 +463,8 @@ def _new_request(attempt: _ValidatedRequest, pool: str, authority: bytes) -> Req
             csr_info.key, nonce, authority=pki.fingerprint(authority)
         ),
     }
+    if is_local:
+        annotations[board_annotations.LOCAL_ANNOTATION] = "true"
     labels = {POOL_LABEL: pool} if pool else {}
     return Request(
         metadata=meta_v1.ObjectMeta(name=attempt.key.name, labels=labels, annotations=annotations),

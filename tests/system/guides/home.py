@@ -137,6 +137,7 @@ class Home:
         self._uninstall(spare)
         self._install_package(spare)
         self.machines["pi1"].attempt(f"edgekube node remove {SPARE} --ignore-not-found --yes")
+        self.machines["pi1"].attempt(f"edgekube delete configmap -n kube-system node-name.{SPARE}")
 
     def _install_cluster(self) -> None:
         server = self.machines["pi1"]

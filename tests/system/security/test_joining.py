@@ -72,6 +72,9 @@ def site(lab):
         shutil.rmtree(lab.log_dir(machine), ignore_errors=True)
     site.kubectl("delete", "--raw", "/apis/certificates.k8s.io/v1/certificatesigningrequests")
     site.kubectl("delete", "nodes", "-l", "kubernetes.io/hostname!=node1")
+    for name in site.kubectl("get", "configmaps", "-n", "kube-system", "-o", "name").split():
+        if name.startswith("configmap/node-name.") and not name.endswith(".node1"):
+            site.kubectl("delete", "-n", "kube-system", name)
 
 
 def wait_for_join_status(card, pattern):

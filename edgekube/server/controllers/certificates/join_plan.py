@@ -16,6 +16,7 @@ from edgekube.server.controllers.certificates import signers
 KNOWN_KEY = "KnownKey"
 NEW_CARD = "NewCard"
 NAME_TAKEN = "NameTaken"
+NAME_RESERVED = "NameReserved"
 SUFFIX_LENGTH = 8
 MAX_NAME_LENGTH = 64 - len(signers.NODE)
 """The longest allowed node name.
@@ -43,15 +44,18 @@ class JoinDecision:
     @property
     def needs_manual_approval(self) -> bool:
         """Whether an administrator must approve a node's join request despite a valid join token."""
-        return self.reason in {NEW_CARD, NAME_TAKEN}
+        return self.reason in {NEW_CARD, NAME_TAKEN, NAME_RESERVED}
 
 
-def decide(info: CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinDecision:
+def decide(
+    info: CertificateRequestInfo, nodes: Iterable[core_v1.Node], *, is_reserved: bool = False
+) -> JoinDecision:
     """Decide which Node object represents a machine that requests to join the cluster.
 
     Args:
         info: The content of the machine's certificate request.
         nodes: All existing Nodes.
+        is_reserved: Whether the requested name has belonged to a node, and was not assigned to this machine.
     """
     name = info.name.removeprefix(signers.NODE)
     known = {node.metadata.name: node.metadata.annotations for node in nodes}
@@ -75,7 +79,10 @@ def decide(info: CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinD
             f"SD card. To replace that node, approve the board with --name {other} --replace"
         )
         return JoinDecision(
-            distinct_name(info) if is_name_taken else name, NEW_CARD, message, existing_node=other
+            distinct_name(info) if is_name_taken or is_reserved else name,
+            NEW_CARD,
+            message,
+            existing_node=other,
         )
     if is_name_taken:
         other = distinct_name(info)
@@ -84,7 +91,17 @@ def decide(info: CertificateRequestInfo, nodes: Iterable[core_v1.Node]) -> JoinD
             f"a name with --name NEW, or replace the other board with --name {name} --replace"
         )
         return JoinDecision(other, NAME_TAKEN, message, existing_node=name)
+    if is_reserved:
+        return JoinDecision(distinct_name(info), NAME_RESERVED, reserved_message(name), existing_node=name)
     return JoinDecision(name)
+
+
+def reserved_message(name: str) -> str:
+    """Explain why a joining machine does not get the name of a removed node."""
+    return (
+        f"the name {name} belonged to a removed node. To reuse it, approve the board with --name {name}, or "
+        f"give it a new token from `edgekube token add --node-name {name}`"
+    )
 
 
 def distinct_name(info: CertificateRequestInfo) -> str:

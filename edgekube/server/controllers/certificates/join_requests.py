@@ -5,15 +5,17 @@ Joining is the only way in which a Node is created. A joining board sends a cert
 and issues two certificates, one for the API and one for the MQTT brokers.
 
 A request with a valid join token is approved immediately, unless its name or serial number belongs to a node
-with a different key. Every other request waits for an administrator, and its annotations explain why.
+with a different key, or its name is reserved (see `api.edge.node_names`). Every other request waits for an
+administrator, and its annotations explain why.
 """
 
 import asyncio
 import base64
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
-from edgekube.api.edge import board_annotations, join_tokens
+from edgekube.api.edge import board_annotations, join_tokens, node_names
 from edgekube.api.edge.board_annotations import (
     EXPIRY_ANNOTATION,
     JOIN_USER,
@@ -22,8 +24,8 @@ from edgekube.api.edge.board_annotations import (
     SIGNER,
     board_identity,
 )
-from edgekube.api.edge.join_tokens import USED_BY, TokenTerms
-from edgekube.api.errors import Invalid, NotFound
+from edgekube.api.edge.join_tokens import SUCCEEDS, USED_BY, TokenTerms
+from edgekube.api.errors import Conflict, Invalid, NotFound
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
@@ -37,7 +39,13 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 from edgekube.server.controllers.certificates import signers
 from edgekube.server.controllers.certificates.conditions import condition_patch
-from edgekube.server.controllers.certificates.join_plan import KNOWN_KEY, JoinDecision, decide, distinct_name
+from edgekube.server.controllers.certificates.join_plan import (
+    KNOWN_KEY,
+    JoinDecision,
+    decide,
+    distinct_name,
+    reserved_message,
+)
 from edgekube.server.controllers.context import ControllerContext
 
 log = logging.getLogger(__name__)
@@ -103,6 +111,7 @@ class BoardRequestReconciler:
             annotations = request.metadata.annotations
             has_name = annotations.get(board_annotations.NAME_ANNOTATION, "").startswith(node.metadata.name)
             has_serial = serial and annotations.get(SERIAL_ANNOTATION) == serial
+            has_name |= annotations.get(board_annotations.EXISTING_NODE_ANNOTATION) == node.metadata.name
             if (has_name or has_serial) and not request.status.conditions:
                 yield key_of(request)
 
@@ -111,9 +120,11 @@ class BoardRequestReconciler:
 
         Otherwise, annotate the request with the reason why it needs manual approval.
         """
-        decision = decide(info, self.nodes)
+        is_reserved = await self._is_reserved(info.name.removeprefix(signers.NODE), request)
+        decision = decide(info, self.nodes, is_reserved=is_reserved)
         rejection = await self._redeem_token(request, info, decision)
-        rejection = rejection or _rejection_if_terminating(self.nodes.get(Key("", decision.node)))
+        node = self.nodes.get(Key("", decision.existing_node or decision.node))
+        rejection = rejection or _rejection_if_terminating(node)
         if rejection is None and not decision.needs_manual_approval:
             message = f"The board presented join token {token_id(request)}."
             patch = condition_patch(request, "Approved", "JoinToken", message, now=self._clock())
@@ -135,6 +146,44 @@ class BoardRequestReconciler:
                 decision.node,
                 annotations[board_annotations.MESSAGE_ANNOTATION],
             )
+
+    async def _name_record(self, name: str) -> Mapping[str, str]:
+        """Return the record of a node name. It is empty if no board has ever had the name."""
+        try:
+            return (await self._client.get(core.CONFIG_MAPS, _record_key(name))).data
+        except NotFound:
+            return {}
+
+    async def _is_reserved(self, name: str, request: Request) -> bool:
+        """Return whether a board has had this name, and no administrator has assigned it to this request."""
+        holder = (await self._name_record(name)).get(node_names.REQUEST)
+        annotations = request.metadata.annotations if is_from_join(request) else {}
+        if (
+            holder in {None, request.metadata.uid}
+            or annotations.get(board_annotations.CHOSEN_NAME_ANNOTATION) == name
+            or board_annotations.LOCAL_ANNOTATION in annotations
+        ):
+            return False
+        secret = await find_token(self._client, token) if (token := token_id(request)) else None
+        return secret is None or holder not in TokenTerms.parse(secret.data).listed(SUCCEEDS)
+
+    async def _reserve(self, name: str, request: Request, *, key: str, is_new_node: bool) -> None:
+        """Record that a request receives a name. Delete the pods that a removed board has left behind.
+
+        The pod garbage collector would keep them as soon as a Node has the name again, and the tokens that
+        the removed board holds for them would stay valid.
+        """
+        record = await self._name_record(name)
+        if is_new_node and record.get(node_names.KEY, key) != key:
+            for pod in (await self._client.list(core.PODS, fields=f"spec.nodeName={name}")).items:
+                with suppress(NotFound, Conflict):
+                    await self._client.delete(core.PODS, key_of(pod), grace=0, uid=pod.metadata.uid)
+        data = {node_names.REQUEST: request.metadata.uid, node_names.KEY: key}
+        if record:
+            await self._client.patch(core.CONFIG_MAPS, _record_key(name), {"data": data})
+        else:
+            meta = meta_v1.ObjectMeta(namespace=node_names.NAMESPACE, name=_record_key(name).name)
+            await self._client.create(core.CONFIG_MAPS, core_v1.ConfigMap(metadata=meta, data=data))
 
     async def _redeem_token(
         self, request: Request, info: RequestInfo, decision: JoinDecision
@@ -206,6 +255,9 @@ class BoardRequestReconciler:
         if _key_fingerprint(node) not in {"", info.key, decision.replaces}:
             await self._fail(request, "Taken", f"the name {name} belongs to another board")
             return
+        if not _key_fingerprint(node) and await self._is_reserved(name, request):
+            await self._fail(request, "Taken", reserved_message(name))
+            return
         identity = board_identity({KEY_ANNOTATION: info.key})
         pem = base64.b64decode(request.spec.request)
         try:
@@ -220,6 +272,7 @@ class BoardRequestReconciler:
             EXPIRY_ANNOTATION: signers.expiry_of(certificates_pem),
         }
         try:
+            await self._reserve(name, request, key=info.key, is_new_node=not _key_fingerprint(node))
             await self._bind(name, node, annotations)
         except Invalid as error:
             await self._fail(request, "SignerValidationFailure", str(error))
@@ -251,6 +304,10 @@ class BoardRequestReconciler:
     async def _fail(self, request: Request, reason: str, message: str) -> None:
         patch = condition_patch(request, "Failed", reason, message, now=self._clock())
         await self._writer.patch(key_of(request), patch, subresource="status")
+
+
+def _record_key(name: str) -> Key:
+    return Key(node_names.NAMESPACE, node_names.PREFIX + name)
 
 
 def _rejection_if_terminating(node: core_v1.Node | None) -> tuple[str, str] | None:

@@ -31,8 +31,9 @@ from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import short_code
 from edgekube.api.errors import BadRequest, Forbidden, TooManyRequests
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS as REQUESTS
-from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.policy import DEFAULT_POLICY
 from edgekube.apiserver.base.request import Response
@@ -266,6 +267,68 @@ async def test_removing_a_node_does_not_approve_a_pending_join_request_with_the_
     assert "do not recognize: spare" in await fleet.run_cli("node remove pi --revoke-token")
     assert await twin.try_join(token)
     assert (await fleet.keys()).keys() == {"spare"}
+
+
+async def test_name_of_a_removed_node_needs_a_token_that_was_created_for_it_after_the_removal(fleet):
+    tokens = [await fleet.token("--node-name pi")]
+    await fleet.joined_board("pi", "aa")
+    tokens += [await fleet.token(), await fleet.token("--node-name pi")]
+    waiting = fleet.board("pi", "bb")
+    assert "belongs to another board" in (await waiting.try_join(tokens[1])).text
+    await fleet.client.delete(NODES, Key("", "pi"))
+    for token in (*tokens, await fleet.token()):
+        assert "belonged to a removed node" in str(await fleet.board("pi", "cc").try_join(token))
+    assert "belonged to a removed node" in str(await waiting.try_join(tokens[1]))
+    assert await fleet.keys() == {}
+
+    token = await fleet.token("--node-name pi --uses 5")
+    assert await waiting.try_join(token) is None
+    assert waiting.node == "pi"
+    await fleet.run_cli("node remove pi")
+    remove_mirrored(waiting.paths.membership)
+    assert "belonged to a removed node" in str(await waiting.try_join(token))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name", "pods"),
+    [("{}", "pi-bb", ["other", "pi"]), ("{} --name pi --replace", "pi", ["other"]), ("pi", "pi", ["other"])],
+)
+async def test_name_of_a_removed_node_is_given_only_if_typed_and_without_its_pods(
+    fleet, arguments, name, pods
+):
+    await fleet.joined_board("pi", "aa")
+    account = core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(namespace="default", name="default"))
+    await fleet.client.create(SERVICE_ACCOUNTS, account)
+    for node in ("pi", "other"):
+        spec = core_v1.PodSpec(node_name=node, containers=(core_v1.Container(name="c", image="i"),))
+        meta = meta_v1.ObjectMeta(namespace="default", name=node)
+        await fleet.client.create(PODS, core_v1.Pod(metadata=meta, spec=spec))
+    await fleet.run_cli("node remove pi")
+    board = fleet.board("pi", "bb")
+    await fleet.run_cli("node approve " + arguments.format(*(await board.try_join()).codes))
+    assert await board.try_join() is None
+    assert board.node == name
+    assert [pod.metadata.name for pod in (await fleet.client.list(PODS)).items] == pods
+
+
+async def test_name_of_a_removed_node_cannot_be_assembled_from_a_name_and_a_serial_number(fleet):
+    await fleet.joined_board("shop", "aa")
+    await fleet.joined_board("shop-2", "bb")
+    await fleet.run_cli("node remove shop-2")
+    board = fleet.board("shop", "2")
+    with pytest.raises(UsageError, match="belonged to a removed node"):
+        await fleet.run_cli(f"node approve {(await board.try_join()).codes[0]}")
+    await fleet.run_cli(f"node approve {(await board.try_join()).codes[0]} --name shop-2")
+    assert await board.try_join() is None
+    assert board.node == "shop-2"
+
+
+async def test_name_of_a_removed_node_is_available_to_the_agent_on_the_servers_machine(fleet):
+    await fleet.joined_board("pi", "aa")
+    await fleet.run_cli("node remove pi")
+    local = Board(fleet.folder, fleet.url, "pi", "bb")
+    assert await local.try_join(await fleet.token()) is None
+    assert local.node == "pi"
 
 
 async def test_removing_a_node_revokes_the_unused_tokens_for_its_name(fleet):

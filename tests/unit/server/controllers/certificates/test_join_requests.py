@@ -75,13 +75,14 @@ async def test_request_is_not_approved_automatically(changes):
 
 
 async def test_valid_request_is_counted_first_and_each_write_has_a_precondition():
-    signed, (use, approval, node, certificate) = await reconcile(
+    signed, (use, approval, record, node, certificate) = await reconcile(
         token={"data.uses": encode(b"1"), "metadata.resourceVersion": "7"}
     )
     assert signed == ["pi"]
     assert use.body["data"]["used-by"]
     assert use.body["metadata"] == {"resourceVersion": "7"}
     assert approval.body["metadata"] == {"resourceVersion": "5"}
+    assert record.target == "configmaps/node-name.pi"
     assert node.body["metadata"]["uid"] == "uid-pi"
     assert certificate.body["metadata"] == {"uid": f"uid-{REQUEST_NAME}"}
 
