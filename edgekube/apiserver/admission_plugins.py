@@ -51,7 +51,7 @@ from edgekube.apiserver.base.authorization import AuthorizerChain
 from edgekube.apiserver.base.codec import Codec
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.node.quota import NodeQuota
-from edgekube.apiserver.node.restriction import NodeRestriction
+from edgekube.apiserver.node.restriction import MirrorPodLabels, NodeRestriction
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.rbac.escalation import EscalationCheck
 from edgekube.apiserver.registry.field_manager import FieldManager
@@ -96,6 +96,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             DefaultTolerationSeconds(),
             TaintNodesByCondition(),
             RuntimeClass(storage),
+            MirrorPodLabels(),
             PodTopologyLabels(storage),
             PodResize(storage),
             Priority(storage),

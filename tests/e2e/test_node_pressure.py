@@ -174,7 +174,8 @@ def test_static_pod_runs_and_its_deleted_mirror_pod_is_recreated(board):
     eventually(
         lambda: any(
             each["metadata"]["uid"] != found["metadata"]["uid"] and each["status"].get("phase") == "Running"
-            for each in board.items(core.PODS, labels="app=static")
+            for each in board.items(core.PODS)
+            if each["metadata"]["name"] == name
         ),
         "the mirror pod is recreated",
     )

@@ -20,6 +20,7 @@ from edgekube.api.edge.board_annotations import (
 )
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.mirror_pods import permitted_labels
 from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, forbidden_labels
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import AnyResource, Key
@@ -64,6 +65,21 @@ class _Placement(msgspec.Struct, frozen=True):
 
 class _PlacementObject(msgspec.Struct, frozen=True):
     spec: _Placement | None = None
+
+
+class MirrorPodLabels:
+    """Removes the labels that a node may not put on its pods. It must run before plugins that add labels."""
+
+    verbs = frozenset({"create"})
+    resources = frozenset({"pods"})
+
+    async def admit(self, attributes: Attributes) -> None:
+        """Keep only the permitted labels of a pod that a node creates."""
+        if not node_of(attributes.user):
+            return
+        meta = attributes.obj["metadata"]
+        if labels := permitted_labels(attributes.target.namespace, meta.pop("labels", None) or {}):
+            meta["labels"] = labels
 
 
 class NodeRestriction:

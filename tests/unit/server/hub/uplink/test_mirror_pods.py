@@ -3,6 +3,7 @@
 import json
 
 from edgekube.agent.kubelet.static_pods.manifest import read_manifest
+from edgekube.agent.kubelet.static_pods.system_pods import LOGGERS, system_pod
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
@@ -41,12 +42,29 @@ async def create_mirror_pod(cluster, link, pod):
     return await until(lambda: find_pod(cluster), "the mirror pod exists")
 
 
+async def test_only_the_components_of_the_agent_keep_their_label(cluster):
+    async with cluster.hub_running(), cluster.node_running() as link:
+        await until(lambda: cluster.settled("n1"))
+        for component in (*LOGGERS, "vault"):
+            link.reporter.mirror_pod(system_pod(component, "n1"))
+        await until(lambda: link.unconfirmed == 0)
+        assert {
+            pod.metadata.name: pod.metadata.labels for pod in (await cluster.client.list(core.PODS)).items
+        } == {
+            "kube-dns-n1": {"k8s-app": "kube-dns"},
+            "metrics-server-n1": {"k8s-app": "metrics-server"},
+            "vault-n1": {},
+        }
+
+
 async def test_mirror_pod_is_created_with_node_as_owner_and_sent_to_node(cluster):
     async with cluster.hub_running(), cluster.node_running() as link:
-        pod = static_pod(labels={"app": "web"})
+        zone = {"topology.kubernetes.io/zone": "north"}
+        await cluster.client.patch(core.NODES, Key("", "n1"), {"metadata": {"labels": zone}})
+        pod = static_pod(labels={"app": "web", "k8s-app": "kube-dns"})
         mirror = await create_mirror_pod(cluster, link, pod)
         node = await cluster.client.get(core.NODES, Key("", "n1"))
-        assert (mirror.spec.node_name, mirror.metadata.labels) == ("n1", {"app": "web"})
+        assert (mirror.spec.node_name, mirror.metadata.labels) == ("n1", zone)
         assert mirror.metadata.uid != pod.metadata.uid
         assert mirror.metadata.annotations["kubernetes.io/config.mirror"] == pod.metadata.uid
         assert [(o.kind, o.uid, o.controller) for o in mirror.metadata.owner_references] == [
