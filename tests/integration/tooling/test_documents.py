@@ -120,8 +120,8 @@ def test_architecture_document_explains_every_runtime_dependency():
 
 def test_every_protection_in_the_security_policy_names_an_existing_test():
     text = (REPO_ROOT / "SECURITY.md").read_text()
-    footnotes = re.findall(r"^\[\^(\w+)\]: \[`(\w+)`\]\((.+)\)$", text, re.MULTILINE)
-    assert {label for label, _, _ in footnotes} == set(re.findall(r"(?<!\n)\[\^(\w+)\]", text))
+    footnotes = re.findall(r"^\[\^([\w-]+)\]: \[`(\w+)`\]\((.+)\)$", text, re.MULTILINE)
+    assert {label for label, _, _ in footnotes} == set(re.findall(r"(?<!\n)\[\^([\w-]+)\]", text))
     for _, name, path in footnotes:
         assert f"def {name}(" in (REPO_ROOT / path).read_text()
     results = re.findall(r"\| (Prevented.*) \|$", text, re.MULTILINE)
