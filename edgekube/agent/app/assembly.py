@@ -132,6 +132,12 @@ async def build_agent(
         certificate=paths.api_certificate,
         key=paths.key,
     )
+    guard = PortGuard(
+        name,
+        servers=_servers(options, member),
+        reporter=link.reporter,
+        sockets=MachineSockets(paths.used_ports, server_ports=paths.local_server.ports),
+    )
     runtime, images = _runtime(
         options,
         paths,
@@ -141,6 +147,7 @@ async def build_agent(
             cluster_addresses,
             link.cache,
             (facts.cluster_cidr, facts.cluster_cidr6, facts.service_cidr, facts.service_cidr6),
+            guard=guard,
         ),
         servers=servers,
         problems=problems,
@@ -155,12 +162,6 @@ async def build_agent(
     )
     usage = ServiceUsage(
         link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
-    )
-    guard = PortGuard(
-        name,
-        servers=_servers(options, member),
-        reporter=link.reporter,
-        sockets=MachineSockets(paths.used_ports, server_ports=paths.local_server.ports),
     )
     proxy = ServiceProxy(
         link.cache,

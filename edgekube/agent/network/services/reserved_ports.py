@@ -224,6 +224,11 @@ class PortGuard:
         self._next_scan_at = now + self.scan_seconds / 2
         return has_changed
 
+    def taken_ports(self) -> frozenset[Frontend]:
+        """Return the ports at which a program or a hostPort takes precedence over Services."""
+        claims = (claim for each in self._claims.values() for claim in each)
+        return self._used.sockets.union(each.frontend for each in claims if each.is_host_port)
+
     def may_listen(self, service: core_v1.Service, port: int) -> bool:
         """Return whether the agent may open a TCP port for a Service.
 

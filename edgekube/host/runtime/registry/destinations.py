@@ -22,6 +22,8 @@ class Zone(Enum):
     NODE = "an address of a node"
     LOOPBACK = "the node's loopback interface"
     EXPOSED = "a port of a Service or of the ingress"
+    CONTESTED = "a port of a Service or of a program on another node"
+    """Only that node has the information whether a program keeps the confined Service off the port."""
     POD = "a pod or a cluster IP"
     LINK = "a link-local or metadata address"
 
@@ -32,6 +34,7 @@ _LISTED_REFERRALS = {
     Zone.NODE: {Zone.LAN, Zone.NODE, Zone.EXPOSED},
     Zone.LOOPBACK: {Zone.LAN, Zone.NODE, Zone.EXPOSED, Zone.LOOPBACK},
     Zone.EXPOSED: {Zone.LAN, Zone.EXPOSED},
+    Zone.CONTESTED: {Zone.LAN, Zone.EXPOSED},
     Zone.POD: {Zone.LAN, Zone.EXPOSED},
     Zone.LINK: {Zone.LAN},
 }
@@ -40,15 +43,22 @@ _LISTED_REFERRALS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterAddresses:
-    """The addresses that lead to the cluster's machines and pods. All are in canonical form."""
+    """The addresses that lead to the cluster's machines and pods. All are in canonical form.
+
+    In a pair of an address and a TCP port, "" stands for every address of a node.
+    """
 
     cidrs: Collection[str] = ()
     """The pod and Service CIDRs."""
     nodes: Collection[str] = ()
-    node_ports: Collection[int] = ()
-    """The ports that lead to pods at every address of a node."""
+    own: Collection[str] = ()
+    """The addresses of this node."""
     frontends: Collection[tuple[str, int]] = ()
-    """The external addresses and ports of Services."""
+    """The external addresses and ports of the ingress, and of the Services that are not confined."""
+    confined: Collection[tuple[str, int]] = ()
+    """The external addresses and ports of confined Services."""
+    programs: Collection[tuple[str, int]] = ()
+    """The ports of this node's programs and hostPorts, which no Service gets."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,10 +79,17 @@ def zone_of(address: str, port: int, *, cluster: ClusterAddresses) -> Zone:
     # Linux connects the unspecified address to the loopback interface.
     is_loopback = parsed.is_loopback or parsed.is_unspecified
     is_node = is_loopback or address in cluster.nodes
+    is_own = is_loopback or address in cluster.own
+    is_peer = is_node and not is_own
+    keys = {(address, port), ("", port)} if is_node else {(address, port)}
+    is_program = is_own and not keys.isdisjoint(cluster.programs)
+    is_confined = not keys.isdisjoint(cluster.confined)
+    is_exposed = not keys.isdisjoint(cluster.frontends) or (is_confined and not is_peer)
     matches = {
         Zone.LINK: parsed.is_link_local or address in METADATA_ADDRESSES,
         Zone.POD: any(parsed in ip_network(cidr, strict=False) for cidr in cluster.cidrs),
-        Zone.EXPOSED: (is_node and port in cluster.node_ports) or (address, port) in cluster.frontends,
+        Zone.EXPOSED: is_exposed and not is_program,
+        Zone.CONTESTED: is_confined and is_peer,
         Zone.LOOPBACK: is_loopback,
         Zone.NODE: is_node,
         Zone.PUBLIC: parsed.is_global,
@@ -100,7 +117,10 @@ def plan_refusal(
         if target == referrer or zone is Zone.PUBLIC or zone is referrer.zone is Zone.LAN:
             return ""
         reason = f"{referrer.host} may not refer the node to {zone.value}"
-        if zone not in _LISTED_REFERRALS[referrer.zone]:
+        allowed = _LISTED_REFERRALS[referrer.zone]
+        if referrer.zone is Zone.CONTESTED and target.host == referrer.host:
+            allowed = _LISTED_REFERRALS[Zone.NODE]
+        if (Zone.EXPOSED if zone is Zone.CONTESTED else zone) not in allowed:
             return reason
         if is_listed:
             return ""

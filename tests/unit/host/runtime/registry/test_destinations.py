@@ -9,8 +9,11 @@ import msgspec
 import pytest
 
 from edgekube.agent.network.services.cluster_addresses import cluster_addresses
+from edgekube.agent.network.services.machine_sockets import UsedPorts
+from edgekube.agent.network.services.reserved_ports import PortGuard
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.types import core_v1
+from edgekube.host.network.base import Frontend, Transport
 from edgekube.host.runtime.registry.client import RegistryClient, RegistryConnectionError
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.http_proxy import HttpProxy, ProxySettings
@@ -40,7 +43,7 @@ def cluster():
     for name, status in (("a", {}), ("b", {"loadBalancer": {"ingress": [{"ip": "192.168.77.200"}]}})):
         service = {"metadata": {"name": name}, "spec": spec, "status": status}
         cache.services.set(msgspec.convert(service, core_v1.Service))
-    return cluster_addresses(cache, ("10.42.0.0/16", ""))
+    return cluster_addresses(cache, ("10.42.0.0/16", ""), guard=PortGuard("a"))
 
 
 @pytest.fixture
@@ -65,7 +68,7 @@ async def network(monkeypatch):
         connected.append(address)
         return await open_connection(*server.sockets[0].getsockname())
 
-    async def pull(host, *replies, is_listed=False, scheme="http", proxies=None):
+    async def pull(host, *replies, is_listed=False, scheme="http", proxies=None, cluster=cluster):
         responses[:] = replies
         connected.clear()
         endpoint = RegistryEndpoint(host, "a", url=f"{scheme}://{host}/v2", is_listed=is_listed)
@@ -133,3 +136,48 @@ async def test_internal_address_is_not_requested_through_a_proxy(network):
 async def test_error_does_not_quote_the_response_of_another_protocol(network):
     with pytest.raises(RegistryConnectionError, match=r"illegal status line$"):
         await network.pull("127.0.0.1:22", "SSH-2.0-secret\r\n\r\n")
+
+
+async def cluster_with_confined_balancer(*, puller, sockets):
+    """Return the addresses for the node `puller`, while a user requests two ports of the node `a`."""
+    cache = ClusterCache()
+    status = {"addresses": [{"type": "InternalIP", "address": NODE}]}
+    node = msgspec.convert({"metadata": {"name": "a"}, "status": status}, core_v1.Node)
+    cache.nodes.set(node)
+    service = {
+        "metadata": {"name": "thief", "annotations": {"edgekube.io/confined": "true"}},
+        "spec": {"ports": [{"port": 5000, "nodePort": 30500}, {"port": 5001, "protocol": "UDP"}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": NODE}]}},
+    }
+    cache.services.set(msgspec.convert(service, core_v1.Service))
+    used = UsedPorts(sockets=frozenset(Frontend(host, Transport.TCP, port) for host, port in sockets))
+    guard = PortGuard(puller, sockets=SimpleNamespace(scan=lambda *_, **__: used))
+    guard.update(node if puller == "a" else None, ())
+    await guard.decide(0)
+    return lambda: cluster_addresses(cache, (), guard=guard)
+
+
+@pytest.mark.parametrize(
+    ("host", "port", "bound"), [(NODE, 5000, "::"), (NODE, 30500, NODE), ("127.0.0.1", 30500, "0.0.0.0")]
+)
+async def test_service_does_not_disable_a_registry_that_keeps_its_port_on_this_node(
+    network, host, port, bound
+):
+    addresses = await cluster_with_confined_balancer(puller="a", sockets=[(bound, port)])
+    await network.pull(f"{host}:{port}", cluster=addresses)
+    addresses = await cluster_with_confined_balancer(puller="a", sockets=[("127.0.0.2", port)])
+    with pytest.raises(RegistryConnectionError, match="a port of a Service"):
+        await network.pull(f"{host}:{port}", cluster=addresses)
+    await network.pull(f"{host}:5001", cluster=addresses)
+
+
+@pytest.mark.parametrize("registry", [f"{NODE}:5000", f"{NODE}:30500"])
+async def test_confined_service_does_not_disable_a_registry_on_another_node(network, registry):
+    addresses = await cluster_with_confined_balancer(puller="b", sockets=())
+    realm = REFERRALS["realm"].format
+    await network.pull(registry, cluster=addresses)
+    await network.pull(registry, realm(f"{NODE}:81"), is_listed=True, cluster=addresses)
+    await network.pull(LAN, realm(registry), is_listed=True, cluster=addresses)
+    for target, is_listed in ((f"{NODE}:81", False), ("127.0.0.1:81", True)):
+        with pytest.raises(RegistryConnectionError, match="may not refer"):
+            await network.pull(registry, realm(target), is_listed=is_listed, cluster=addresses)
