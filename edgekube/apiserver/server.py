@@ -179,6 +179,7 @@ class ApiServer:
             AddressRegistry(self._storage),
             config.node_ports,
             config.reserved_ports,
+            objects=self._storage,
         )
         self._discovery: Discovery | None = None
         self._discovered = (0, 0)

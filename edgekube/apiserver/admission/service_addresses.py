@@ -15,10 +15,12 @@ from functools import partial
 
 from edgekube.api.errors import Cause, InternalError, Invalid, StatusError
 from edgekube.api.field_errors import FieldErrors
+from edgekube.api.helpers.annotations import CONFINED_ANNOTATION
+from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.validation.networking.service import addressing
 from edgekube.api.validation.networking.service_traffic import needs_health_port
-from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.ipallocator import ip_families
 from edgekube.apiserver.ipallocator.allocator import AllocationMap, RangeAllocator, static_port_band
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator, family_of, number_of
@@ -57,6 +59,8 @@ class ServiceAddressAllocation:
         address_registry: AddressRegistry,
         node_ports: tuple[int, int] = (30000, 32767),
         reserved_ports: Collection[int] = (),
+        *,
+        objects: ObjectReader,
     ) -> None:
         """Create the plugin.
 
@@ -66,6 +70,7 @@ class ServiceAddressAllocation:
             node_ports: The first and last port of the node port range.
             reserved_ports: Ports that are never allocated, because the servers or the nodes use them.
         """
+        self._objects = objects
         self.ranges = cluster_ips
         self.address_registry = address_registry
         self.allocated_ports = AllocationMap()
@@ -131,8 +136,9 @@ class ServiceAddressAllocation:
             return
         old = attributes.old or {"spec": {}}
         await self._assign_cluster_ips(attributes, old)
-        self._assign_node_ports(attributes, old)
-        self._assign_health_port(attributes, old)
+        avoided = await self._avoided_ports(attributes, old)
+        self._assign_node_ports(attributes, old, avoided=avoided)
+        self._assign_health_port(attributes, old, avoided=avoided)
         unused_addresses = sorted(set(addresses_of(old)) - set(addresses_of(attributes.obj)))
         ports = sorted(set(ports_of(old)) - set(ports_of(attributes.obj)))
         if unused_addresses or ports:
@@ -213,7 +219,22 @@ class ServiceAddressAllocation:
             raise _invalid(attributes, "spec.clusterIPs", prefix + "provided IP is already allocated")
         attributes.on_failure.append(partial(self.ranges.release, requested))
 
-    def _assign_node_ports(self, attributes: Attributes, old: JsonObject) -> None:
+    async def _avoided_ports(self, attributes: Attributes, old: JsonObject) -> set[int]:
+        """Return the node ports with which a confined Service would displace another namespace's Service."""
+        obj = attributes.obj
+        if obj["spec"] == old["spec"] or CONFINED_ANNOTATION not in (
+            obj["metadata"].get("annotations") or ()
+        ):
+            return set()
+        return {
+            port["port"]
+            async for other in self._objects.iterate(core.SERVICES, "")
+            if other["metadata"]["namespace"] != attributes.target.namespace
+            and (other["spec"].get("type") == "LoadBalancer" or other["spec"].get("externalIPs"))
+            for port in other["spec"].get("ports") or ()
+        }
+
+    def _assign_node_ports(self, attributes: Attributes, old: JsonObject, *, avoided: set[int]) -> None:
         spec = attributes.obj["spec"]
         old_spec = old["spec"]
         if spec.get("type") not in {"NodePort", "LoadBalancer"}:
@@ -231,11 +252,13 @@ class ServiceAddressAllocation:
             number = number or old_node_ports.get((port.get("protocol"), port.get("port")))
             # A Service may use the same node port for TCP and UDP.
             if number not in previous and number not in assigned:
-                number = self._allocate_port(attributes, f"spec.ports[{index}].nodePort", number)
+                number = self._allocate_port(
+                    attributes, f"spec.ports[{index}].nodePort", number, avoided=avoided
+                )
             assigned.add(number)
             port["nodePort"] = number
 
-    def _assign_health_port(self, attributes: Attributes, old: JsonObject) -> None:
+    def _assign_health_port(self, attributes: Attributes, old: JsonObject, *, avoided: set[int]) -> None:
         spec = attributes.obj["spec"]
         old_spec = old["spec"]
         if not needs_health_port(spec) or (
@@ -243,14 +266,16 @@ class ServiceAddressAllocation:
         ):
             return
         requested = spec.get("healthCheckNodePort")
-        spec["healthCheckNodePort"] = self._allocate_port(attributes, "spec.healthCheckNodePort", requested)
+        spec["healthCheckNodePort"] = self._allocate_port(
+            attributes, "spec.healthCheckNodePort", requested, avoided=avoided
+        )
 
-    def _allocate_port(self, attributes: Attributes, field: str, requested: int | None) -> int:
+    def _allocate_port(
+        self, attributes: Attributes, field: str, requested: int | None, *, avoided: set[int]
+    ) -> int:
         """Allocate the requested node port, or any free one if `requested` is None or 0."""
         if not requested:
-            # Skip reserved ports. They stay marked as allocated until the next repair.
-            while (number := self.ports.allocate_next()) in self._reserved_ports:
-                pass
+            number = self.ports.allocate_next(avoided | self._reserved_ports)
             if number is None:
                 raise InternalError("Internal error occurred: failed to allocate a nodePort: range is full")
         else:
@@ -266,7 +291,7 @@ class ServiceAddressAllocation:
                     "provided port is needed by the servers or the nodes themselves. Choose another node port"
                 )
                 raise _invalid(attributes, field, f"Invalid value: {number}: {reason}")
-            if not self.allocated_ports.allocate(number):
+            if number in avoided or not self.allocated_ports.allocate(number):
                 raise _invalid(
                     attributes, field, f"Invalid value: {number}: provided port is already allocated"
                 )

@@ -5,7 +5,7 @@ No operation awaits, so each one is atomic on the event loop.
 
 import random
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import chain
 
 
@@ -72,14 +72,18 @@ class RangeAllocator:
     def __contains__(self, number: int) -> bool:
         return self.first <= number <= self.last
 
-    def allocate_next(self) -> int | None:
+    def allocate_next(self, avoided: Container[int] = ()) -> int | None:
         """Allocate a random free IP address or port, as an integer. Return None if none is free."""
         for low, high in ((self._band, self.last), (self.first, self._band - 1)):
             if low > high:
                 continue
             start = random.randint(low, high)  # noqa: S311 - not used for security
             for number in chain(range(start, high + 1), range(low, start)):
-                if number not in self._reserved and self._allocations.allocate(number):
+                if (
+                    number not in self._reserved
+                    and number not in avoided
+                    and self._allocations.allocate(number)
+                ):
                     return number
         return None
 

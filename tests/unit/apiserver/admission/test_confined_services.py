@@ -37,3 +37,20 @@ async def test_manager_of_a_confined_status_cannot_be_forged(api):
         stored = (await api.patch(WEB, forged))["metadata"]["managedFields"]
         (manager,) = (each["manager"] for each in stored if each.get("subresource"))
         assert (manager == "forged") == (level == "privileged")
+
+
+async def test_confined_node_port_avoids_the_load_balancers_of_other_namespaces(api, monkeypatch):
+    def service(port, **spec):
+        return {"metadata": {"generateName": "s"}, "spec": {"type": "LoadBalancer", "ports": [port], **spec}}
+
+    await enforce(api, "restricted")
+    await api.post("/api/v1/namespaces/kube-public/services", service({"port": 32400, "nodePort": 30001}))
+    explicit = service({"port": 80, "nodePort": 32400})
+    health = service({"port": 80}, externalTrafficPolicy="Local", healthCheckNodePort=32400)
+    for thief in (explicit, health):
+        assert "already allocated" in (await api.post(SERVICES, thief, 422))["message"]
+    monkeypatch.setattr("random.randint", lambda low, high: min(max(low, 32400), high))
+    assert (await api.post(SERVICES, service({"port": 30002})))["spec"]["ports"][0]["nodePort"] == 32401
+    await api.post(SERVICES, service({"port": 80, "nodePort": 30002}))
+    await enforce(api, "privileged")
+    await api.post(SERVICES, explicit)
