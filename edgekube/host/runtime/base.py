@@ -195,6 +195,8 @@ class ImageInfo:
     user: str = ""
     architecture: str = field(default="", compare=False)
     """The architecture as a GOARCH value. It is "" in image lists, which do not include it."""
+    is_pulled: bool = field(default=False, compare=False)
+    """Whether the image has a name that only the agent's pulls assign."""
     label_bytes: int = 0
     """The total size of the image's labels. The runtime copies these labels to each container."""
     unsafe: str = ""

@@ -456,7 +456,7 @@ class NodeImages:
     async def _usable(self, image: str, logins: Sequence[PullLogin]) -> ImageInfo | None:
         """Return the local image if it is public or these credentials grant access, otherwise None."""
         found = await self._find_local(image)
-        if found is None:
+        if found is None or self._pulled.is_unrecorded_pull(found):
             return None
         return found if await self._pulled.may_use(image, found.id, logins) else None
 

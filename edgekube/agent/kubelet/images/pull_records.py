@@ -177,7 +177,7 @@ class PulledImages:
         name = parse_reference(image).exact
         self._pulling[name] += 1
         if name not in self._records.names:
-            if public is not None and self._is_preloaded(public, name):
+            if public is not None and self._is_preloaded(public):
                 self._records.preloaded[name] = public.id
             self._records.names.add(name)
             try:
@@ -258,20 +258,22 @@ class PulledImages:
                 del self._records.images[identity]
             await self._try_write()
 
-    def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
-        """Return whether a local image was added to the node by other means than a pull by the agent.
+    def is_unrecorded_pull(self, image: ImageInfo) -> bool:
+        """Return whether an image comes from a running or interrupted pull, so that no pod may use it yet.
 
-        An image without a pull record may still have been pulled by the agent. The agent may have pulled an
-        image with the same digest under another name without recording the result.
+        The result does not depend on the name in a pod, which can also be the image's ID or digest.
         """
+        return image.id not in self and not self._is_preloaded(image)
+
+    def _is_preloaded(self, image: ImageInfo) -> bool:
+        """Return whether a local image was added to the node by other means than a pull by the agent."""
         tags, digests = (
-            {parse_reference(reference).exact for reference in references}
+            {parse_reference(each).exact for each in references if not is_temporary_name(each)}
             for references in (image.names, image.digests)
         )
-        pulled = (tags | digests) & self._records.names
-        return name in tags - digests or all(
-            self._records.preloaded.get(reference) == image.id for reference in pulled
-        )
+        if tags - digests - self._records.names or image.id in self._records.preloaded.values():
+            return True
+        return not image.is_pulled and self._records.names.isdisjoint(tags | digests)
 
     async def _hash(self, login: RegistryCredentials) -> str:
         digest = self._hashes.get(login)

@@ -16,7 +16,7 @@ from edgekube.host.runtime.podman.private_files.event_log import PodmanEvent
 from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, parse_reference
+from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, is_temporary_name, parse_reference
 
 PHASES: Mapping[str, ContainerPhase] = {
     "created": ContainerPhase.CREATED,
@@ -217,6 +217,7 @@ def image(item: JsonObject) -> ImageInfo:
         size=item["Size"],
         architecture=item.get("Architecture") or "",
         user=item.get("User") or (item.get("Config") or {}).get("User") or "",
+        is_pulled=bool(tagged) or any(map(is_temporary_name, names)),
         label_bytes=sum(len(name) + len(value) for name, value in (item.get("Labels") or {}).items()),
         unsafe=next(_unsafe_settings(item), ""),
     )

@@ -10,6 +10,7 @@ import pytest
 from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.runtime.base import ImageInfo, RegistryCredentials
+from edgekube.host.runtime.podman import translate
 from tests.support.kubelet.pulled_images import runs, waits_for
 
 IMAGE = "127.0.0.1:5/private:1"
@@ -197,3 +198,32 @@ async def test_pull_of_a_copy_does_not_make_a_preloaded_image_private(tmp_path):
     await records.add(names[2], "id", None, names=names)
     assert [await records.may_use(name, "id", ()) for name in names] == [True, False, True]
     assert records.never_pulled() == {names[0]}
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("is_preloaded", [False, True])
+async def test_image_of_an_unfinished_pull_is_not_usable_by_its_id_or_digest(
+    private, pod_factory, is_preloaded
+):
+    harness = private
+    harness.start()
+    if not is_preloaded:
+        first = private_image_pod(pod_factory, "b")
+        harness.put(first)
+        await harness.until(lambda: waits_for(harness, first) == "ErrImagePull")
+    image = harness.machine.image(harness.machine.add_image(IMAGE)).info
+    for name, alias in (("id", f"sha256:{image.id}"), ("digest", image.digests[0])):
+        spec = {"containers": [{"name": "main", "image": alias, "imagePullPolicy": "Never"}]}
+        pod = pod_factory(spec, name=name, uid=name, namespace="d")
+        harness.put(pod)
+        await harness.until(
+            lambda pod=pod: runs(harness, pod) or waits_for(harness, pod) == "ErrImageNeverPull"
+        )
+        assert bool(runs(harness, pod)) == is_preloaded
+
+
+@pytest.mark.parametrize("name", ["a.example/app:edgekube-digest-sha256-0a", "127.0.0.1:9/edgekube-pull:1"])
+def test_unrecorded_image_stays_private_after_its_tag_has_moved(tmp_path, name):
+    for tags, is_private in (([name], True), ([name, "localhost/built:1"], False), ([], False)):
+        image = translate.image({"Id": "i", "Size": 1, "RepoTags": tags})
+        assert load_pulled_images(tmp_path).is_unrecorded_pull(image) == is_private
