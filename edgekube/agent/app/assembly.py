@@ -46,7 +46,11 @@ from edgekube.agent.network.services.proxy import ServiceProxy
 from edgekube.agent.network.services.reserved_ports import PortGuard, node_addresses
 from edgekube.agent.network.services.usage import ServiceUsage
 from edgekube.agent.state.cluster_cache import ClusterCache
-from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, SNAPSHOT_HOLDER_LABEL
+from edgekube.api.edge.board_annotations import (
+    CONNECTION_ANNOTATION,
+    EXTERNAL_RUNTIME_LABEL,
+    SNAPSHOT_HOLDER_LABEL,
+)
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.api.edge.offline_policy import FENCING_LABEL
 from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD, NEIGHBORS, SSH
@@ -404,6 +408,10 @@ def _kubelet_config(
         **node.kubelet,
     )
     config = replace(config, labels={**config.labels, SNAPSHOT_HOLDER_LABEL: "true"})
+    if options.runtime:
+        config = replace(
+            config, labels={**config.labels, EXTERNAL_RUNTIME_LABEL: options.runtime.partition(":")[0]}
+        )
     # The fencing guard finds pods by their cgroups, which an external runtime may name differently.
     return (
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})

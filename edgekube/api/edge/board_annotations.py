@@ -55,6 +55,8 @@ Unlike an annotation, the label is removed when the agent is downgraded.
 """
 SNAPSHOT_HOLDER_LABEL = "edgekube.io/accepts-snapshots"
 """The label of a Node whose agent can store the server's snapshot."""
+EXTERNAL_RUNTIME_LABEL = "edgekube.io/external-runtime"
+"""The label of a Node whose agent does not start its own podman. The value is `docker` or `podman`."""
 CONNECTION_ANNOTATION = "edgekube.io/connection"
 """The Node annotation that describes the node's connection.
 

@@ -3,7 +3,8 @@
 A person who runs pods in a namespace gets every privilege that its pods, ServiceAccounts and volumes can
 have. This plugin reports those privileges as warnings, and `edgekube user add` stops at any of them. It
 rejects only one combination, which is an edgekube user in a namespace for which no Pod Security level was
-chosen. Other role bindings stay valid, as in Kubernetes.
+chosen. Other role bindings stay valid, as in Kubernetes. The warning about nodes with an external container
+runtime does not stop `edgekube user add`, because another namespace would not avoid that risk.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -11,8 +12,9 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 import msgspec
 
 from edgekube.api.edge import users
+from edgekube.api.edge.board_annotations import EXTERNAL_RUNTIME_LABEL
 from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY
-from edgekube.api.kinds.core_v1 import NAMESPACES, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
 from edgekube.api.podsecurity.policy import PREFIX, Standard, violations
 from edgekube.api.resource import Key
@@ -75,6 +77,7 @@ class NamespaceAccess:
             if self._changes_namespace(obj, name):
                 attributes.warnings.append(_warning(name, "this role can change its Pod Security level"))
             attributes.warnings += [_warning(name, each) async for each in self._privileges(name)][:5]
+            await self._check_runtimes(attributes)
         for home in sorted(self._empowered(obj, name) - {users.NAMESPACE}):
             if await self._people_in(home):
                 attributes.warnings.append(_warning(home, "its ServiceAccounts get this role"))
@@ -90,6 +93,16 @@ class NamespaceAccess:
                 f"{ENFORCE}=restricted"
             )
         attributes.warnings.append(_warning(name, "it allows privileged pods"))
+
+    async def _check_runtimes(self, attributes: Attributes) -> None:
+        async for node in self._objects.iterate(NODES, ""):
+            if EXTERNAL_RUNTIME_LABEL in (node["metadata"].get("labels") or ()):
+                attributes.warnings.append(
+                    f"the node {node['metadata']['name']} uses Docker or an external podman, so a user's "
+                    "image can exhaust its memory or read other namespaces' images. To list such nodes, run: "
+                    f"kubectl get nodes -l {EXTERNAL_RUNTIME_LABEL}"
+                )
+                return
 
     async def _privileges(self, namespace: str) -> AsyncIterator[str]:
         """Describe the privileges of a namespace that its Pod Security level does not take away."""

@@ -92,3 +92,14 @@ async def test_only_an_administrator_removes_a_finalizer_that_protects_a_shared_
         assert (await api.get(f"{path}/a"))["metadata"]["finalizers"] == [finalizer]
         await api.patch(f"{path}/a", removal)
         await api.get(f"{path}/a", 404)
+
+
+async def test_node_with_an_external_runtime_causes_a_warning_that_does_not_stop_user_add(api):
+    await api.patch(NAMESPACE, level("restricted"))
+    await api.post("/api/v1/nodes", {"metadata": {"name": "pi1"}})
+    assert not await warnings(api, BINDINGS, binding(ANN))
+    await api.patch("/api/v1/nodes/pi1", {"metadata": {"labels": {"edgekube.io/external-runtime": "docker"}}})
+    found = await warnings(api, BINDINGS, binding(ANN))
+    assert "pi1 uses Docker or an external podman" in found
+    assert "does not confine" not in found
+    assert not await warnings(api, BINDINGS, binding(ANN, "view"))
