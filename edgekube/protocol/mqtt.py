@@ -213,6 +213,10 @@ class MqttTransport:
         """Return the host names or IP addresses of all brokers."""
         return frozenset(host for _scheme, host, _port in self._addresses)
 
+    def brokers(self) -> frozenset[tuple[str, int]]:
+        """Return the host and port of each broker."""
+        return frozenset(address[1:] for address in self._addresses)
+
     def reconnect(self) -> None:
         """Close the connection and reconnect immediately."""
         self._reconnect_requested.set()

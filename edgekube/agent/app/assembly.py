@@ -37,6 +37,7 @@ from edgekube.agent.link.time_sync import TimeSync
 from edgekube.agent.network.dns.server import DnsServer
 from edgekube.agent.network.policies.enforcer import NetworkPolicyEnforcer
 from edgekube.agent.network.relays.localhost_ports import LocalhostNodePorts
+from edgekube.agent.network.routing.broker_guard import BrokerGuard
 from edgekube.agent.network.routing.firewall import FirewallKeeper
 from edgekube.agent.network.services import proxy_health
 from edgekube.agent.network.services.address_announcer import ServiceAddressAnnouncer
@@ -269,6 +270,7 @@ async def build_agent(
         ),
         conntrack=partial(keep_reporting, partial(health.find_full_conntrack, rules), grace_seconds=0),
         firewall=build_firewall_keeper(facts, link.cache, network=network, guard=guard, problems=problems),
+        broker_guard=BrokerGuard(transport, (facts.cluster_cidr, facts.cluster_cidr6)).run,
         policies=policies,
         dns=dns,
         localhost_ports=LocalhostNodePorts(link.cache, may_listen=guard.may_listen),

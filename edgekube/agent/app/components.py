@@ -89,6 +89,7 @@ class Agent:
     host_conflicts: Loop
     conntrack: Loop
     firewall: FirewallKeeper
+    broker_guard: Loop
     policies: NetworkPolicyEnforcer
     dns: DnsServer
     localhost_ports: LocalhostNodePorts
@@ -142,6 +143,7 @@ class Agent:
         yield after_network("host-conflicts", self.host_conflicts)
         yield after_network("conntrack", self.conntrack)
         yield after_network("firewall", self.firewall.run)
+        yield after_network("broker-guard", self.broker_guard)
         yield after_network("policies", self.policies.run)
         yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
         yield after_network("dns-upstreams", partial(keep_reporting, self.dns.upstreams.find_problems))

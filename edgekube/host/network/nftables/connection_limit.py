@@ -8,9 +8,12 @@ from nodes.
 from edgekube.host.network.base import Transport
 from edgekube.host.network.netlink.messages import NetfilterSocket
 from edgekube.host.network.nftables.expressions import (
+    FIRST,
     counter,
     drop,
     limit_connections_in_set,
+    load_destination,
+    load_destination6,
     load_source,
     load_source6,
     mask_network6,
@@ -37,21 +40,22 @@ _MAX_SOURCES = 65_535
 def program(port: int, limit: int) -> None:
     """Drop new connections to a TCP port from any machine that exceeds `limit` connections.
 
-    One IPv4 address or one IPv6 /64 network counts as one machine.
+    One IPv4 address or one IPv6 /64 network counts as one machine. Each of this machine's addresses has its
+    own count, because a node keeps its pods away only from the addresses that its agent uses.
 
     Raises:
         NetlinkError: The kernel rejected the rules.
     """
     changes = []
-    for family, kind, source in (
-        (IPV4, ADDRESS, load_source()),
-        (IPV6, ADDRESS6, load_source6() + mask_network6()),
+    for family, kind, addresses in (
+        (IPV4, ADDRESS, load_source() + load_destination(FIRST + 1)),
+        (IPV6, ADDRESS6, load_source6() + mask_network6() + load_destination6(FIRST + 4)),
     ):
         change = Transaction(_table(port), family=family)
         change.recreate_table(f"edgekube: connections to port {port}")
-        change.add_set(_SOURCES, [kind], size=_MAX_SOURCES, dynamic=True)
+        change.add_set(_SOURCES, [kind, kind], size=_MAX_SOURCES, dynamic=True)
         change.add_chain("input", hook=Hook("filter", INPUT, 0))
-        matching = (match_protocol(Transport.TCP), match_ports(port, port), new_connection(), source)
+        matching = (match_protocol(Transport.TCP), match_ports(port, port), new_connection(), addresses)
         change.add_rule("input", *matching, limit_connections_in_set(_SOURCES, limit), counter(), drop())
         changes.append(change)
     with NetfilterSocket() as netlink:

@@ -24,7 +24,7 @@ from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
-from edgekube.host.network.nftables import pod_masquerade, tunnel_filter, uplink_counter
+from edgekube.host.network.nftables import broker_filter, pod_masquerade, tunnel_filter, uplink_counter
 from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
 from edgekube.host.network.pods import interfaces as pod_interfaces
@@ -71,8 +71,9 @@ class PodRules:
         self._vxlan_nodes = nodes
 
     def clear(self, config: NodeNetworkConfig) -> None:
-        """Remove the nftables tables for masquerading, VXLAN filtering and counting uplink traffic."""
+        """Remove the nftables tables for masquerading, filtering and counting uplink traffic."""
         self.filter_vxlan(frozenset())
+        broker_filter.clear()
         uplink_counter.clear()
         pod_masquerade.clear(IPV4_FAMILY)
         if config.pod_cidr6:

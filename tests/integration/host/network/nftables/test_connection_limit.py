@@ -53,3 +53,13 @@ def test_per_host_tcp_connection_limit_blocks_only_the_host_that_reached_it(conn
         assert all(connect(host, host) for _ in range(LIMIT))
     tables = subprocess.run(["nft", "list", "tables"], check=True, capture_output=True, text=True)
     assert "edgekube" not in tables.stdout
+
+
+@pytest.mark.usefixtures("namespace")
+def test_connections_to_one_address_of_a_server_do_not_block_its_other_addresses(connect):
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    connection_limit.program(PORT, LIMIT)
+    with socket.create_server(("", PORT), backlog=20):
+        assert all(connect("127.0.0.2", "127.0.0.1") for _ in range(LIMIT))
+        assert connect("127.0.0.2", "127.0.0.1", seconds=0.2) is None
+        assert connect("127.0.0.3", "127.0.0.1", seconds=5)
