@@ -12,7 +12,7 @@ from edgekube.lib.supervisor import current_problems
 CHECK_SECONDS = 15.0
 MAX_NAMED_JOBS = 3
 MOVING_QUEUE_FACTOR = 4
-"""How many times longer a job may wait while the jobs ahead of it keep starting."""
+"""The factor by which a job may wait longer while the jobs ahead of it keep starting."""
 
 
 class FairQueue:

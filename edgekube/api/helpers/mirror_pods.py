@@ -15,7 +15,7 @@ COMPONENT_LABELS = frozenset({("k8s-app", "kube-dns"), ("k8s-app", "metrics-serv
 
 
 def permitted_labels(namespace: str, labels: Mapping[str, str]) -> dict[str, str]:
-    """Return those of a static pod's labels that a node may put on the mirror pod.
+    """Return the labels of a static pod that a node may put on the mirror pod.
 
     Clients such as `kubectl exec deploy/NAME` select a pod only by its labels. With a workload's labels, a
     node could receive the sessions that are meant for that workload.

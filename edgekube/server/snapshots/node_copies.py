@@ -95,7 +95,7 @@ class _Snapshot:
     version: tuple[bytes, str]
     time: str
     size_warning: str
-    """Why the next snapshot may have to wait for long, or "" if it does not."""
+    """The reason for a long wait before the next snapshot, or "" if there is none."""
     is_current: bool = True
 
 

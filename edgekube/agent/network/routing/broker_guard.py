@@ -14,7 +14,7 @@ CHECK_SECONDS = 30.0
 class BrokerGuard:
     """Maintains the rules of `broker_filter`.
 
-    To save traffic, names are resolved again only while the agent is offline and after it has reconnected.
+    To save traffic, a known name is resolved again only while the agent is offline, or after a reconnect.
     """
 
     def __init__(self, transport: MqttTransport, cluster_cidrs: Iterable[str]) -> None:
@@ -35,11 +35,11 @@ class BrokerGuard:
         """Write the rules if the brokers have changed or another program has removed them."""
         brokers = self._transport.brokers()
         for host in {host for host, _port in brokers} - self._fresh_hosts:
-            if self._transport.connected_host:
-                self._fresh_hosts.add(host)
             with suppress(OSError):
                 found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
                 self._addresses[host] = {str(each[4][0]).partition("%")[0] for each in found}
+                if self._transport.connected_host:
+                    self._fresh_hosts.add(host)
         desired = {(address, port) for host, port in brokers for address in self._addresses.get(host, ())}
         for cidr in self._cidrs:
             await asyncio.to_thread(broker_filter.ensure, cidr, desired, afresh=desired != self._programmed)
