@@ -65,6 +65,8 @@ MANIFEST_TYPES = (
 MB = 1 << 20
 LAYER_BYTES = 12 * MB
 NAME = "127.0.0.1:5001/big:1"
+ZEROS_DIFF_ID = "sha256:404e9efc1ea370da90ba3d25ea50f2cb039c0a39e3a263efb4a39bd12fc9a8ac"
+"""The digest of `layer_of_zeros` after decompression."""
 
 
 @dataclass
@@ -563,8 +565,9 @@ def test_pin_names_all_architectures_and_outlives_a_moved_tag(run_in_machine, tm
 
 
 def upload_hostile_image(layer, **settings):
-    """Upload an image with a compressed layer, and return its name."""
-    rootfs = {"type": "layers", "diff_ids": [digest_of(layer)]}
+    """Upload an image with a layer from `layer_of_zeros`, and return its name."""
+    # Podman 5 compares the diff ID before it unpacks the layer.
+    rootfs = {"type": "layers", "diff_ids": [ZEROS_DIFF_ID]}
     text = json.dumps({"os": "linux", "architecture": goarch(), "rootfs": rootfs, **settings})
     config = upload(text.encode(), "application/vnd.oci.image.config.v1+json")
     layers = [upload(layer, "application/vnd.oci.image.layer.v1.tar+zstd")]
@@ -605,13 +608,16 @@ def expendable_processes(machine):
 def test_pull_gives_up_its_memory_and_leaves_nothing_behind(run_in_machine, registry, monkeypatch, victim):
     monkeypatch.setattr(worker, "machine_memory_bytes", lambda: 0)
     monkeypatch.setattr(worker, "MIN_LIMIT_BYTES", 100 * MB)
+    monkeypatch.setattr(worker, "MEMORY_POLL_SECONDS", 0.02)
     layers = registry.paths.data / "layers"
+    # Debian 13's podman runs the program zstd, which refuses windows above 128 MiB.
+    window_bits = 20 if victim else 27
 
     async def test(runtime):
         node = runtime()
         before = set(layers.glob("*/diff"))
         pull = asyncio.create_task(
-            node.images.pull(upload_hostile_image(layer_of_zeros(20 if victim else 29)), CREDENTIALS)
+            node.images.pull(upload_hostile_image(layer_of_zeros(window_bits)), CREDENTIALS)
         )
         while victim and not pull.done():
             if any(layers.glob("*/diff/zeros")):
@@ -635,7 +641,7 @@ def test_pull_gives_up_its_memory_and_leaves_nothing_behind(run_in_machine, regi
 def test_image_with_a_huge_configuration_or_manifest_is_refused(run_in_machine):
     async def test(runtime):
         images = runtime().images
-        name = upload_hostile_image(bytes(1024), history=[{}] * 30_000)
+        name = upload_hostile_image(layer_of_zeros(20), history=[{}] * 30_000)
         with pytest.raises(NoMemoryForImage, match="configuration has more than 50000 values"):
             await images.pull(name, CREDENTIALS)
         assert not await images.list()
