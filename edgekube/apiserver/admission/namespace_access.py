@@ -14,6 +14,7 @@ import msgspec
 from edgekube.api.edge import users
 from edgekube.api.edge.board_annotations import EXTERNAL_RUNTIME_LABEL
 from edgekube.api.helpers.persistent_volumes import PROVISIONED_BY
+from edgekube.api.kinds.admissionregistration_v1 import MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
 from edgekube.api.podsecurity.policy import PREFIX, Standard, violations
@@ -117,9 +118,19 @@ class NamespaceAccess:
                 meta = binding["metadata"]
                 if namespace in self._empowered(binding, meta.get("namespace", "")):
                     yield f"the {resource.kind} {meta['name']} gives its ServiceAccounts further permissions"
+        for webhook in await self._webhooks_in(namespace):
+            yield f"it serves the {webhook}"
         async for volume in self._objects.iterate(PERSISTENT_VOLUMES, ""):
             if path := _claimable_host_path(volume, namespace):
                 yield f"it can mount the node's {path} with the PersistentVolume {volume['metadata']['name']}"
+
+    async def _webhooks_in(self, namespace: str) -> list[str]:
+        return [
+            f"{resource.kind} {each['metadata']['name']}"
+            for resource in (MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS)
+            async for each in self._objects.iterate(resource, "")
+            if namespace in _serving_namespaces(each)
+        ]
 
     async def _people_in(self, namespace: str) -> set[str]:
         bindings = self._objects.iterate(ROLE_BINDINGS, namespace)
@@ -167,6 +178,12 @@ def _homes(binding: JsonObject, namespace: str) -> Iterator[str]:
             yield name.split(":")[2]
         else:
             yield ""
+
+
+def _serving_namespaces(configuration: JsonObject) -> set[str]:
+    """Return the namespaces whose users can replace a webhook, and so read or change other users' objects."""
+    services = (each["clientConfig"].get("service") for each in configuration.get("webhooks") or ())
+    return {each["namespace"] for each in services if each}
 
 
 def _has_level(namespace: JsonObject) -> bool:

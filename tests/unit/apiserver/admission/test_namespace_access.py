@@ -103,3 +103,26 @@ async def test_node_with_an_external_runtime_causes_a_warning_that_does_not_stop
     assert "pi1 uses Docker or an external podman" in found
     assert "does not confine" not in found
     assert not await warnings(api, BINDINGS, binding(ANN, "view"))
+
+
+@pytest.mark.parametrize("kind", ["Mutating", "Validating"])
+async def test_namespace_that_serves_an_admission_webhook_does_not_confine_its_users(api, kind):
+    await api.patch(NAMESPACE, level("restricted"))
+    path = f"/apis/admissionregistration.k8s.io/v1/{kind.lower()}webhookconfigurations"
+
+    async def register(name, client):
+        webhook = {
+            "name": "hook.example.com",
+            "clientConfig": client,
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+        }
+        await api.post(path, {"metadata": {"name": name}, "webhooks": [webhook]})
+
+    await register("elsewhere", {"service": {"namespace": "other", "name": "hook"}})
+    await register("external", {"url": "https://example.com"})
+    assert not await warnings(api, BINDINGS, binding(ANN))
+    await register("injector", {"service": {"namespace": "default", "name": "hook"}})
+    found = await warnings(api, BINDINGS, binding(ANN))
+    assert f"does not confine its users, because it serves the {kind}WebhookConfiguration injector" in found
+    assert not await warnings(api, BINDINGS, binding(ANN, "view"))
