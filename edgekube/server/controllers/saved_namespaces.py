@@ -4,6 +4,8 @@ The newest snapshot can be hours older than the retained data, and may lack the 
 objects are therefore compressed into Secrets in kube-system, which the namespace's LocalVolumes own. The
 garbage collector deletes them with the last of those volumes, and a restore deletes them when it has ended.
 They have no size limit of their own, because that of the namespace has already bounded them.
+
+The accounts of all users are saved too, so that a restore can recognize a later user with the same name.
 """
 
 import asyncio
@@ -16,10 +18,11 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.edge import users
 from edgekube.api.edge.local_volumes import outlives_claim
 from edgekube.api.edge.pushed_images import PushedImage, kept_digests
 from edgekube.api.errors import MethodNotAllowed, NotFound, StatusError
-from edgekube.api.kinds.core_v1 import SECRETS
+from edgekube.api.kinds.core_v1 import SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.resource import AnyResource, Durability, Resource, key_of
 from edgekube.api.scheme import Scheme
@@ -120,6 +123,8 @@ async def _read_pages(client: Client, namespace: str, *, scheme: Scheme) -> Asyn
                     yield new
                 if not (token := page.continue_):
                     break
+    if accounts := (await client.list(untyped(SERVICE_ACCOUNTS), namespace=users.NAMESPACE)).items:
+        yield [each | {"apiVersion": "v1", "kind": SERVICE_ACCOUNTS.kind} for each in accounts]
 
 
 def _image_digests(objects: Iterable[JsonObject]) -> set[str]:
@@ -139,7 +144,11 @@ async def list_saved(client: Client, namespace: str) -> list[meta_v1.ObjectMeta]
 
 
 async def load_saved(client: Client, uid: str) -> list[JsonObject]:
-    """Return the namespace with this UID and its objects. Raise MalformedData if a part is missing."""
+    """Return the namespace with this UID, its objects and the users' accounts.
+
+    Raises:
+        MalformedData: A part is missing.
+    """
     return decode_json(await asyncio.to_thread(_expand, await _parts(client, uid)), list[JsonObject])
 
 

@@ -1,13 +1,16 @@
 """Decides which saved objects of a namespace to create again, and in which order. This module does no I/O."""
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 
+from edgekube.api.edge import users
 from edgekube.api.helpers.persistent_volumes import without_binding_annotations
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.apiserver.base.user import SERVICE_ACCOUNT_PREFIX
 from edgekube.lib.json_types import JsonObject
 
 CLAIM = "PersistentVolumeClaim"
+ROLE_BINDING = "RoleBinding.rbac.authorization.k8s.io"
 PREREQUISITES = (CLAIM, "PushedImage.edgekube.io", "NetworkPolicy.networking.k8s.io")
 """Without one of these, a pod could get an empty volume, a public image of the same name, or no firewall."""
 CONFIGURATION = ("ServiceAccount", "Secret", "ConfigMap", "LimitRange", "Service")
@@ -32,6 +35,48 @@ JOB_LABELS = ("controller-uid", "batch.kubernetes.io/controller-uid")
 def kind_of(tree: JsonObject) -> str:
     """Return the kind of an object or of an owner reference with its group, such as `Job.batch`."""
     return f"{tree['kind']}.{tree['apiVersion'].rpartition('/')[0]}".rstrip(".")
+
+
+def without_former_users(
+    saved: Sequence[JsonObject], current_uids: Container[str]
+) -> tuple[list[JsonObject], list[str]]:
+    """Take the users who were removed or replaced out of the saved RoleBindings.
+
+    A binding refers to a user only by name, so it would give its role to the next user with that name.
+
+    Args:
+        saved: The value of `Source.objects`.
+        current_uids: The UIDs of the ServiceAccounts of the present users.
+
+    Returns:
+        The objects of the namespace, and a warning for each role that a user does not get back.
+    """
+    namespace = saved[0]["metadata"]["name"]
+    unchanged = {each["metadata"]["name"] for each in saved if each["metadata"]["uid"] in current_uids}
+    kept = []
+    warnings = []
+    for tree in saved:
+        if kind_of(tree) == ROLE_BINDING and (subjects := tree.get("subjects")):
+            former = set(map(_user_of, subjects)) - unchanged - {""}
+            warnings += [
+                f"the user {name} was removed or replaced, so the role {tree['roleRef']['name']} is not "
+                "restored. To grant it again, use `edgekube user add` or `kubectl create rolebinding`"
+                for name in sorted(former)
+            ]
+            if remaining := [each for each in subjects if _user_of(each) not in former]:
+                kept.append(tree | {"subjects": remaining})
+        elif tree["metadata"].get("namespace", namespace) == namespace:
+            kept.append(tree)
+    return kept, warnings
+
+
+def _user_of(subject: JsonObject) -> str:
+    """Return the name of the edgekube user that a subject of a binding refers to, or "" for any other."""
+    name: str = subject["name"]
+    if subject["kind"] == "ServiceAccount":
+        return name if subject.get("namespace") == users.NAMESPACE else ""
+    prefix = f"{SERVICE_ACCOUNT_PREFIX}{users.NAMESPACE}:"
+    return name.removeprefix(prefix) if subject["kind"] == "User" and name.startswith(prefix) else ""
 
 
 def plan_objects(saved: Iterable[JsonObject]) -> list[JsonObject]:

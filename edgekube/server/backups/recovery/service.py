@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgekube.api import names
+from edgekube.api.edge import users
 from edgekube.api.edge.backups import (
     UNFINISHED_RESTORE,
     BackupList,
@@ -20,7 +21,13 @@ from edgekube.api.edge.backups import (
 )
 from edgekube.api.errors import AlreadyExists, BadRequest, Conflict, Invalid, NotFound, StatusError
 from edgekube.api.helpers.persistent_volumes import Claim, claim_reference
-from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
+from edgekube.api.kinds.core_v1 import (
+    NAMESPACES,
+    NODES,
+    PERSISTENT_VOLUME_CLAIMS,
+    PERSISTENT_VOLUMES,
+    SERVICE_ACCOUNTS,
+)
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
@@ -57,7 +64,11 @@ class Recoverer:
         await self._require_deleted(request.namespace)
         before = math.inf if request.before is None else request.before
         source = await self._sources.find(request.namespace, listed.items, before=before)
-        planned = objects.plan_objects(source.objects)
+        accounts = (await self._client.list(SERVICE_ACCOUNTS, namespace=users.NAMESPACE)).items
+        saved, lost_roles = objects.without_former_users(
+            source.objects, {each.metadata.uid for each in accounts}
+        )
+        planned = objects.plan_objects(saved)
         claims = [msgspec.convert(each, Claim) for each in planned if objects.kind_of(each) == objects.CLAIM]
         claims = [each for each in claims if each.spec.volume_name]
         prefers_backups = request.before is not None and not source.is_final
@@ -87,7 +98,7 @@ class Recoverer:
             source=source.description,
             object_count=len(planned),
             claims=tuple(_describe(each, data.get(each.metadata.name)) for each in claims),
-            warnings=(*source.warnings, *warnings),
+            warnings=(*source.warnings, *lost_roles, *warnings),
             failures=tuple(failures),
         )
 

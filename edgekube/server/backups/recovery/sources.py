@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.api.edge import users
 from edgekube.api.edge.backups import UNFINISHED_RESTORE, Backup
 from edgekube.api.errors import NotFound
-from edgekube.api.kinds.core_v1 import NAMESPACES
+from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import ROOT, path_of
 from edgekube.apiserver.store.base import StoreError
@@ -30,14 +31,14 @@ class Source:
 
     description: str
     objects: Sequence[JsonObject]
-    """The Namespace, followed by its objects."""
+    """The Namespace, followed by its objects and by the ServiceAccounts of all users at that time."""
     is_final: bool = False
     """Whether this is the state at the deletion, to which the retained data belongs."""
     warnings: Sequence[str] = ()
 
 
 def objects_in(snapshot: bytes, key: str, *, namespace: str) -> list[JsonObject]:
-    """Return a namespace and its objects, or nothing if a snapshot does not have all of them.
+    """Return the value of `Source.objects`, or nothing if a snapshot does not have the whole namespace.
 
     Raises:
         StoreError, MalformedData: The snapshot is damaged, or has another key.
@@ -51,6 +52,8 @@ def objects_in(snapshot: bytes, key: str, *, namespace: str) -> list[JsonObject]
     if not selected:
         return []
     selected += (each for each in records if each.key.removeprefix(ROOT).split("/")[2:-1] == [namespace])
+    accounts = path_of(SERVICE_ACCOUNTS, Key(users.NAMESPACE, ""))
+    selected += (each for each in records if each.key.startswith(accounts))
     cipher = ValueCipher(content.keys)
     objects = [decode_json(cipher.decrypt(each.key, each.value) or b"") for each in selected]
     meta = objects[0]["metadata"]

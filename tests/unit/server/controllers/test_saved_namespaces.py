@@ -10,6 +10,7 @@ from edgekube.api.errors import Conflict, Forbidden
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.apps_v1 import STATEFUL_SETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
 from edgekube.server.backups.recovery.service import Recoverer
@@ -153,6 +154,40 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     assert (claim.spec.volume_name, claim.metadata.owner_references[0].uid) == (name, workload.metadata.uid)
     assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
     assert not await saved_namespaces.list_saved(shop.client, "shop")
+
+
+async def test_role_returns_only_to_the_user_who_had_it(shop):
+    async def add_user(name):
+        await shop.client.post(
+            core.SERVICE_ACCOUNTS, Key("edgekube-users", ""), "", {"metadata": {"name": name}}
+        )
+
+    await shop.install()
+    await shop.create(core.NAMESPACES, "edgekube-users")
+    for name in ("kept", "replaced", "removed"):
+        await add_user(name)
+    subjects = [
+        {"kind": "ServiceAccount", "namespace": "edgekube-users", "name": "kept"},
+        {"kind": "ServiceAccount", "namespace": "edgekube-users", "name": "replaced"},
+        {"kind": "User", "name": "system:serviceaccount:edgekube-users:removed"},
+        {"kind": "User", "name": "joe"},
+    ]
+    role = {"kind": "ClusterRole", "name": "view"}
+    await shop.create(ROLE_BINDINGS, "team", roleRef=role, subjects=subjects)
+    await shop.delete()
+    for name in ("replaced", "removed"):
+        await shop.client.delete(core.SERVICE_ACCOUNTS, Key("edgekube-users", name))
+    await add_user("replaced")
+
+    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    restored = await shop.client.get(ROLE_BINDINGS, Key("shop", "team"))
+    assert [each.name for each in restored.subjects] == ["kept", "joe"]
+    assert [each.partition(" was ")[0] for each in result.warnings] == [
+        "the user removed",
+        "the user replaced",
+    ]
+    accounts = await shop.client.list(core.SERVICE_ACCOUNTS, namespace="edgekube-users")
+    assert "removed" not in [each.metadata.name for each in accounts.items]
 
 
 async def test_namespace_is_saved_in_any_number_of_parts(shop, monkeypatch):
