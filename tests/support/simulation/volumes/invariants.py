@@ -5,6 +5,7 @@ import re
 from edgekube.api.edge.local_volumes import placement_of
 from edgekube.api.edge.volume_inventories import unclaimed_data
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
+from edgekube.api.resource import key_of
 from edgekube.lib.clock import parse_time
 from tests.support.simulation import evidence
 from tests.support.simulation.determinism import START_TIME, now
@@ -217,9 +218,18 @@ def primary_boots_without_the_server(world, app):
             all(node.reaches(other) and other.last_fault("blank-disk") < 0 for other in world.hosts(app))
             or (app.storage.copies == 1 and app.moved_at < 0)
         )
+        and not any(_has_missed_a_standby(node, claim) for claim in app.ledger.claims)
     )
     if world.duration(("boot", app.name), is_waiting) > 1.5 * BOOT_SECONDS:
         yield f"{node.name} has booted and reaches all its standbys, but has not started the pod."
+
+
+def _has_missed_a_standby(node, claim):
+    """Return whether a standby was added without a primary's knowledge, so it cannot confirm its role."""
+    known = claim.volume and node.link.cache.local_volumes.get(key_of(claim.volume))
+    return bool(known) and any(
+        each.role == "Standby" and not placement_of(known, each.node) for each in claim.volume.spec.placements
+    )
 
 
 # Everything resumes.
