@@ -1,10 +1,11 @@
 """Implement `edgekube volume list`, `move`, `use-standby` and `start-empty`."""
 
 import argparse
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import msgspec
 
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import require_namespace
@@ -177,18 +178,36 @@ def run_start_empty(session: Session, options: argparse.Namespace) -> None:
     )
 
 
+def missing_copy_warning(volume: LocalVolume, summaries: Iterable[VolumeSummary]) -> str:
+    """Return a further line if another volume of the same pod may be unable to follow this one, or ""."""
+    claims = ", ".join(
+        each.metadata.name for each in summaries if each.volume != volume.metadata.name and not each.copies
+    )
+    return claims and (
+        f"\nThe pod may then wait until you restore or move the claims without a complete copy: {claims}. "
+        "The app gets data from different moments in that case."
+    )
+
+
 def _perform(session: Session, options: argparse.Namespace, *, action: Action, warning: str = "") -> None:
     """Request an action, and print its result. An action with a `warning` needs a confirmation."""
     volume = volume_of(session, find_claim(session, options.claim))
     if warning:
         affected = with_siblings(session, volume) if action == "UseStandby" else [volume]
+        summaries = [
+            each
+            for each in list_summaries(session, volume.spec.claim_namespace)
+            if any(each.volume == other.metadata.name for other in affected)
+        ]
         facts = "".join(
             f"The volume of {each.metadata.name} is {each.status} on {each.node}."
             f" It has {describe_protection(each)}.\n"
-            for each in list_summaries(session, volume.spec.claim_namespace)
-            if any(each.volume == other.metadata.name for other in affected)
+            for each in summaries
         )
-        confirm(options, facts + warning + (sibling_warning(volume) if action == "StartEmpty" else ""))
+        caveat = (
+            sibling_warning(volume) if action == "StartEmpty" else missing_copy_warning(volume, summaries)
+        )
+        confirm(options, facts + warning + caveat)
     request_id = send_request(session, volume, action=action, options=options)
     message = wait_for_result(session, volume, request_id=request_id, timeout_seconds=options.timeout)
     print(escape_controls(message))

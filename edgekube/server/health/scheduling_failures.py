@@ -160,15 +160,21 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Proble
         if selected and not suitable:
             subject = "No node" if selected == nodes else "No node that the pod selects"
             return restated(failure, "DeviceMissing", f"{subject} has the device {resource}.")
-    for key, _is_ephemeral in pod_claims(pod):
-        claim = cluster.claims.get(key)
-        if claim is not None and (volume := cluster.volumes.get(Key("", claim.spec.volume_name))):
-            found = _volume_failure(pod, volume, nodes, suitable, failure=failure.with_values(claim=key.name))
-            if found is not None:
-                return found
-            suitable = _nodes_with(volume, suitable)
+    volumes = {
+        key.name: volume
+        for key, _is_ephemeral in pod_claims(pod)
+        if (claim := cluster.claims.get(key))
+        and (volume := cluster.volumes.get(Key("", claim.spec.volume_name)))
+    }
+    for name, volume in volumes.items():
+        if found := _volume_failure(pod, volume, nodes, suitable, failure=failure.with_values(claim=name)):
+            return found
     if not suitable:
         return restated(failure, "NoMatchingNode", _mismatch(pod.spec, nodes))
+    for name, volume in volumes.items():
+        if not (shared := _nodes_with(volume, suitable)):
+            return _split_failure(volume, suitable[0].metadata.name, failure=failure.with_values(claim=name))
+        suitable = shared
     return _capacity_failure(pod, suitable, failure=failure)
 
 
@@ -234,6 +240,17 @@ def _volume_failure(
         message = f"{subject} node {name}, which does not accept pods because of a problem."
         return restated(failure, "VolumeNodeUnavailable", message, node=name)
     return None
+
+
+def _split_failure(volume: core_v1.PersistentVolume, node: str, *, failure: Problem) -> Problem:
+    """Return the failure of a pod that has a volume on `node`, where it cannot use another one."""
+    claim = failure.values["claim"]
+    message = (
+        f'The volume of the claim "{claim}" is on {_host_of(volume)}, but another one is on node {node}.'
+    )
+    provisioner = volume.metadata.annotations.get(persistent_volumes.PROVISIONED_BY)
+    reason = "VolumesSplit" if provisioner == persistent_volumes.LOCAL_PATH else "VolumeNodeConflict"
+    return restated(failure, reason, message, node=node)
 
 
 def _capacity_failure(pod: core_v1.Pod, suitable: Sequence[core_v1.Node], *, failure: Problem) -> Problem:

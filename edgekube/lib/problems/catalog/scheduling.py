@@ -272,6 +272,13 @@ ENTRIES = {
         command="kubectl describe persistentvolumes",
         docs="pods.md#a-pod-stays-pending",
     ),
+    "VolumesSplit": Entry(
+        summary="has volumes on different nodes",
+        remedy="If only one of them was recovered, their data is from different moments, so consider "
+        "`edgekube backup restore`. To start the pod with the present data, run:",
+        command="edgekube volume move {claim} -n {namespace} --to {node}",
+        docs="pods.md#a-pod-stays-pending",
+    ),
     "HostPathMissing": Entry(
         summary="needs a path that its node does not have",
         remedy="Mount the disk or create the path on node {node}, or correct the hostPath and its type. If "

@@ -12,6 +12,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import Key, key_of
 from edgekube.cli.node.stranded_volumes import plan_stranded
 from edgekube.cli.volume.held_data import deletion_order
+from edgekube.cli.volume.manage import missing_copy_warning
 from tests.support.simulation.determinism import now
 from tests.support.simulation.volumes.ledger import Decision
 
@@ -170,6 +171,10 @@ async def request(world, claim, *, action, together=(), **fields):
             ]
             fields["siblings"] = restored_siblings(volume, pairs)
             decision.rows = backups.rows(volume.metadata.name, backup)
+        if action == "UseStandby":
+            app = next(each for each in world.apps.values() if claim in each.ledger.claims)
+            summaries = [each.summary for each in app.ledger.claims if each.summary]
+            decision.was_warned = bool(missing_copy_warning(volume, summaries))
         sent = VolumeRequest(action=action, **{"id": str(uuid.uuid4()), **fields})
         world.record(f"OWNER requests {action} for {claim.name} {sent.node}")
         if action == "UseData" and (held := claim.stored_on(world.nodes[sent.node])):

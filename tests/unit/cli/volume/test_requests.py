@@ -35,6 +35,7 @@ class Server:
         self.requests = []
         self.volumes = {}
         self.claims = []
+        self.summaries = []
         for name in ("db", "log"):
             stored = self.volumes[f"pvc-{name}"] = msgspec.to_builtins(volume(claimName=name))
             stored["metadata"]["name"] = f"pvc-{name}"
@@ -50,7 +51,7 @@ class Server:
         lists = {
             "localvolumes": list(self.volumes.values()),
             "persistentvolumeclaims": self.claims,
-            "volumesummaries": [],
+            "volumesummaries": self.summaries,
         }
         return self.volumes.get(name) or {"items": lists[name]}
 
@@ -99,3 +100,21 @@ def test_prompt_names_the_claims_that_keep_their_data(server, command, claims, e
     with pytest.raises(UsageError, match=rf"{ending}\. Add --yes"):
         run(["volume", *command.split()])
     assert not server.requests
+
+
+@pytest.mark.parametrize(
+    ("copies", "ending"), [([], "complete copy: log. .* in that case"), ([{"node": "b"}], "in each volume")]
+)
+def test_use_standby_warns_of_a_claim_that_cannot_follow(server, copies, ending):
+    server.summaries += [
+        {
+            "metadata": {"name": name},
+            "volume": f"pvc-{name}",
+            "node": "a",
+            "status": "Offline",
+            "copies": held,
+        }
+        for name, held in (("db", []), ("log", copies))
+    ]
+    with pytest.raises(UsageError, match=rf"{ending}\. Add --yes"):
+        run(["volume", "use-standby", "db"])

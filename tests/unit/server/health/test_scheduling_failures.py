@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from edgekube.api.edge.failure_causes import CAUSE
-from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED
+from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED, LOCAL_PATH, PROVISIONED_BY
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.control.object_cache import ObjectCache
@@ -194,6 +194,31 @@ def test_scheduling_failure_is_traced_to_its_cause(expected, pending, objects):
 def test_every_filter_of_the_scheduler_has_a_case():
     covered = {name for _, pending, objects in CASES for name in schedule(pending, objects).plugins}
     assert covered == {plugin.name for plugin in FILTERS}
+
+
+def test_volumes_of_a_pod_on_different_nodes_get_the_command_that_joins_them():
+    def diagnosis(second_node, provisioner=LOCAL_PATH):
+        log = msgspec.structs.replace(
+            claim("pv-log"), metadata=meta_v1.ObjectMeta(namespace="shop", name="log")
+        )
+        meta = meta_v1.ObjectMeta(name="pv-log", annotations={PROVISIONED_BY: provisioner})
+        objects = [
+            A,
+            second_node,
+            claim(),
+            volume("a"),
+            log,
+            msgspec.structs.replace(volume("b"), metadata=meta),
+        ]
+        pending = pod(volumes=[*DATA, {"name": "w", "persistentVolumeClaim": {"claimName": "log"}}])
+        return diagnose(pending, objects, message="0/2 nodes are available.")
+
+    split = diagnosis(B)
+    assert (split.reason, split.values["claim"], split.values["node"]) == ("VolumesSplit", "log", "a")
+    assert split.message == 'The volume of the claim "log" is on node b, but another one is on node a.'
+    # A move requires a local-path volume on a node that is online.
+    assert diagnosis(node("b", taints=OFFLINE)).reason == "VolumeNodeUnavailable"
+    assert diagnosis(B, provisioner="").reason == "VolumeNodeConflict"
 
 
 def test_message_suggests_a_similar_label():
