@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import msgspec
 
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import Forbidden, Invalid, NotFound, RequestEntityTooLarge
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.kinds import core_v1 as core
@@ -138,7 +138,14 @@ class LoadBalancerReconciler:
             await self._release(service, owners)
             return None
         assert self._balancers is not None
-        return await self._ensure(service, self._balancers)
+        try:
+            return await self._ensure(service, self._balancers)
+        except (Forbidden, Invalid, RequestEntityTooLarge) as error:
+            # A user can cause this, for example by filling the annotations. Nodes would keep forwarding the
+            # addresses in the outdated status, which another Service may get. A removal always fits.
+            self._report_failure(service, error)
+            await self._set_status(self.services.get(key) or service, core_v1.LoadBalancerStatus())
+            return RETRY_SECONDS
 
     async def _field_owners(self, service: core_v1.Service) -> FieldOwners | None:
         """Return a Service's managed fields, or None if the watch has yet to deliver a newer version."""
@@ -167,17 +174,7 @@ class LoadBalancerReconciler:
             desired = replace(load_balancer_of(service), machine_ips=machines)
             assigned = await balancers.ensure(desired, nodes)
         except CloudError as error:
-            self._events.warning(
-                service,
-                "SyncLoadBalancerFailed",
-                f"Error syncing load balancer: failed to ensure load balancer: {error}",
-            )
-            self._problems[subject_of(service)] = Problem(
-                subject=subject_of(service),
-                reason="LoadBalancerPending",
-                message=str(error),
-                caused_by=(config.SUBJECT,),
-            )
+            self._report_failure(service, error)
             # Keep the status after other errors. A load balancer still works while the cloud API is down.
             if isinstance(error, AddressUnavailable):
                 await self._update_status(service, LoadBalancerStatus(()), nodes)
@@ -194,6 +191,19 @@ class LoadBalancerReconciler:
             return delay
         announcer = await self._update_status(service, assigned, nodes)
         return RETRY_SECONDS if assigned.announced and not announcer else None
+
+    def _report_failure(self, service: core_v1.Service, error: Exception) -> None:
+        self._events.warning(
+            service,
+            "SyncLoadBalancerFailed",
+            f"Error syncing load balancer: failed to ensure load balancer: {error}",
+        )
+        self._problems[subject_of(service)] = Problem(
+            subject=subject_of(service),
+            reason="LoadBalancerPending",
+            message=str(error),
+            caused_by=(config.SUBJECT,),
+        )
 
     def _adopt(self) -> None:
         """Pass the existing load balancers to the cloud provider, so that it can restore its state.

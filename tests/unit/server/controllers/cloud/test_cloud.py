@@ -285,6 +285,31 @@ async def test_load_balancer_address_is_released_even_if_the_service_finalizer_w
     await wait_for_addresses(control_plane, "b", "192.0.2.2")
 
 
+@pytest.mark.attack("user", "keeps a pool address that is assigned to the next Service")
+async def test_service_that_refuses_the_controllers_writes_loses_its_address(control_plane):
+    await create_cloud_config(control_plane, POOL)
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service("a", external_traffic_policy="Local"))
+    await wait_for_addresses(control_plane, "a", "192.0.2.2", **{ANNOUNCED_BY_ANNOTATION: None})
+    # The annotations have no room for the name of the announcing node.
+    move = {
+        "metadata": {"annotations": {"x": "x" * ((256 << 10) - 1)}},
+        "spec": {"externalTrafficPolicy": "Cluster", "loadBalancerIP": "192.0.2.3"},
+    }
+    await control_plane.client.patch(core.SERVICES, Key("default", "a"), move, kind=MERGE_PATCH)
+    await create(control_plane, service("b"))
+    await wait_for_addresses(control_plane, "b", "192.0.2.2")
+    await wait_for_addresses(control_plane, "a")
+
+    async def failure_events():
+        return [e for e in await control_plane.list(core.EVENTS) if e.reason == "SyncLoadBalancerFailed"]
+
+    assert "metadata.annotations" in (await control_plane.eventually(failure_events))[0].message
+    shrink = {"metadata": {"annotations": {"x": None}}}
+    await control_plane.client.patch(core.SERVICES, Key("default", "a"), shrink, kind=MERGE_PATCH)
+    await wait_for_addresses(control_plane, "a", "192.0.2.3", **{ANNOUNCED_BY_ANNOTATION: "n1"})
+
+
 WEB = Key("default", "web")
 
 
