@@ -21,6 +21,7 @@ from itertools import chain
 from urllib.parse import parse_qs, urlsplit
 
 from edgekube.api.edge.labels import BOARD_MODEL
+from edgekube.api.helpers.annotations import CONFINED_ANNOTATION
 from edgekube.server.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
@@ -137,7 +138,7 @@ class AddressAssignment:
     addresses: tuple[str, ...]
     ports: frozenset[Port]
     sharing_key: str = ""
-    """The value of the Service's `SHARING_ANNOTATION`, or "" if it does not share its address."""
+    """The result of `_sharing_key`, which is "" if the Service does not share its address."""
     follows_nodes: bool = False
     """Whether the ports are also held at the addresses of nodes that are not ready or have no endpoint."""
 
@@ -183,6 +184,16 @@ def assign_addresses(
     return LoadBalancerStatus(tuple(found), announced=True)
 
 
+def _sharing_key(balancer: LoadBalancer) -> str:
+    """Return the key under which a load balancer shares its address, or "" if it has none.
+
+    A key is easy to guess, so that of a confined Service applies only to its own namespace.
+    """
+    key = balancer.annotations.get(SHARING_ANNOTATION, "")
+    is_confined = CONFINED_ANNOTATION in balancer.annotations
+    return f"{balancer.name.partition('/')[0]}/{key}" if key and is_confined else key
+
+
 def _first_free(
     balancer: LoadBalancer, ranges: Sequence[AddressRange], assignments: AddressAssignments, pool: str
 ) -> str:
@@ -193,7 +204,7 @@ def _first_free(
     others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
     current = assignments[balancer.uid].addresses if balancer.uid in assignments else ()
     candidates = [address for address in current if any(ip_address(address) in part for part in ranges)]
-    key = balancer.annotations.get(SHARING_ANNOTATION, "")
+    key = _sharing_key(balancer)
     for address in chain(candidates, *ranges):
         # Keep a current address even if a node claims it, because the node may report a false address.
         if address in balancer.machine_ips and address not in candidates:
@@ -354,7 +365,7 @@ class EdgeCloud:
         for balancer in known:
             if not balancer.current_ips:
                 continue
-            key = balancer.annotations.get(SHARING_ANNOTATION, "")
+            key = _sharing_key(balancer)
             restored = AddressAssignment(
                 balancer.name, balancer.current_ips, balancer.ports, key, self._follows_nodes(balancer)
             )
@@ -388,7 +399,7 @@ class EdgeCloud:
             if held and is_unchanged and not self._config.pools:
                 self._assignments[balancer.uid] = held
             raise
-        key = balancer.annotations.get(SHARING_ANNOTATION, "")
+        key = _sharing_key(balancer)
         self._assignments[balancer.uid] = AddressAssignment(
             balancer.name, assigned.addresses, balancer.ports, key, self._follows_nodes(balancer)
         )

@@ -277,6 +277,25 @@ async def test_no_two_load_balancers_share_the_same_address_and_port(steps):
             assert len(keys) == 1 or set(keys) == {"k"}
 
 
+@pytest.mark.attack("user", "takes the other ports of another namespace's pool address")
+async def test_confined_service_shares_an_address_only_within_its_namespace():
+    def balancer(name, port, *, is_confined):
+        plain = load_balancer(name, ports=frozenset({("TCP", port)}), key="web")
+        marks = {"edgekube.io/confined": "true"} if is_confined else {}
+        return replace(plain, name=name, annotations=plain.annotations | marks)
+
+    cloud = open_cloud("edge://")
+    cloud.configure({"pool.default": "192.0.2.1-192.0.2.9"})
+    for each, address in (
+        (balancer("shop/https", 443, is_confined=False), "192.0.2.1"),
+        (balancer("guest/http", 80, is_confined=True), "192.0.2.2"),
+        (balancer("guest/mail", 25, is_confined=True), "192.0.2.2"),
+        (balancer("other/dns", 53, is_confined=True), "192.0.2.3"),
+        (balancer("blog/http", 80, is_confined=False), "192.0.2.1"),
+    ):
+        assert (await cloud.ensure(each, NODES)).addresses == (address,)
+
+
 async def test_load_balancer_reports_the_configured_published_address_instead_of_node_ips():
     cloud = open_cloud("edge://?published-address=127.0.0.1")
     status = await cloud.load_balancers.ensure(load_balancer(families=("IPv6",)), NODES)
