@@ -35,15 +35,22 @@ class SignaturePolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the types of the requirements in the most specific scope that contains an image."""
         labels = reference.host.partition(":")[0].split(".")
         names = (
-            reference.exact,
-            reference.repository,
-            *map(str, PurePosixPath(reference.repository).parents[:-1]),
+            *_scopes_with_host(reference),
             *(".".join(("*", *labels[start:])) for start in range(1, len(labels))),
             "",
         )
         scopes = self.transports.get("docker", {})
         rules = next((scopes[name] for name in names if name in scopes), self.default)
         return {rule.type for rule in rules} or {REJECT}
+
+    def names_registry_of(self, reference: ImageReference) -> bool:
+        """Return whether a scope contains an image and names its registry. A wildcard does not count."""
+        return any(name in self.transports.get("docker", {}) for name in _scopes_with_host(reference))
+
+
+def _scopes_with_host(reference: ImageReference) -> tuple[str, ...]:
+    parents = PurePosixPath(reference.repository).parents[:-1]
+    return (reference.exact, reference.repository, *map(str, parents))
 
 
 def read_policy(file: Path) -> SignaturePolicy:

@@ -211,6 +211,8 @@ class ImagePuller:
             else []
         )
         if requirements != {ACCEPT}:
+            if not policy.names_registry_of(reference):
+                await asyncio.to_thread(self._require_listed, reference, configured=endpoints)
             if max_bytes is not None:
                 raise PullTooLarge(
                     f"the size of {reference.exact} is not known, and a download limit applies"
@@ -229,6 +231,26 @@ class ImagePuller:
             await self._tag(image_id, replace(reference, digest=image.digest).as_tag)
         relay.blobs.remove()
         return image_id
+
+    def _require_listed(self, reference: ImageReference, *, configured: Sequence[RegistryEndpoint]) -> None:
+        """Raise ImagePullError unless the node's configuration names an image's registry.
+
+        Before podman checks a signature, it follows the registry's token realm and redirects to any address.
+        """
+        try:
+            endpoints = (*configured, *registry_endpoints(reference, read_registries_conf()))
+        except (OSError, ValueError) as error:
+            raise ImagePullError(f"the node's registries.conf is invalid: {error}") from error
+        if reference.host not in {
+            *self._options.insecure,
+            *(each.host for each in endpoints if each.is_listed),
+        }:
+            raise ImagePullError(
+                f"{reference.exact}: the image needs a signature, so the agent cannot check the addresses to "
+                "which its registry refers. If you trust the registry, add it to `configs` in the node's "
+                "registries.yaml",
+                problem_reason="RegistryAddressForbidden",
+            )
 
     async def _pull_signed(
         self,

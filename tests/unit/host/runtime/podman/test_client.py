@@ -1,6 +1,7 @@
 """Test both Podman API clients, podman-py and the built-in one, against a faulty fake service."""
 
 import asyncio
+import json
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +16,7 @@ from edgekube.host.runtime.podman.connection import PodmanSocket
 from edgekube.host.runtime.podman.images.manager import PodmanImages
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.images.pull import ImagePuller
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from tests.support.waiting import until
@@ -247,3 +249,28 @@ async def test_image_pull_error_inside_http_200_stream_is_raised(monkeypatch, tm
     ) as service:
         assert await pulled(service) == "abc"
         assert b"tlsVerify=false" in service.requests[0]
+
+
+@pytest.mark.attack("user", "makes podman contact a hostile registry under a policy that requires signatures")
+async def test_podman_downloads_signed_images_only_from_registries_that_the_node_names(monkeypatch, tmp_path):
+    signed = [{"type": "sigstoreSigned"}]
+    scopes = dict.fromkeys(("policy.example/team", "*.cloud.example"), signed)
+    policy = tmp_path / "policy.json"
+    policy.write_text(json.dumps({"default": signed, "transports": {"docker": scopes}}))
+    monkeypatch.setattr("edgekube.host.runtime.podman.images.pull.POLICY_FILE", policy)
+    (tmp_path / "registries.conf").write_text('[[registry]]\nlocation = "conf.example"\n')
+    monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
+    registries = tmp_path / "registries.yaml"
+    registries.write_text(
+        "configs: {yaml.example: {}}\nmirrors: {mirrored.example: {endpoint: [https://yaml.example]}}\n"
+    )
+    response = b'd\r\n{"id":"abc"}\n\r\n0\r\n\r\n'
+    async with fake_service(tmp_path, CHUNKED, response) as service, pool(service) as podman:
+        puller = ImagePuller(podman, PullOptions(registries=registries), storage=None)
+        for host in ("hostile.example", "vm.cloud.example", "mirrored.example"):
+            with pytest.raises(ImagePullError, match="add it to `configs`") as refusal:
+                await puller.pull(f"{host}/team/app:1", None)
+            assert refusal.value.problem_reason == "RegistryAddressForbidden"
+        assert not service.requests
+        for host in ("policy.example", "yaml.example", "conf.example"):
+            assert await puller.pull(f"{host}/team/app:1", None) == "abc"

@@ -489,6 +489,7 @@ def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
 ):
     if not has_relay:
         monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
+        monkeypatch.setattr(SignaturePolicy, "names_registry_of", lambda *_: True)
 
     async def test(runtime):
         images = runtime().images
