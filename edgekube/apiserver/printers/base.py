@@ -17,6 +17,8 @@ from edgekube.lib.json_types import JsonObject
 NONE = "<none>"
 UNSET = "<unset>"
 UNKNOWN = "<unknown>"
+MAX_TIME_LENGTH = 64
+"""The limit for a timestamp in the cache. The fraction of a second can have any number of digits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +69,18 @@ def integer(name: str) -> Column:
     return Column(name, type="integer")
 
 
-@lru_cache(256)
 def since(time: str | None, now: datetime) -> str:
     """Format the time elapsed since a Kubernetes timestamp, or return `<unknown>` if it is missing."""
-    return format_age((now - parse_datetime(time)).total_seconds()) if time else UNKNOWN
+    if not time:
+        return UNKNOWN
+    return (_recent_since if len(time) <= MAX_TIME_LENGTH else _since)(time, now)
+
+
+def _since(time: str, now: datetime) -> str:
+    return format_age((now - parse_datetime(time)).total_seconds())
+
+
+_recent_since = lru_cache(256)(_since)
 
 
 def age(obj: JsonObject, now: datetime) -> str:

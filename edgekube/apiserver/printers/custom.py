@@ -13,14 +13,12 @@ import msgspec
 from edgekube.api import jsonpath
 from edgekube.api.custom_resources import CustomKind
 from edgekube.api.custom_resources import PrinterColumn as Definition
-from edgekube.apiserver.printers.base import NAME, Column, Printer, name, since
+from edgekube.apiserver.printers.base import MAX_TIME_LENGTH, NAME, Column, Printer, name, since
 from edgekube.lib.json_types import JsonObject
 
 AGE = Definition("Age", "date", ".metadata.creationTimestamp")
 """The column that is shown if a definition specifies no columns."""
 MAX_JOINED_LENGTH = 4096
-MAX_DATE_LENGTH = 64
-"""Longer dates are invalid, because `since` would keep them in its cache."""
 
 
 def printer(kind: CustomKind) -> Printer:
@@ -65,7 +63,7 @@ _KINDS: Mapping[str, type | tuple[type, ...]] = {"integer": int, "number": (int,
 
 def _format_date(value: Any, now: datetime) -> str:
     try:
-        return since(value, now) if len(value or "") <= MAX_DATE_LENGTH else "<invalid>"
+        return since(value, now) if len(value or "") <= MAX_TIME_LENGTH else "<invalid>"
     except (ValueError, TypeError):
         return "<invalid>"
 

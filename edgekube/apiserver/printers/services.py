@@ -1,6 +1,7 @@
 """Table printers for Services, Endpoints and EndpointSlices."""
 
 from datetime import datetime
+from itertools import islice
 from typing import Any
 
 from edgekube.apiserver.printers.base import (
@@ -19,6 +20,7 @@ from edgekube.apiserver.printers.base import (
 from edgekube.lib.json_types import JsonObject
 
 PENDING = "<pending>"
+SHOWN_ENDPOINTS = 3
 
 
 def _external(service: JsonObject) -> str:
@@ -56,14 +58,17 @@ def service_cells(service: JsonObject, now: datetime) -> list[Any]:
 
 
 def _endpoints(endpoints: JsonObject) -> str:
-    found = []
+    """Format the first pairs of address and port, and count the others. There can be millions."""
+    shown: list[str] = []
+    total = 0
     for subset in endpoints.get("subsets") or ():
         addresses = [a["ip"] for a in subset.get("addresses") or ()]
-        ports = [p["port"] for p in subset.get("ports") or ()]
-        if not ports:
-            found += addresses
-        found += [f"{address}:{port}" for port in ports for address in addresses]
-    return join_truncated(found)
+        suffixes = [f":{p['port']}" for p in subset.get("ports") or ()] or [""]
+        pairs = (address + suffix for suffix in suffixes for address in addresses)
+        shown += islice(pairs, SHOWN_ENDPOINTS - len(shown))
+        total += len(addresses) * len(suffixes)
+    text = ",".join(shown) or NONE
+    return f"{text} + {total - len(shown)} more..." if total > len(shown) else text
 
 
 def endpoints_cells(endpoints: JsonObject, now: datetime) -> list[Any]:

@@ -1,5 +1,6 @@
 """Tests of Table and PartialObjectMetadata responses, and of the table cells for each kind."""
 
+import tracemalloc
 from datetime import UTC, datetime, timedelta
 
 import msgspec
@@ -308,3 +309,32 @@ async def test_list_in_meta_v1_table_format_is_paginated_for_kubectl(api):
     table = await api.get(f"{MAPS}?limit=500", accept=TABLE, user_agent="kubectl/v1")
     assert len(table["rows"]) == 500
     assert table["metadata"]["continue"]
+
+
+def test_row_of_endpoints_does_not_format_each_pair_of_address_and_port():
+    addresses = [{"ip": f"10.42.{n // 256}.{n % 256}"} for n in range(300)]
+    subset = {"addresses": addresses, "ports": [{"port": n + 1} for n in range(1000)]}
+    tree = {"metadata": {"name": "web"}, "subsets": [subset, {"addresses": addresses[:2]}]}
+    tracemalloc.start()
+    try:
+        cells = PRINTERS["endpoints"].cells(tree, NOW)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert cells[1] == "10.42.0.0:1,10.42.0.1:1,10.42.0.2:1 + 299999 more..."
+    assert peak < 1 << 20
+
+
+def test_long_time_of_a_push_does_not_stay_in_memory():
+    def row(number):
+        spec = {"pushedAt": f"2025-12-31T23:59:00.{'0' * 500_000}{number}Z"}
+        return PRINTERS["pushedimages.edgekube.io"].cells({"metadata": {}, "spec": spec}, NOW)
+
+    tracemalloc.start()
+    try:
+        ages = {row(number)[5] for number in range(20)}
+        held, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert ages == {"60s"}
+    assert held < 1 << 20
