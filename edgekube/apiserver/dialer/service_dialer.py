@@ -118,6 +118,11 @@ class ServiceDialer:
             NotFound: The Service does not exist.
             ServiceUnavailable: The Service has no such port or no ready endpoint.
         """
+        endpoints = await self._ready_endpoints(namespace, name, port=port)
+        return endpoints[0] if len(endpoints) == 1 else await self._choose(endpoints)
+
+    async def _ready_endpoints(self, namespace: str, name: str, *, port: int | str) -> Sequence[Endpoint]:
+        """Return at least one endpoint. The decoded Service can be large, and is freed before any probe."""
         service = await self._storage.find(SERVICES, Key(namespace, name))
         if service is None:
             raise NotFound(f'services "{name}" not found', kind="services", name=name)
@@ -127,7 +132,7 @@ class ServiceDialer:
         if service_port is None:
             raise ServiceUnavailable(f'service "{name}" has no port {port}')
         if service["spec"].get("type") == "ExternalName":
-            return Endpoint(service["spec"]["externalName"], service_port["port"], is_external_name=True)
+            return [Endpoint(service["spec"]["externalName"], service_port["port"], is_external_name=True)]
         endpoints = [
             endpoint
             for endpoint_slice in await self._storage.list(ENDPOINT_SLICES, namespace)
@@ -136,7 +141,7 @@ class ServiceDialer:
         ]
         if not endpoints:
             raise ServiceUnavailable(f'no endpoints available for service "{name}"', retry_after=1)
-        return endpoints[0] if len(endpoints) == 1 else await self._choose(endpoints)
+        return endpoints
 
     async def _choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
         """Return a Service endpoint that the API server can reach without port forwarding.

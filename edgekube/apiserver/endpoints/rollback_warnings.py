@@ -44,6 +44,7 @@ async def _until_rollback(events: Events, known: str) -> Events:
             for each in batch
         ):
             return
+        del batch  # An idle watch must not keep its last events in memory.
 
 
 def _rollback_message(raw: bytes) -> str:

@@ -7,8 +7,10 @@ import msgspec
 from aiohttp import web
 
 from edgekube.api.errors import BadRequest, ServiceUnavailable
+from edgekube.api.helpers.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
-from edgekube.api.types import core_v1
+from edgekube.api.names import LABEL_LENGTH
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import RequestInfo, not_served, parse_path
 from edgekube.apiserver.endpoints.connect_admission import connect
@@ -74,4 +76,25 @@ class PodStreamHandler:
             raise BadRequest(
                 f"cannot exec into a container in a completed pod; current phase is {pod.status.phase}"
             )
-        return pod
+        return _names_only(pod)
+
+
+def _names_only(pod: core_v1.Pod) -> core_v1.Pod:
+    """Return the parts of a pod that its streams need. Each stream keeps them, and no budget counts them."""
+    meta = pod.metadata
+    spec = pod.spec
+    default = meta.annotations.get(DEFAULT_CONTAINER_ANNOTATION, "")
+    annotations = {DEFAULT_CONTAINER_ANNOTATION: default} if len(default) <= LABEL_LENGTH else {}
+    return core_v1.Pod(
+        metadata=meta_v1.ObjectMeta(
+            namespace=meta.namespace, name=meta.name, uid=meta.uid, annotations=annotations
+        ),
+        spec=core_v1.PodSpec(
+            node_name=spec.node_name,
+            containers=tuple(core_v1.Container(name=each.name) for each in spec.containers),
+            init_containers=tuple(core_v1.Container(name=each.name) for each in spec.init_containers),
+            ephemeral_containers=tuple(
+                core_v1.EphemeralContainer(name=each.name) for each in spec.ephemeral_containers
+            ),
+        ),
+    )

@@ -3,19 +3,26 @@
 import asyncio
 import tracemalloc
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import msgspec
 import pytest
+from multidict import MultiDict
 
 from edgekube.api.edge.pushed_images import short_image_name
 from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PODS
 from edgekube.api.resource import Key
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.cache import SelectableField, entry_decoder, watch_caches
 from edgekube.apiserver.cache.watch_stream import close
+from edgekube.apiserver.dialer import service_dialer
+from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.apiserver.registry import registry
 from edgekube.apiserver.serving import responses
 from edgekube.apiserver.store.base import Record
+from edgekube.apiserver.streams import handler as stream_handler
 from edgekube.client.control import informer
 from tests.support.apiserver.connections import MAPS
 
@@ -173,6 +180,70 @@ async def test_unread_summary_of_an_object_counts_as_the_whole_object(api, accep
     batch = await anext(events)
     await close(events)
     assert len(batch[0].frame) < MB < responses.held_bytes(batch)
+
+
+async def test_idle_watch_of_one_workload_does_not_keep_its_last_event(api):
+    path = "/apis/apps/v1/namespaces/default/daemonsets"
+    labels = {"app": "a"}
+    template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
+    template["spec"]["containers"][0]["args"] = ["x" * MB]
+    spec = {"selector": {"matchLabels": labels}, "template": template}
+    await api.post(path, {"metadata": {"name": "a"}, "spec": spec})
+    events = await api.watch(f"{path}?watch=true&fieldSelector=metadata.name=a")
+    with traced() as memory:
+        assert len((await anext(events))[0].frame) > MB
+        waiting = asyncio.ensure_future(anext(events))
+        await asyncio.sleep(0)
+        held, _ = memory()
+    await api.delete(f"{path}/a")
+    assert (await waiting)[0].type == "DELETED"
+    await close(events)
+    assert held < MB // 2
+
+
+async def test_log_stream_does_not_keep_a_copy_of_its_pod(api, account, monkeypatch):
+    containers = [{"name": name, "image": "a", "args": ["x" * MB]} for name in "ab"]
+    meta = {"name": "a", "annotations": {"kubectl.kubernetes.io/default-container": "b", "a": "x" * 200_000}}
+    await api.post(
+        f"{DEFAULT}/pods", {"metadata": meta, "spec": {"nodeName": "pi", "containers": containers}}
+    )
+
+    async def relay(_request, pod, stream_request, _gateway):
+        return pod.spec.node_name, stream_request.container, memory()[0]
+
+    monkeypatch.setitem(stream_handler.KINDS, "log", relay)
+    monkeypatch.setattr(stream_handler, "charge_stream", lambda *_: None)
+    request = Request(method="GET", path=f"{DEFAULT}/pods/a/log", user=User("admin", (MASTERS,)))
+    streams = PodStreamHandler(api.server.handler, object())
+    for _ in range(2):  # The first request creates the decoders.
+        with traced() as memory:
+            node, container, held = await streams.serve(SimpleNamespace(query=MultiDict()), request)
+    assert (node, container) == ("pi", "b")
+    assert held < 100_000
+
+
+async def test_proxy_does_not_keep_a_copy_of_a_service_while_it_probes_the_pods(api, monkeypatch):
+    ports = [{"name": f"p{number}", "port": number + 1} for number in range(1000)]
+    await api.post(f"{DEFAULT}/services", {"metadata": {"name": "a"}, "spec": {"ports": ports}})
+    endpoint_slice = {
+        "metadata": {"name": "a", "labels": {"kubernetes.io/service-name": "a"}},
+        "addressType": "IPv4",
+        "ports": ports[:1],
+        "endpoints": [{"addresses": [f"10.42.0.{number}"]} for number in (2, 3)],
+    }
+    await api.post("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", endpoint_slice)
+    held = []
+
+    async def probe(_address, _port):
+        held.append(memory()[0])
+        return True
+
+    monkeypatch.setattr(service_dialer, "_accepts_connections", probe)
+    dialer = service_dialer.ServiceDialer(api.server.services.registry.storage, None)
+    for _ in range(2):  # The first request loads the caches.
+        with traced() as memory:
+            assert (await dialer.find("default", "a", "p0")).port == 1
+    assert held[-1] < 100_000
 
 
 def test_large_list_item_is_written_in_small_pieces():
