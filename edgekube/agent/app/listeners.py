@@ -17,7 +17,7 @@ from edgekube.api.edge.listeners import (
     IPV4_ONLY,
     Listener,
     host_port_targets,
-    target_of,
+    targets_of,
 )
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
@@ -70,14 +70,15 @@ def describe(
 
 
 def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Listener | None]:
-    return {
-        target_of(port, pod)
+    ports = [
+        port
         for service in services
         if service.metadata.namespace == pod.metadata.namespace
         and service.spec.selector
         and has_labels(service.spec.selector, pod.metadata.labels)
         for port in service.spec.ports
-    }
+    ]
+    return set(targets_of(ports, pod))
 
 
 def _examine(worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None]) -> str | None:

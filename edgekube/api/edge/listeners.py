@@ -1,6 +1,7 @@
 """Describes the ports on which a pod listens, which its node reports if a Service leads to another port."""
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from edgekube.api.types import core_v1
@@ -37,12 +38,21 @@ def host_port_targets(pod: core_v1.Pod) -> set[Listener]:
 
 def target_of(port: core_v1.ServicePort, pod: core_v1.Pod) -> Listener | None:
     """Return the socket to which a Service port leads, or None if the pod has no port of that name."""
-    protocol = port.protocol or "TCP"
-    if not isinstance(port.target_port, str):
-        return Listener(port.target_port or port.port, protocol)
-    sidecars = (each for each in pod.spec.init_containers if each.restart_policy == "Always")
-    for container in (*pod.spec.containers, *sidecars):
-        for named in container.ports:
-            if named.name == port.target_port and (named.protocol or "TCP") == protocol:
-                return Listener(named.container_port, protocol)
-    return None
+    return targets_of((port,), pod)[0]
+
+
+def targets_of(ports: Sequence[core_v1.ServicePort], pod: core_v1.Pod) -> list[Listener | None]:
+    """Return the result of `target_of` for each port. Unlike a loop, this reads the pod's ports only once."""
+    named: dict[tuple[str, str], Listener] = {}
+    if any(isinstance(port.target_port, str) for port in ports):
+        sidecars = (each for each in pod.spec.init_containers if each.restart_policy == "Always")
+        for container in (*pod.spec.containers, *sidecars):
+            for each in container.ports:
+                protocol = each.protocol or "TCP"
+                named.setdefault((each.name, protocol), Listener(each.container_port, protocol))
+    return [
+        named.get((port.target_port, port.protocol or "TCP"))
+        if isinstance(port.target_port, str)
+        else Listener(port.target_port or port.port, port.protocol or "TCP")
+        for port in ports
+    ]

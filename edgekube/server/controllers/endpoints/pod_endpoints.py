@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from edgekube.api.edge.listeners import target_of
+from edgekube.api.edge.listeners import targets_of
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
@@ -64,8 +64,8 @@ def endpoint_ports(service: core_v1.Service, pod: core_v1.Pod) -> Ports:
         discovery_v1.EndpointPort(
             name=port.name, protocol=target.protocol, port=target.port, app_protocol=port.app_protocol
         )
-        for port in service.spec.ports
-        if (target := target_of(port, pod))
+        for port, target in zip(service.spec.ports, targets_of(service.spec.ports, pod), strict=True)
+        if target
     )
     return _shared_ports(tuple(found))
 
