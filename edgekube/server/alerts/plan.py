@@ -84,8 +84,12 @@ def plan(state: State, problems: ProblemList, *, now: float) -> tuple[State, Cha
     """Return the next state, and the changes to send now. Call `delivered` after they have arrived."""
     visible = _visible(problems)
     listed = set(map(_id, problems.items))
-    # A problem can also be missing because its node is offline, or because its namespace has too many.
-    truncated = {each.subject.namespace for each in problems.items if each.reason == "TooManyProblems"}
+    # A problem can also be missing because its node is offline, or because its namespace is not fully listed.
+    truncated = {
+        each.subject.namespace
+        for each in problems.items
+        if each.reason in {"TooManyProblems", "CheckTooExpensive"}
+    }
     offline = set(_behind_outages(problems))
     records = _admit(state.records, visible, now=now)
     for key, record in records.items():

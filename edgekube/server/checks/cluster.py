@@ -1,9 +1,12 @@
 """Gives the checks read access to the caches that the controllers keep anyway."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from edgekube.api.edge.pod_config import PodConfig, merged
+from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS
@@ -28,7 +31,9 @@ from edgekube.client.control.index import namespace_of, node_of
 from edgekube.client.control.informer import Informers
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.process.cpu_limit import call_with_cpu_limit
 from edgekube.lib.time_zone import local_time_zone
+from edgekube.lib.work_budget import BudgetExceeded
 from edgekube.server.controllers.endpoints.selected_pods import indexed_labels
 from edgekube.server.controllers.rollouts.contents.originals import Originals, scopes_of
 from edgekube.server.health.pod_failures import workload_of
@@ -44,6 +49,11 @@ WORKLOADS: tuple[Resource[Any], ...] = (
     REPLICATION_CONTROLLERS,
 )
 POD_INPUTS: tuple[Resource[Any], ...] = (CONFIG_MAPS, SECRETS, PERSISTENT_VOLUME_CLAIMS, SERVICE_ACCOUNTS)
+NAMESPACE_CPU_SECONDS = 2.0
+OBJECT_CPU_SECONDS = 0.001
+"""One check of a namespace may take NAMESPACE_CPU_SECONDS, plus this time for each object."""
+MAX_PER_OBJECT = 16
+"""The number of problems that one check keeps of one object."""
 
 
 def _name_of(service: core_v1.Service) -> list[str]:
@@ -82,14 +92,37 @@ class Cluster:
     ) -> list[Problem]:
         """Return the problems of all objects of a resource, except for those that are being deleted.
 
-        A problem without a subject belongs to the object that was checked.
+        A problem without a subject belongs to the object that was checked. Many checks compare each part of
+        one object with each part of others, which a user could make last for hours. Each namespace therefore
+        has a limit on its CPU time, and gets a problem if it reaches that limit.
         """
-        found: list[Problem] = []
+        by_namespace: dict[str, list[T]] = {}
         for obj in self.of(resource):
             if not obj.metadata.deletion_timestamp:
-                with self._informers.errors.isolate(obj, component="checks"):
-                    subject = Subject(resource.kind, obj.metadata.namespace, obj.metadata.name)
-                    found += (each.about(subject) for each in check(obj, self))
+                by_namespace.setdefault(obj.metadata.namespace, []).append(obj)
+        found: list[Problem] = []
+        failures: list[tuple[T, Exception]] = []
+
+        def check_all(objects: Iterable[T]) -> list[Problem]:
+            problems: list[Problem] = []
+            for obj in objects:
+                subject = Subject(resource.kind, obj.metadata.namespace, obj.metadata.name)
+                try:
+                    problems += (each.about(subject) for each in islice(check(obj, self), MAX_PER_OBJECT))
+                except Exception as error:  # noqa: BLE001 - it is reported where no interruption can occur
+                    failures.append((obj, error))
+            return problems
+
+        for namespace, objects in by_namespace.items():
+            seconds = NAMESPACE_CPU_SECONDS + OBJECT_CPU_SECONDS * len(objects)
+            try:
+                found += call_with_cpu_limit(partial(check_all, objects), seconds=seconds)
+            except BudgetExceeded:
+                subject = Subject(kind="Namespace", namespace=namespace) if namespace else CLUSTER
+                message = f"A check of its {resource.plural} was stopped."
+                found.append(Problem(reason="CheckTooExpensive", subject=subject, message=message))
+        for obj, failure in failures:
+            self._informers.errors.report(obj, failure, component="checks")
         return found
 
     def within(self, resource: Resource[T], namespace: str) -> tuple[T, ...]:

@@ -6,6 +6,7 @@ functions in this module do no I/O.
 
 import json
 from collections.abc import Iterator
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -13,6 +14,7 @@ from edgekube.api.edge.ingress_hosts import wildcard_of
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
 from edgekube.api.kinds.core_v1 import PODS, SERVICES
+from edgekube.api.kinds.networking_v1 import INGRESSES
 from edgekube.api.resource import Key
 from edgekube.api.types import networking_v1
 from edgekube.client.control.events import subject_of
@@ -45,18 +47,17 @@ def check_ingresses(
     """
     # The other Ingress of a contested host has the problem HostTaken.
     found = [each for each in plan(inputs).problems if each.reason != "HostContested"]
+    found += cluster.check_each(INGRESSES, partial(_mistakes, inputs=inputs))
     unserved: list[Problem] = []
     addresses: set[str] = set()
     for ingress in inputs.ingresses:
         subject = subject_of(ingress)
-        problems = [*_missing_service(ingress, inputs), *_misspelled_hosts(ingress)]
-        problems += _certificate_problems(ingress, inputs, now=cluster.now())
         if is_for_this_controller(ingress, inputs.classes):
             unserved += (each.about(subject) for each in _proxy_problems(ingress, cluster))
-            problems += _backend_problems(ingress, cluster)
+            problems = _backend_problems(ingress, cluster)
             addresses |= {each.ip for each in published_entries(ingress) if not _has_error(each, "NotServed")}
         else:
-            problems += _foreign_problems(ingress, inputs, has_controller=has_other_controller)
+            problems = _foreign_problems(ingress, inputs, has_controller=has_other_controller)
         found += (each.about(subject) for each in problems)
     own = next((subject_of(each) for each in inputs.classes if each.spec.controller == CONTROLLER), None)
     if own and len(unserved) > 1 and not addresses:
@@ -69,6 +70,15 @@ def check_ingresses(
     message = f"The built-in ingress receives ports 80 and 443 at {', '.join(sorted(addresses))}."
     found += (Problem(subject=each, reason="PortTaken", message=message) for each in users)
     yield from {(each.reason, each.subject): each for each in found}.values()
+
+
+def _mistakes(
+    ingress: networking_v1.Ingress, cluster: Cluster, *, inputs: IngressInputs
+) -> Iterator[Problem]:
+    """Yield the problems that an Ingress has regardless of its class."""
+    yield from _missing_service(ingress, inputs)
+    yield from _misspelled_hosts(ingress)
+    yield from _certificate_problems(ingress, inputs, now=cluster.now())
 
 
 def _proxy_problems(ingress: networking_v1.Ingress, cluster: Cluster) -> Iterator[Problem]:

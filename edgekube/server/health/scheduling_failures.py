@@ -49,6 +49,8 @@ _UNAVAILABLE_MESSAGES = {
     "NodesUnavailable": "A node that suits the pod does not accept pods because of a problem.",
     "UntoleratedTaint": "Every node that suits the pod has a taint that the pod does not tolerate.",
 }
+MAX_COMPARED_CHARACTERS = 50_000
+"""The number of pairs of characters that the search for a similar name may compare."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +111,7 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
             others = [
                 each.metadata.name for each in cluster.claims if each.metadata.namespace == key.namespace
             ]
-            message = f"{name} does not exist{suggestion(key.name, others) or '.'}"
+            message = f"{name} does not exist{_hint(key.name, others) or '.'}"
             return restated(failure, "ClaimMissing", message)
         event = next(iter(cluster.warnings(claim.metadata.uid)), None)
         storage_class = persistent_volumes.storage_class_name(claim)
@@ -194,6 +196,11 @@ def selection_failure(owner: apps_v1.DaemonSet, nodes: Sequence[core_v1.Node]) -
     return Problem(reason="DaemonSetWithoutNodes", message=message)
 
 
+def _hint(name: str, known: Sequence[str]) -> str:
+    """Suggest similar names, unless that is too expensive to repeat for each pending pod."""
+    return suggestion(name, known) if len(name) * sum(map(len, known)) <= MAX_COMPARED_CHARACTERS else ""
+
+
 def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
     """Describe a node selection that matches none of the nodes."""
     selector = [f"{key}={value}" for key, value in spec.node_selector.items()]
@@ -201,7 +208,7 @@ def _mismatch(spec: core_v1.PodSpec, nodes: Sequence[core_v1.Node]) -> str:
     if missing := next((each for each in selector if each not in labels), ""):
         key, _, value = missing.partition("=")
         same_key = [each for each in labels if each.startswith(f"{key}=")]
-        hint = suggestion(missing, same_key or [each for each in labels if each.endswith(f"={value}")])
+        hint = _hint(missing, same_key or [each for each in labels if each.endswith(f"={value}")])
         return f"No node has the label {missing} of the pod's nodeSelector{hint or '.'}"
     rule = f"the pod's nodeSelector ({', '.join(selector)})" if selector else "the pod's node affinity"
     has_both = selector and spec.affinity and spec.affinity.node_affinity

@@ -29,6 +29,8 @@ from edgekube.client.control.object_cache import Lister, ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
+from edgekube.lib.process.cpu_limit import call_with_cpu_limit
+from edgekube.lib.work_budget import BudgetExceeded
 from edgekube.server.health.check import Check
 from edgekube.server.health.cron_failures import first_open_run, run_failures
 from edgekube.server.health.image_failures import misplaced_images
@@ -49,6 +51,19 @@ RECHECK_SECONDS = 10.0
 
 The result can change with time, and with changes to nodes, claims and events.
 """
+CPU_SECONDS = 2.0
+POD_CPU_SECONDS = 0.001
+"""The diagnosis of a workload may take CPU_SECONDS, plus this time for each pod."""
+
+
+def _diagnose(workload: ObservedWorkload) -> list[Problem]:
+    seconds = CPU_SECONDS + POD_CPU_SECONDS * len(workload.pods)
+    try:
+        return call_with_cpu_limit(partial(plan_problems, workload), seconds=seconds)
+    except BudgetExceeded:
+        return [
+            Problem(reason="CheckTooExpensive", message="Its diagnosis was stopped.", subject=workload.key)
+        ]
 
 
 def _workloads_of(pod: core_v1.Pod) -> Iterable[Subject]:
@@ -179,7 +194,7 @@ class WorkloadController:
         )
         problems = [Problem(reason="ChecksFailing", message="Its diagnosis has failed.", subject=key)]
         try:
-            problems = self._check_runs(key) if key.kind == "CronJob" else plan_problems(workload)
+            problems = self._check_runs(key) if key.kind == "CronJob" else _diagnose(workload)
         finally:
             self._unchecked.discard(key)
             self._record(key, problems)

@@ -42,6 +42,12 @@ ENTRIES = {
         command=LOCAL_STATUS,
         docs="server.md#the-list-of-problems-is-incomplete",
     ),
+    "CheckTooExpensive": Entry(
+        summary="takes too long to check",
+        remedy="Some of its problems may be missing from this list. Delete objects with unusually many "
+        "ports, mounts or rules, or split the namespace.",
+        docs="server.md#the-list-of-problems-is-incomplete",
+    ),
     "TooManyProblems": Entry(
         summary="has more problems than can be listed",
         remedy="Fix the listed problems, and the others appear.",

@@ -557,6 +557,26 @@ async def test_one_wrong_port_does_not_hide_another(cluster):
     assert await cluster.reasons() == ["ServicePortClosed", "ServiceTargetPortWrong"]
 
 
+async def test_expensive_namespace_neither_blocks_the_server_nor_hides_other_problems(cluster, monkeypatch):
+    await cluster.create(obj("Namespace", {"name": "evil"}), ACCOUNT, namespace="evil")
+    await cluster.create(pod("1/TCP"), service(*range(2, 1002)), namespace="evil")
+    await cluster.create(pod(), service("htpp"))
+    monkeypatch.setattr("edgekube.server.checks.cluster.NAMESPACE_CPU_SECONDS", 0.3)
+    found = {(each.subject.namespace, each.reason) for each in await cluster.problems()}
+    assert found == {("evil", "CheckTooExpensive"), ("default", "ServiceTargetPortWrong")}
+
+    await cluster.client.delete(*cluster.locate("Service", "evil"))
+    assert await cluster.reasons() == ["ServiceTargetPortWrong"]
+
+
+async def test_number_of_problems_does_not_grow_with_the_square_of_the_objects(cluster):
+    spec = autoscaler("")["spec"]
+    await cluster.create(*(obj("HorizontalPodAutoscaler", {"name": f"a{n}"}, spec=spec) for n in range(60)))
+    found = await cluster.problems()
+    assert len({each.subject for each in found}) == 59
+    assert len(found) < 1000
+
+
 @pytest.mark.parametrize(("seconds", "expected"), [(200, []), (900, ["CronJobNotRunning"])])
 async def test_job_may_block_only_ten_runs_of_its_cron_job(cluster, seconds, expected):
     await cluster.create(busy_cron_job(seconds))

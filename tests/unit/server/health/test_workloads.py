@@ -818,3 +818,35 @@ def test_rejected_pod_of_a_daemon_set_is_reported_during_a_long_backoff():
 
 def test_remedy_for_an_unknown_node_names_the_field():
     assert "nodeName" in diagnose(pod(node="gone") | {"status": {"phase": "Pending"}}).remedy
+
+
+def controller_with_missing_claim(wanted, claims, *, pods=1):
+    controller, caches = controller_with_caches(lambda: NOW)
+    for name in claims:
+        tree = {"metadata": {"namespace": "shop", "name": name}, "spec": {}}
+        caches["PersistentVolumeClaim"].set(msgspec.convert(tree, core_v1.PersistentVolumeClaim))
+    owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "a", "controller": True}
+    for number in range(pods):
+        volume = {"name": "data", "persistentVolumeClaim": {"claimName": wanted}}
+        tree = unschedulable("0/1", volumes=[volume])
+        tree["metadata"] |= {"name": f"web-{number}", "ownerReferences": [owner]}
+        caches["Pod"].set(msgspec.convert(tree, core_v1.Pod))
+    return controller
+
+
+@pytest.mark.parametrize(("count", "has_hint"), [(2, True), (200, False)])
+async def test_missing_claim_is_not_compared_with_many_long_names(count, has_hint):
+    controller = controller_with_missing_claim("ab" * 30, [f"{'ab' * 30}{n}" for n in range(count)])
+    await controller.reconcile(Subject("StatefulSet", "shop", "web"))
+    (problem,) = controller.check().find()
+    assert problem.reason == "ClaimMissing"
+    assert ("did you mean" in problem.message) == has_hint
+
+
+@pytest.mark.parametrize(("pods", "reason"), [(1, "ClaimMissing"), (200, "CheckTooExpensive")])
+async def test_expensive_diagnosis_is_stopped_and_reported(pods, reason, monkeypatch):
+    monkeypatch.setattr(workloads, "CPU_SECONDS", 0.3)
+    claims = [f"{'ab' * 30}{n}" for n in range(12)]
+    controller = controller_with_missing_claim("a" * 40 + "b" * 20, claims, pods=pods)
+    await controller.reconcile(Subject("StatefulSet", "shop", "web"))
+    assert [each.reason for each in controller.check().find()] == [reason]
