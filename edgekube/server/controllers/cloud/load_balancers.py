@@ -6,12 +6,13 @@ soon as that controller has written an address, and it removes only what it wrot
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
 
 from edgekube.api.errors import Forbidden, Invalid, NotFound, RequestEntityTooLarge
-from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION, CONFINED_ANNOTATION
 from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
@@ -27,7 +28,7 @@ from edgekube.client.control.overwrites import (
     read_field_owners,
 )
 from edgekube.client.control.reconcile import Controller
-from edgekube.client.control.writer import ObjectWriter, guarded_patch
+from edgekube.client.control.writer import ObjectWriter, guarded_patch, metadata_patch
 from edgekube.client.typed import Client
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.cloud.base import (
@@ -47,6 +48,7 @@ from edgekube.server.controllers.cloud.plan import (
     load_balancer_of,
     load_balancer_status,
     reserve_ports,
+    rivals_of,
     server_addresses,
     target_nodes,
     wants_load_balancer,
@@ -99,6 +101,10 @@ class LoadBalancerReconciler:
             or key_of(service) in self._managed_uids
         ):
             yield key_of(service)
+
+    def rival_keys(self, service: core_v1.Service) -> Iterable[Key]:
+        """Return the keys of other namespaces' Services that publish the same address and port."""
+        return map(key_of, rivals_of(service, load_balancer_of(service).current_ips, self.services))
 
     def all_keys(self, _: object) -> Iterable[Key]:
         """Return the keys of all Services that have or need a load balancer.
@@ -180,6 +186,7 @@ class LoadBalancerReconciler:
                 await self._update_status(service, LoadBalancerStatus(()), nodes)
             return RETRY_SECONDS
         self._problems.pop(subject_of(service), None)
+        await self._withdraw_rivals(service, assigned.addresses)
         status = load_balancer_status(assigned)
         if _status_of(service) != status and (delay := self._overwrites.delay(key, status)):
             self._events.warning(
@@ -191,6 +198,19 @@ class LoadBalancerReconciler:
             return delay
         announcer = await self._update_status(service, assigned, nodes)
         return RETRY_SECONDS if assigned.announced and not announcer else None
+
+    async def _withdraw_rivals(self, service: core_v1.Service, addresses: Sequence[str]) -> None:
+        """Clear the status of the confined Services that publish a port that is assigned to `service`.
+
+        Nodes forward a new port of a load balancer at once. Its user can stall its reconciliation with
+        continuous writes, so this patch does not depend on the resource version.
+        """
+        for rival in rivals_of(service, addresses, self.services):
+            if CONFINED_ANNOTATION in rival.metadata.annotations:
+                patch = {**metadata_patch(rival.metadata.uid), "status": {"loadBalancer": {"ingress": None}}}
+                with suppress(NotFound):
+                    await self._writer.patch(key_of(rival), patch, subresource="status")
+                self._overwrites.forget(key_of(rival))
 
     def _report_failure(self, service: core_v1.Service, error: Exception) -> None:
         self._events.warning(
@@ -314,6 +334,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     reconciler = LoadBalancerReconciler(context, context.options.cloud)
     controller = Controller("service", reconciler)
     controller.watch(reconciler.services, reconciler.keys)
+    controller.watch(reconciler.services, reconciler.rival_keys)
     controller.watch(reconciler.slices, service_keys)
     controller.watch(reconciler.nodes, reconciler.all_keys, size=lambda _key: len(reconciler.nodes))
     if reconciler.config:

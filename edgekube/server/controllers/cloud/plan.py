@@ -58,6 +58,23 @@ def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
     )
 
 
+def rivals_of(
+    service: core_v1.Service, addresses: Sequence[str], services: Iterable[core_v1.Service]
+) -> list[core_v1.Service]:
+    """Return the load balancers of other namespaces that publish a Service's port at one of `addresses`."""
+    if not addresses:
+        return []
+    ports = load_balancer_of(service).ports
+    others = (
+        (other, load_balancer_of(other))
+        for other in services
+        if other.spec.type == "LoadBalancer"
+        and FINALIZER in other.metadata.finalizers
+        and other.metadata.namespace != service.metadata.namespace
+    )
+    return [other for other, its in others if its.ports & ports and set(its.current_ips) & set(addresses)]
+
+
 def server_addresses(slices: Iterable[discovery_v1.EndpointSlice]) -> frozenset[str]:
     """Return the addresses of API servers, from the EndpointSlices of the Service `kubernetes`."""
     return frozenset(

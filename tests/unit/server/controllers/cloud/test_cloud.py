@@ -7,8 +7,10 @@ from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.client.control.overwrites import FieldOwners, read_field_owners
 from edgekube.client.typed import MERGE_PATCH, Client
 from edgekube.server.cloud.base import CloudNode, InstanceMetadata
+from edgekube.server.controllers.cloud import load_balancers
 from edgekube.server.controllers.cloud.cloud_nodes import (
     SHUTDOWN_TAINT,
     labels_to_update,
@@ -308,6 +310,47 @@ async def test_service_that_refuses_the_controllers_writes_loses_its_address(con
     shrink = {"metadata": {"annotations": {"x": None}}}
     await control_plane.client.patch(core.SERVICES, Key("default", "a"), shrink, kind=MERGE_PATCH)
     await wait_for_addresses(control_plane, "a", "192.0.2.3", **{ANNOUNCED_BY_ANNOTATION: "n1"})
+
+
+@pytest.mark.attack("user", "adds another namespace's port to a load balancer while stalling its controller")
+@pytest.mark.parametrize("is_thief_first", [True, False])
+async def test_stalled_service_cannot_publish_another_namespaces_port(
+    control_plane, monkeypatch, is_thief_first
+):
+    async def publishes(*addresses):
+        status = (await client.get(core.SERVICES, thief)).status.load_balancer
+        return tuple(each.ip for each in (status.ingress if status else ())) == addresses
+
+    async def outdated_for_thief(api, resource, key):
+        return FieldOwners() if key == thief else await read_field_owners(api, resource, key)
+
+    async def create_victim():
+        await create(control_plane, service(ports=(core_v1.ServicePort(port=1883),)))
+        await wait_for_addresses(control_plane, "web", "192.0.2.101")
+
+    client = control_plane.client
+    thief = Key("guest", "thief")
+    level = {"pod-security.kubernetes.io/enforce": "restricted"}
+    await client.create(
+        core.NAMESPACES, core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="guest", labels=level))
+    )
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    meta = meta_v1.ObjectMeta(namespace="guest", name="thief")
+    await client.create(core.SERVICES, core_v1.Service(metadata=meta, spec=service().spec))
+    await control_plane.eventually(lambda: publishes("192.0.2.101"))
+    with monkeypatch.context() as stall:
+        # A user who writes continuously keeps the controller's copy of the Service outdated.
+        stall.setattr(load_balancers, "read_field_owners", outdated_for_thief)
+        if not is_thief_first:
+            await create_victim()
+            assert await publishes("192.0.2.101")
+        await client.patch(core.SERVICES, thief, {"spec": {"ports": [{"port": 1883}]}}, kind=MERGE_PATCH)
+        if is_thief_first:
+            await create_victim()
+        await control_plane.eventually(publishes)
+    await client.patch(core.SERVICES, thief, {"spec": {"ports": [{"port": 80}]}}, kind=MERGE_PATCH)
+    await control_plane.eventually(lambda: publishes("192.0.2.101"))
+    await wait_for_addresses(control_plane, "web", "192.0.2.101")
 
 
 WEB = Key("default", "web")
