@@ -50,6 +50,10 @@ class ImagePullError(ContainerRuntimeError):
     """The image could not be pulled (kubelet's ErrImagePull)."""
 
 
+class InvalidImage(ImagePullError):
+    """The node refuses the content of an image that was pulled or loaded, so a retry cannot succeed."""
+
+
 class RegistryUnavailable(ImagePullError):
     """The registry is unreachable or the connection failed, so a retry may succeed."""
 
@@ -198,7 +202,10 @@ class ImageInfo:
     is_pulled: bool = field(default=False, compare=False)
     """Whether the image has a name that only the agent's pulls assign."""
     label_bytes: int = 0
-    """The total size of the image's labels. The runtime copies these labels to each container."""
+    """The total size of the image's labels. The runtime copies these labels to each container.
+
+    It may be 0 in image lists.
+    """
     unsafe: str = ""
     """A description of an image setting that would give access outside the container, or "" if there is none.
     """

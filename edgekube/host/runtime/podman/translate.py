@@ -216,7 +216,8 @@ def image(item: JsonObject) -> ImageInfo:
         digests=(*(each.exact for each in tagged.values()), *others),
         size=item["Size"],
         architecture=item.get("Architecture") or "",
-        user=item.get("User") or (item.get("Config") or {}).get("User") or "",
+        # A longer user makes the image unsafe, and must not stay in the agent's memory.
+        user=(item.get("User") or (item.get("Config") or {}).get("User") or "")[:MAX_USER_LENGTH],
         is_pulled=bool(tagged) or any(map(is_temporary_name, names)),
         label_bytes=sum(len(name) + len(value) for name, value in (item.get("Labels") or {}).items()),
         unsafe=next(_unsafe_settings(item), ""),

@@ -1,7 +1,9 @@
 """Finds the manifest and the configuration of an image for this node, and validates them."""
 
 import hashlib
+import json
 import platform
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import aclosing
@@ -12,17 +14,16 @@ import msgspec
 from edgekube.host.runtime.base import NoMemoryForImage
 from edgekube.host.runtime.registry.blobs import DIGEST, BlobCache
 from edgekube.host.runtime.registry.client import RegistryRefusal
-from edgekube.host.runtime.registry.pull_through import (
-    MAX_JSON_VALUES,
-    MAX_MANIFEST_BYTES,
-    PullThroughRegistry,
-)
+from edgekube.host.runtime.registry.pull_through import MAX_JSON_VALUES, PullThroughRegistry
 from edgekube.lib.architecture import goarch
 from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_values
 from edgekube.lib.oci.manifests import Descriptor, ImageConfiguration, Manifest, Platform, digest_of
 from edgekube.lib.oci.reference import ImageReference
 
 MAX_LAYERS = 256
+MAX_CONFIGURATION_BYTES = 512 << 10
+"""Podman's description of an image can be twelve times as large as the image's configuration."""
+TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]([01]\d|2[0-3]):[0-5]\d)", re.ASCII)
 
 
 class _Document(msgspec.Struct, rename="camel"):
@@ -113,12 +114,26 @@ async def _read_configuration(blobs: BlobCache, manifest: Manifest) -> tuple[byt
     async with aclosing(blobs.read(manifest.config.digest)) as chunks:
         async for chunk in chunks:
             buffer += chunk
-            if len(buffer) > MAX_MANIFEST_BYTES:
-                raise MalformedData("the image's configuration is too large")
+            if len(buffer) > MAX_CONFIGURATION_BYTES:
+                raise MalformedData(f"the configuration is larger than {MAX_CONFIGURATION_BYTES >> 10} KiB")
     data = bytes(buffer)
     if has_more_values(data, MAX_JSON_VALUES):
         raise NoMemoryForImage(f"the image's configuration has more than {MAX_JSON_VALUES} values")
     diff_ids = decode_json(data, ImageConfiguration).rootfs.diff_ids
     if len(diff_ids) != len(manifest.layers):
         raise MalformedData("the image's configuration and its manifest have different numbers of layers")
+    _require_valid_creation_time(data)
     return data, diff_ids
+
+
+def _require_valid_creation_time(configuration: bytes) -> None:
+    """Check the only value that podman copies from a configuration into the index of all images.
+
+    A check after the pull would be too late, because a concurrent pull can overwrite an unreadable index. Go
+    ignores the case of keys and reads each duplicate, so all of them are checked.
+    """
+    text = configuration.decode(errors="replace")
+    for key, value in json.loads(text, object_pairs_hook=list, parse_int=float, strict=False):
+        is_valid = value is None or (isinstance(value, str) and TIMESTAMP.fullmatch(value))
+        if key.casefold() == "created" and not is_valid:
+            raise MalformedData("the creation time is not a valid RFC 3339 timestamp")

@@ -14,11 +14,13 @@ from edgekube.host.runtime.base import (
     ImageInfo,
     ImageNotFound,
     ImagePullError,
+    InvalidImage,
     RegistryCredentials,
     RegistryUnavailable,
 )
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.images.inventory import ImageInventory
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
@@ -58,6 +60,7 @@ class PodmanImages:
         self._listed: tuple[tuple[int, ...], Sequence[ImageInfo]] = ((), ())
         self._podman = podman
         self._mounts = mounts
+        self._inventory = ImageInventory(podman, keeper)
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return an image by name or ID."""
@@ -123,7 +126,7 @@ class PodmanImages:
             pull = partial(puller.pull, image, credentials, max_bytes=max_bytes, on_fallback=on_fallback)
             try:
                 return await pull(local=local)
-            except RegistryUnavailable:
+            except (RegistryUnavailable, InvalidImage):
                 raise
             except ImagePullError as error:
                 if self._keeper is None or not await self._keeper.repair_after(error):
@@ -146,7 +149,7 @@ class PodmanImages:
         if version and self._listed[0] == version:
             return list(self._listed[1])
         with self._keeper.watching() if self._keeper else nullcontext():
-            items = await self._podman.call(lambda client: [found.attrs for found in client.images.list()])
+            items = await self._inventory.items()
         self._listed = (version, [image_info(item) for item in items])
         return list(self._listed[1])
 
@@ -157,6 +160,12 @@ class PodmanImages:
             image_id = (await self.inspect(image)).id
         except ImageNotFound:
             return
+        except ContainerRuntimeError:
+            try:
+                await self._inventory.require_readable(image.removeprefix("sha256:"))
+            except InvalidImage:
+                return
+            raise
         async with self._keeper.removing(image_id) if self._keeper else nullcontext():
             try:
                 await self._remove(image, image_id)
@@ -213,7 +222,7 @@ class PodmanImages:
         from edgekube.host.runtime.podman.images.pull import ImagePuller  # noqa: PLC0415
 
         storage = self._keeper.paths if self._keeper else None
-        return ImagePuller(self._podman, self._pull_options, storage=storage)
+        return ImagePuller(self._podman, self._pull_options, storage=storage, inventory=self._inventory)
 
     async def load(self, archive: Path) -> Sequence[str]:
         """Stream an archive to podman and return the names of its images.
@@ -241,11 +250,23 @@ class PodmanImages:
                     result = await run_in_worker(service, lambda podman: podman.call(send))
                 else:
                     result = await self._podman.call(send)
+                await self._require_all_readable(result["Names"] or ())
                 # For an image without a name, podman returns the ID.
                 names = [name for name in result["Names"] or () if not name.startswith("sha256:")]
                 return await self._restore_docker_hub_names(archive, names)
         except (EngineApiError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
+
+    async def _require_all_readable(self, loaded: Sequence[str]) -> None:
+        """Remove all of these images that podman cannot read, and raise InvalidImage for the first one."""
+        refusals = []
+        for name in loaded:
+            try:
+                await self._inventory.require_readable(name.removeprefix("sha256:"))
+            except InvalidImage as error:
+                refusals.append(error)
+        if refusals:
+            raise refusals[0]
 
     async def _restore_docker_hub_names(self, archive: Path, loaded: Sequence[str]) -> tuple[str, ...]:
         """Restore the Docker Hub names of images that podman loaded as `localhost/NAME`.

@@ -20,6 +20,7 @@ from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.host.runtime.base import (
     ImageInfo,
     ImagePullError,
+    InvalidImage,
     NoMemoryForImage,
     PullTooLarge,
     RegistryCredentials,
@@ -28,6 +29,7 @@ from edgekube.host.runtime.base import (
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.engine.messages import pull_error
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.images.inventory import ImageInventory
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.staging import store_image
 from edgekube.host.runtime.podman.images.worker import Work, run_in_worker
@@ -73,11 +75,17 @@ class ImagePuller:
     """
 
     def __init__(
-        self, podman: PodmanClientPool, options: PullOptions, *, storage: StoragePaths | None
+        self,
+        podman: PodmanClientPool,
+        options: PullOptions,
+        *,
+        storage: StoragePaths | None,
+        inventory: ImageInventory,
     ) -> None:
         self._podman = podman
         self._options = options
         self._storage = storage
+        self._inventory = inventory
         self._exchange = (
             _open_exchange(options.lan, options.downloads) if options.lan and options.downloads else None
         )
@@ -122,7 +130,7 @@ class ImagePuller:
             error_type = RegistryUnavailable if is_temporary else ImagePullError
             raise error_type(f"{reference.exact}: {error}", problem_reason=error.problem_reason) from error
         except MalformedData as error:
-            raise ImagePullError(f"{reference.exact}: invalid image: {error}") from error
+            raise InvalidImage(f"{reference.exact}: invalid image: {error}") from error
         except OSError as error:
             raise pull_error(reference.exact, str(error)) from error
         finally:
@@ -182,7 +190,7 @@ class ImagePuller:
             try:
                 return await self._pull_through_relay(relay, reference, image=rebuilt)
             except (ImagePullError, RegistryRefusal) as error:
-                if relay.failed.is_set() or isinstance(error, NoMemoryForImage | PullTooLarge):
+                if relay.failed.is_set() or isinstance(error, NoMemoryForImage | PullTooLarge | InvalidImage):
                     raise
                 report(f"podman cannot use the node's layers: {error}")
         return ""
@@ -273,7 +281,7 @@ class ImagePuller:
             secure=reference.host not in self._options.insecure,
             stall=PULL_STALL_SECONDS,
         )
-        return await self._run(work, ignores_policy=False)
+        return await self._run(work, names=(reference.exact,), ignores_policy=False)
 
     @asynccontextmanager
     async def _serving(self, relay: PullThroughRegistry, max_bytes: int | None) -> AsyncIterator[None]:
@@ -371,7 +379,9 @@ class ImagePuller:
             return await store_image(image, relay, reference=reference, storage=self._storage, pull=send)
 
         relay.blobs.record_progress()
-        pull = asyncio.create_task(self._run(work, ignores_policy=ignores_policy), name="pull")
+        pull = asyncio.create_task(
+            self._run(work, names=relay.names, ignores_policy=ignores_policy), name="pull"
+        )
         failed = asyncio.create_task(relay.failed.wait())
         try:
             while relay.blobs.idle_seconds() < PULL_STALL_SECONDS and not (pull.done() or failed.done()):
@@ -391,10 +401,23 @@ class ImagePuller:
             await cancel_and_wait(pull, failed)
             del pull  # A failed task would form a reference cycle with its exception.
 
-    async def _run(self, work: Work[str], *, ignores_policy: bool) -> str:
-        if service := self._options.service:
-            return await run_in_worker(service, work, ignores_policy=ignores_policy)
-        return await work(self._podman)
+    async def _run(self, work: Work[str], *, names: Sequence[str], ignores_policy: bool) -> str:
+        """Run `work`, and return the ID of the image that it stores, if podman can read that image.
+
+        `names` holds the names that `work` has made podman pull, by the time that it ends.
+        """
+        try:
+            if service := self._options.service:
+                image_id = await run_in_worker(service, work, ignores_policy=ignores_policy)
+            else:
+                image_id = await work(self._podman)
+        except ImagePullError as error:
+            # Podman can fail after it has stored the image.
+            if names and not isinstance(error, RegistryUnavailable):
+                await self._inventory.require_readable(names[-1])
+            raise
+        await self._inventory.require_readable(image_id)
+        return image_id
 
     async def _tag(self, image_id: str, reference: ImageReference) -> None:
         name = {"repo": reference.repository, "tag": reference.tag}
@@ -402,7 +425,7 @@ class ImagePuller:
 
     async def _remove_temporary_names(self, own: Sequence[str]) -> None:
         """Remove the calling pull's temporary names, and all others unless another pull may need them."""
-        for image in await self._podman.request(ApiRequest("GET", "/images/json")) or ():
+        for image in await self._inventory.items():
             for name in image.get("Names") or ():
                 is_alone = self._active_pulls == (1 if own else 0)
                 if name in own or (is_alone and is_temporary_name(name)):

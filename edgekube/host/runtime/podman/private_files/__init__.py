@@ -28,6 +28,7 @@ Repairs do not change what they do not recognize:
 Optimizations fall back to podman's API:
 
 - `events.log` (`event_log`). An unknown line causes a list request. Without the file, events are streamed.
+- The entries of `images.json` (`image_list`). An image that podman cannot read then fails the list of images.
 - The timestamp of `images.json` (`keeper`). Without it, no responses about images are cached.
 - The `tar-split` files (`layer_export`). Podman pulls the whole layer instead of a delta.
 """

@@ -266,7 +266,7 @@ class ImageStore:
                 for path in self._paths.image_folder(key).glob("*")
                 if path.is_symlink() and not _is_intact(path.readlink())
             )
-        return Selection(layers=frozenset(missing), images=damaged)
+        return Selection(layers=frozenset(missing), images=damaged | index.with_invalid_time())
 
     def _connect(self, layer: str, link: str, *, parents: list[str]) -> None:
         """Restore the short name of a layer and the list of its parents' short names, if they are damaged."""
@@ -321,6 +321,12 @@ class ImageStore:
         """
         with self._index() as index:
             return self._discard(index, index.with_dependents(selection))
+
+    def discard_image(self, image: str) -> None:
+        """Remove an image and its own layers, unless a container uses it. Call `save` afterward."""
+        with self._index() as index:
+            if image in index.images:
+                self._discard(index, index.with_own_layers(image))
 
     def discard_unused_layers(self) -> None:
         """Remove the layers that belong to no image. Call `save` afterward."""

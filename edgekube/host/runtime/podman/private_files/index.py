@@ -27,6 +27,7 @@ KNOWN_FIELD = re.compile(
     "|(toc-|diff-|compressed-diff-)?digest|(diff|compressed)-size|big-data-(names|sizes|digests)|[ug]id(map|set)"
 )
 """Any other field could refer to a layer, which would then be mistaken for an unused one."""
+INVALID_TIME_ZONE = re.compile(r"[+-](2[4-9]|[3-9]\d|\d{3,}):\d\d$")
 
 
 class UnknownFormat(OSError):
@@ -75,6 +76,31 @@ class Index:
         return Selection(
             layers=frozenset(layers), images=frozenset(self.images.keys() - self.finished().images.keys())
         )
+
+    def with_invalid_time(self) -> frozenset[str]:
+        """Return the IDs of the images whose creation time has an offset of 24 hours or more.
+
+        Podman 4 copies this time from an image's configuration. If it cannot parse what it has written, it
+        finds no image at all, and its next change overwrites the index.
+        """
+        return frozenset(
+            key for key, image in self.images.items() if INVALID_TIME_ZONE.search(str(image.get("created")))
+        )
+
+    def find_image(self, image: str) -> str:
+        """Return the ID of the image with this ID or full name, or "" if there is none."""
+        return next(
+            (key for key, entry in self.images.items() if image in (key, *(entry.get("names") or ()))), ""
+        )
+
+    def with_own_layers(self, image: str) -> Selection:
+        """Return an image together with the layers on which nothing else is built."""
+        layers = frozenset(self.layers_of(image))
+        tops = [
+            *(self.layers.keys() - layers),
+            *(entry.get("layer", "") for key, entry in self.images.items() if key != image),
+        ]
+        return Selection(layers=layers.difference(*map(self.chain, tops)), images=frozenset({image}))
 
     def chain(self, layer: str) -> list[str]:
         """Return the ID of a layer and those of all layers below it, from the top down."""

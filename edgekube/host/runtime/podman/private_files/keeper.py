@@ -120,6 +120,11 @@ class ImageKeeper:
         with suppress(OSError):
             await asyncio.to_thread(self._store.end_removal, image)
 
+    async def discard(self, image: str) -> None:
+        """Remove the image with this ID without podman's help. Raise OSError if that fails."""
+        async with self.removing(image):
+            await asyncio.to_thread(self._store.discard_image, image)
+
     async def make_room(self) -> None:
         """Release reserved space if the disk is full. Call this before a request that helps to free space."""
         await asyncio.to_thread(self._reserve.make_room)

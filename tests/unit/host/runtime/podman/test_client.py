@@ -6,6 +6,7 @@ import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,8 +14,6 @@ from edgekube.host.runtime.base import ContainerNotFound, ImagePullError, Runtim
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
-from edgekube.host.runtime.podman.images.manager import PodmanImages
-from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.pull import ImagePuller
 from edgekube.host.runtime.podman.runtime import open_runtime
@@ -228,9 +227,9 @@ async def test_image_pull_error_inside_http_200_stream_is_raised(monkeypatch, tm
 
     async def pulled(service):
         async with pool(service) as podman:
-            puller = PodmanImages(
-                podman, ImageMounts(podman, tmp_path / "files"), pulls=PullOptions(insecure=("localhost",))
-            )._puller
+            puller = ImagePuller(
+                podman, PullOptions(insecure=("localhost",)), storage=None, inventory=AsyncMock()
+            )
             return await puller.pull("localhost/x:1", None, max_bytes=None, local=None)
 
     def stream(text):
@@ -266,7 +265,7 @@ async def test_podman_downloads_signed_images_only_from_registries_that_the_node
     )
     response = b'd\r\n{"id":"abc"}\n\r\n0\r\n\r\n'
     async with fake_service(tmp_path, CHUNKED, response) as service, pool(service) as podman:
-        puller = ImagePuller(podman, PullOptions(registries=registries), storage=None)
+        puller = ImagePuller(podman, PullOptions(registries=registries), storage=None, inventory=AsyncMock())
         for host in ("hostile.example", "vm.cloud.example", "mirrored.example"):
             with pytest.raises(ImagePullError, match="add it to `configs`") as refusal:
                 await puller.pull(f"{host}/team/app:1", None)

@@ -9,8 +9,9 @@ import signal
 import subprocess
 import tarfile
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from random import Random
 from unittest.mock import AsyncMock, Mock
@@ -26,14 +27,17 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.network.netns import run_inside
 from edgekube.host.runtime.base import (
+    ContainerRuntimeError,
     ImageNotFound,
     ImagePullError,
+    InvalidImage,
     NoMemoryForImage,
     PullTooLarge,
     RegistryCredentials,
 )
 from edgekube.host.runtime.image_archive import write_archive
 from edgekube.host.runtime.podman.images import worker
+from edgekube.host.runtime.podman.images.inventory import ImageInventory
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.images.pull import owner_of
 from edgekube.host.runtime.podman.private_files.index import Index, locked_index, write_index
@@ -46,7 +50,8 @@ from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets
 from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from edgekube.lib import pki
 from edgekube.lib.architecture import goarch
-from edgekube.lib.oci.manifests import digest_of
+from edgekube.lib.oci.manifests import MANIFEST_TYPE, digest_of
+from tests.support.layered_images import tar
 from tests.support.runtime.machine import service_pid
 
 pytestmark = pytest.mark.root
@@ -645,10 +650,94 @@ def test_image_with_a_huge_configuration_or_manifest_is_refused(run_in_machine):
         name = upload_hostile_image(layer_of_zeros(20), history=[{}] * 30_000)
         with pytest.raises(NoMemoryForImage, match="configuration has more than 50000 values"):
             await images.pull(name, CREDENTIALS)
+        name = upload_hostile_image(layer_of_zeros(20), config={"Labels": {"a": "<" * 600_000}})
+        with pytest.raises(InvalidImage, match="larger than 512 KiB"):
+            await images.pull(name, CREDENTIALS)
         assert not await images.list()
         index = {"manifests": [], "padding": [0] * 60_000}
         upload(index, "application/vnd.oci.image.index.v1+json", tag="hostile")
         with pytest.raises(ImagePullError, match="manifest has more than 50000 values"):
             await images.pull(name, CREDENTIALS)
+
+    run_in_machine(test)
+
+
+UNREADABLE = {
+    "health-check": ({"config": {"Healthcheck": "x"}}, "Healthcheck"),
+    "other-case": ({"CONTAINER_CONFIG": 5}, "container_config"),
+    "labels": ({"config": {"Labels": 5}}, "Labels"),
+    # Only podman 5 fails to encode this time.
+    "history": ({"history": [{"created": "2020-01-01T00:00:00+24:00"}] * 2}, "time"),
+    # Podman 4 writes this time to its index as +100:39, and then cannot read the index.
+    "time-zone": ({"Created": "2020-01-01T00:00:00+99:99"}, "time"),
+}
+"""Settings that podman cannot read, with a word from the error."""
+
+
+async def add_image(images, source, tag, *, folder, settings, top=None):
+    """Pull or load an image with a shared layer, and a layer with a file named `top` or `tag`."""
+    layers = [tar({"shared": b""}), tar({top or tag: b""})]
+    rootfs = {"type": "layers", "diff_ids": list(map(digest_of, layers))}
+    config = json.dumps({"os": "linux", "architecture": goarch(), "rootfs": rootfs, **settings}).encode()
+    name = f"{EXPORTER}:{tag}"
+    manifest = {
+        "config": upload(config, "application/vnd.oci.image.config.v1+json"),
+        "layers": [upload(layer, "application/vnd.oci.image.layer.v1.tar") for layer in layers],
+    }
+    entry = upload(manifest, MANIFEST_TYPE, tag=tag)
+    if source != "archive":
+        return await images.pull(name, CREDENTIALS)
+    encoded = json.dumps({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, **manifest}).encode()
+    files = {f"blobs/sha256/{digest_of(data)[7:]}": data for data in (*layers, config, encoded)}
+    entry["annotations"] = {"org.opencontainers.image.ref.name": name}
+    files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": [entry]}).encode()
+    (folder / "image.tar").write_bytes(tar(files))
+    return await images.load(folder / "image.tar")
+
+
+@pytest.mark.parametrize("source", ["relay", "signed", "archive"])
+def test_image_that_podman_cannot_read_is_refused_and_does_not_affect_other_images(
+    run_in_machine, registry, tmp_path, monkeypatch, source
+):
+    if source == "signed":
+        monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
+        monkeypatch.setattr(SignaturePolicy, "names_registry_of", lambda *_: True)
+
+    def stored():
+        return registry.podman("images", "--all", "--quiet"), set(registry.paths.data.glob("layers/*/diff"))
+
+    async def test(runtime):
+        node = runtime()
+        add = partial(add_image, node.images, source, folder=tmp_path)
+        await add("good", settings={})
+        good = await node.images.inspect(f"{EXPORTER}:good")
+        (listed,) = await node.images.list()
+        assert listed == replace(good, size=pytest.approx(good.size, abs=2000))
+        before = stored()
+        for tag, (settings, cause) in UNREADABLE.items():
+            if tag == "history" and (await node.info()).version.startswith("4."):
+                continue
+            with pytest.raises(ContainerRuntimeError, match=f"(?i){cause}") as failure:
+                await add(tag, settings=settings)
+            # Podman itself refuses some settings before it stores the image.
+            assert failure.type is InvalidImage or tag in {"labels", "time-zone"}
+            assert stored() == before, tag
+
+        # The agent is killed after podman has stored an image, and before the check.
+        for tag in ("time-zone", "health-check"):
+            with monkeypatch.context() as patch, suppress(SystemError, ContainerRuntimeError):
+                patch.setattr(ImageInventory, "require_readable", AsyncMock(side_effect=SystemError))
+                await add(tag, settings=UNREADABLE[tag][0], top="good")
+            await runtime().keeper.verify_all()
+        node = runtime()
+        assert await node.images.inspect(good.id) == good
+        assert await node.containers.list() == []
+        leftovers = [image for image in await node.images.list() if image.id != good.id]
+        assert leftovers
+        for image in leftovers:
+            await node.images.remove(image.id)
+        await node.images.remove_partial_downloads()
+        assert stored() == before
+        await add_image(node.images, source, "next", folder=tmp_path, settings={})
 
     run_in_machine(test)

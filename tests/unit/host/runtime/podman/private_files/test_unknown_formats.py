@@ -232,7 +232,7 @@ def test_shared_cache_is_kept_beside_any_other_data(tmp_path, other, is_kept):
 # Optimizations.
 
 
-async def test_images_are_listed_through_the_api_if_the_index_is_stale_or_missing(paths):
+async def test_images_are_listed_through_the_api_if_the_index_is_unknown_or_missing(paths):
     podman = AsyncMock(call=AsyncMock(return_value=[]))
     images = PodmanImages(podman, MagicMock(), pulls=PullOptions(), keeper=keeper_of(paths, Problems()))
 
@@ -242,6 +242,10 @@ async def test_images_are_listed_through_the_api_if_the_index_is_stale_or_missin
         await images.list()
         return podman.call.await_count
 
+    assert await requests_for_two_lists() == 0
+    paths.image_index.write_text('[{"id": "a", "new-field": 1}]')
+    assert await requests_for_two_lists() == 1
+    paths.image_index.write_text('[{"id": "a"}]')
     assert await requests_for_two_lists() == 1
     await images.untag("localhost/app:1")
     assert await requests_for_two_lists() == 1

@@ -1,0 +1,36 @@
+"""Lists podman's images from its index.
+
+Podman's API parses the configuration of every image for a list. One unreadable image fails the whole request,
+and the response contains the labels of all images. The index has none of these problems.
+"""
+
+from edgekube.host.runtime.podman.private_files.index import Index, UnknownFormat, read_index
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.lib.json_types import JsonObject
+from edgekube.lib.oci.reference import parse_reference
+
+
+def read_image_list(paths: StoragePaths) -> list[JsonObject]:
+    """Return the IDs, names, digests and sizes in the form of GET /images/json, or raise OSError."""
+    index = read_index(paths)
+    finished = index.finished().images
+    if index.images and not finished:
+        raise UnknownFormat(paths.image_index)
+    return [_item(index, key) for key in finished]
+
+
+def _item(index: Index, image: str) -> JsonObject:
+    entry = index.images[image]
+    names = entry.get("names") or ()
+    files = entry.get("big-data-digests") or {}
+    digests = {digest for name, digest in files.items() if name.startswith("manifest")}
+    layer_bytes = sum(index.layers[key].get("diff-size", 0) for key in index.layers_of(image))
+    return {
+        "Id": image,
+        "Names": names,
+        "Digest": entry.get("digest"),
+        "RepoDigests": sorted(
+            {f"{parse_reference(name).repository}@{digest}" for name in names for digest in digests}
+        ),
+        "Size": layer_bytes + sum((entry.get("big-data-sizes") or {}).values()),
+    }
