@@ -30,7 +30,7 @@ from edgekube.host.board.base import Board
 from edgekube.host.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.oci.reference import local_names, parse_reference
+from edgekube.lib.oci.reference import is_temporary_name, local_names, parse_reference
 from edgekube.lib.problems import EXPECTED
 
 log = logging.getLogger(__name__)
@@ -259,9 +259,16 @@ class ImageGc:
             record = previous_records.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
             self._records[image.id] = ImageRecord(record.first, now if image.id in used else record.used)
         await self._pulled.keep(images)
+        pulled_ids = {image.id for image in images if self._is_pulled(image)}
         return removable_images(
-            images, self._records, used, self._settings, pulled=self._pulled.__contains__, now=now
+            images, self._records, used, self._settings, pulled=pulled_ids.__contains__, now=now
         )
+
+    def _is_pulled(self, image: ImageInfo) -> bool:
+        """Return whether an image comes from a pull, even if the pull ended before it was recorded."""
+        # The runtime itself removes temporary names, once no running pull needs them.
+        is_complete = image.is_pulled and not any(map(is_temporary_name, image.names))
+        return image.id in self._pulled or (is_complete and self._pulled.is_unrecorded_pull(image))
 
     async def _free(self, images: Iterable[ImageInfo], target_bytes: float) -> int:
         freed = 0

@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from edgekube.api.edge.pushed_images import PUSHED_HOST
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.host.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
 from edgekube.host.runtime.podman.private_files.conmon import LEAVE_STDIN_OPEN
@@ -218,7 +219,8 @@ def image(item: JsonObject) -> ImageInfo:
         architecture=item.get("Architecture") or "",
         # A longer user makes the image unsafe, and must not stay in the agent's memory.
         user=(item.get("User") or (item.get("Config") or {}).get("User") or "")[:MAX_USER_LENGTH],
-        is_pulled=bool(tagged) or any(map(is_temporary_name, names)),
+        is_pulled=bool(tagged)
+        or any(is_temporary_name(name) or name.startswith(f"{PUSHED_HOST}/") for name in names),
         label_bytes=sum(len(name) + len(value) for name, value in (item.get("Labels") or {}).items()),
         unsafe=next(_unsafe_settings(item), ""),
     )

@@ -234,9 +234,10 @@ class ImagePuller:
             image_id = await self._pull_through_relay(
                 relay, reference, image=image, ignores_policy=not policy.accepts_everything
             )
+            # The reserved tag comes first, because garbage collection recognizes an interrupted pull by it.
+            await self._tag(image_id, replace(reference, digest=image.digest).as_tag)
             if not reference.digest:
                 await self._tag(image_id, reference)
-            await self._tag(image_id, replace(reference, digest=image.digest).as_tag)
         relay.blobs.remove()
         return image_id
 

@@ -19,6 +19,7 @@ from edgekube.agent.kubelet.eviction.image_garbage_collection import (
 )
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.images.handovers import Handover
+from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_rollouts import encode
 from edgekube.api.types import core_v1
@@ -365,3 +366,32 @@ async def test_disk_pressure_keeps_the_images_of_a_rollback_and_of_a_handover():
         clock=lambda: 1000,
     ).delete_unused()
     assert {call.args[0] for call in images.remove.mock_calls} == {"spare"}
+
+
+async def test_disk_pressure_removes_the_image_of_a_pull_that_ended_before_it_was_recorded(tmp_path):
+    pulled = PulledImages(tmp_path / "pulled", lambda: 0.0)
+    for name in ("interrupted", "loaded"):
+        await pulled.begin(name)
+        pulled.end(name)
+    stored = [
+        replace(image("interrupted"), is_pulled=True),
+        image("loaded"),
+        replace(image("preloaded"), is_pulled=True),
+        ImageInfo(id="staged", names=("127.0.0.1:1/edgekube-pull:a",), is_pulled=True),
+    ]
+    images = AsyncMock(list=AsyncMock(return_value=stored))
+    await ImageGc(
+        settings=replace(SETTINGS, min_age=0),
+        board=Mock(),
+        images=images,
+        pulled=pulled,
+        imported=Mock(ids={}),
+        pushed=Mock(references=set),
+        handovers=(),
+        containers=Mock(all=list),
+        pods=list,
+        events=Mock(),
+        errors=ObjectErrors(),
+        clock=lambda: 1000,
+    ).delete_unused()
+    assert {call.args[0] for call in images.remove.mock_calls} == {"interrupted:latest", "id-interrupted"}
