@@ -1,12 +1,15 @@
 """Reads objects from the watch caches and writes them to the store."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from edgekube.api.edge.quarantine import quarantined_error
+from edgekube.api.errors import TooManyRequests
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.cache import CacheEntry, WatchCache, with_revision
@@ -16,7 +19,11 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
 from edgekube.apiserver.store.base import KeyExists, Record, RevisionMismatch
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import time_limit
 from edgekube.lib.time_budget import TimeBudget
+
+LARGE_WRITE_BYTES = 64 << 10
+LARGE_WRITE_WAIT_SECONDS = 30.0
 
 
 class StoredObject(msgspec.Struct, frozen=True, gc=False):
@@ -49,6 +56,7 @@ class ObjectStorage:
         self.caches = caches
         self._store = caches.store
         self._events = EventRetention()
+        self._large_writes: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def read(self, resource: AnyResource, key: Key) -> StoredObject | None:
         """Return an object as JSON with its revision, or None if it does not exist."""
@@ -123,11 +131,13 @@ class ObjectStorage:
         Raises:
             KeyExists: `expected` is 0 and the object exists.
             RevisionMismatch: The stored object has a different revision.
+            TooManyRequests: The object is large, and other large writes in its namespace take too long.
         """
         try:
-            record = await self._store.put(
-                path_of(resource, key), value, expected=expected, durability=durability
-            )
+            async with self._alone_in(key.namespace) if len(value) > LARGE_WRITE_BYTES else nullcontext():
+                record = await self._store.put(
+                    path_of(resource, key), value, expected=expected, durability=durability
+                )
         except (KeyExists, RevisionMismatch) as error:
             self._record_conflict(resource, error.current)
             raise
@@ -164,6 +174,25 @@ class ObjectStorage:
         for entry in sorted((await self.caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision):
             if entry.key not in self._events:
                 await self._retain_event(entry.key, entry.revision, size=entry.footprint)
+
+    @asynccontextmanager
+    async def _alone_in(self, namespace: str) -> AsyncIterator[None]:
+        """Run the large writes of a namespace one after another.
+
+        The etcd store slows down large writes. If they queued there, one namespace could delay the others,
+        and make the store appear to hang.
+        """
+        lock = self._large_writes.setdefault(namespace, asyncio.Lock())
+        async with AsyncExitStack() as stack:
+            try:
+                async with time_limit(LARGE_WRITE_WAIT_SECONDS):
+                    await stack.enter_async_context(lock)
+            except TimeoutError as error:
+                raise TooManyRequests(
+                    "the server is still storing other large objects of this namespace. Retry later",
+                    retry_after=1,
+                ) from error
+            yield
 
     async def _retain_event(self, key: Key, revision: int, *, size: int) -> None:
         for evicted, expected in self._events.add(key, revision, size).items():

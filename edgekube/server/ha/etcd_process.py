@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from edgekube.apiserver.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
+from edgekube.apiserver.store.etcd.log_padding import SNAPSHOT_ENTRIES
 from edgekube.lib.aio import race
 from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
@@ -127,7 +128,7 @@ def command(options: EtcdOptions) -> list[str]:
         "pre-vote": "true",
         # The Raft log stays in memory until a snapshot. The default of 100,000 entries uses too much memory
         # for a Raspberry Pi.
-        "snapshot-count": 5000,
+        "snapshot-count": SNAPSHOT_ENTRIES,
         "max-wals": 2,
         "max-snapshots": 2,
         "max-request-bytes": 4 << 20,

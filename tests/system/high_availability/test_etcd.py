@@ -65,7 +65,7 @@ async def test_etcd_store_calls_fail_instead_of_hanging_without_quorum(etcd, sto
 
 async def test_etcd_watch_from_compacted_revision_raises_compacted(etcd, store):
     disconnected = EtcdStore(etcd.client(2))
-    maintenance = Maintenance(store.client)
+    maintenance = Maintenance(store)
     record = await store.put("/a/1", b"", expected=0)
     start = await disconnected.revision()
     disconnected.client.endpoints, reachable = (("127.0.0.1", 1),), disconnected.client.endpoints
@@ -95,7 +95,7 @@ async def test_maintenance_clears_etcd_space_alarm_and_frees_space(store):
     with pytest.raises(StoreUnavailable, match="database space exceeded"):
         await fill()
     assert await store.get("/a/big")
-    maintenance = Maintenance(store.client)
+    maintenance = Maintenance(store)
     await retry_until_available(maintain_and_write)
     assert (await members.status(store.client)).size_bytes < 4 << 20
 

@@ -30,6 +30,7 @@ from edgekube.apiserver.store.base import (
 from edgekube.apiserver.store.checksums import check_undamaged, seal, seal_record, unseal
 from edgekube.apiserver.store.etcd import messages
 from edgekube.apiserver.store.etcd.client import RETRY_SECONDS, EtcdClient, EtcdRefused
+from edgekube.apiserver.store.etcd.log_padding import LogPadding, plan_budget
 from edgekube.apiserver.store.etcd.messages import (
     KeyValue,
     RangeRequest,
@@ -42,6 +43,7 @@ from edgekube.apiserver.store.etcd.url import DEFAULT_PREFIX, parse_url
 from edgekube.apiserver.store.sqlite.backup import write_new
 from edgekube.apiserver.store.watch_history import MAX_EVENTS, WatchHistory
 from edgekube.lib.aio import SharedCall, Signal, cancel_and_wait, race
+from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
 
@@ -58,6 +60,8 @@ IMPORT_KEYS = 100
 """The maximum number of keys in one import transaction. etcd allows 128 operations."""
 IMPORT_BYTES = 256 << 10
 """The maximum size of the values in one import transaction. etcd allows 1.5 MiB."""
+CHANGE_OVERHEAD_BYTES = 256
+"""The approximate space that etcd needs for a change, in addition to its key and value."""
 
 
 def open_store(url: str) -> "EtcdStore":
@@ -69,13 +73,25 @@ def open_store(url: str) -> "EtcdStore":
 class EtcdStore:
     """A store that keeps its keys under `prefix` in etcd. Every write is durable.
 
-    `changes` is the maximum number of events in the watch history.
+    Args:
+        changes: The maximum number of events in the watch history.
+        budget_bytes: The size of the recent writes that etcd may keep in its log, and of the changes after
+            which it is compacted. The default depends on the machine's memory.
     """
 
     def __init__(
-        self, client: EtcdClient, prefix: str = DEFAULT_PREFIX, *, changes: int = MAX_EVENTS
+        self,
+        client: EtcdClient,
+        prefix: str = DEFAULT_PREFIX,
+        *,
+        changes: int = MAX_EVENTS,
+        budget_bytes: int = 0,
     ) -> None:
         self.client = client
+        self.budget_bytes = budget_bytes or plan_budget(machine_memory_bytes())
+        self.changed_bytes = 0
+        """The total size of the changes by any server that this store has observed."""
+        self._padding = LogPadding(client, f"{prefix}/padding".encode(), budget_bytes=self.budget_bytes)
         self._root = f"{prefix}/keys".encode()
         self._offset_key = f"{prefix}/revision-offset".encode()
         self._offset = 0
@@ -152,6 +168,10 @@ class EtcdStore:
         """
         self._check_open()
         return await self._newest()
+
+    async def wait_for_changed_bytes(self, total: int) -> None:
+        """Wait until `changed_bytes` has reached `total`."""
+        await self._advanced.until(lambda: self.changed_bytes >= total)
 
     async def snapshot(self, path: Path) -> int:
         """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
@@ -251,6 +271,9 @@ class EtcdStore:
         Return the revision of the write and the record that the write replaced.
         """
         await self._start()
+        # The transaction contains the key in its condition and in both of its branches.
+        size = 3 * len(self._key(key)) + (len(operation.put.value) if operation.put else 0)
+        await self._padding.make_room(size, revision=self._history.revision)
         fence = self._fence.get()
         response = await self._transact(
             [(key, expected), *([(fence.key, fence.revision)] if fence else [])], operation
@@ -341,6 +364,9 @@ class EtcdStore:
                     self._history.restart(await self._fetch_revision())
                 seen = self._history.revision - self._offset
                 if events := [each for each in response.events if each.kv.mod_revision > seen]:
+                    self.changed_bytes += sum(
+                        len(each.kv.key) + len(each.kv.value) + CHANGE_OVERHEAD_BYTES for each in events
+                    )
                     store_events = [
                         self._event(each) for each in events if each.kv.key.startswith(self._root)
                     ]

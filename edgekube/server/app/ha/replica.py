@@ -164,7 +164,7 @@ class Replica:
                 group.start(Component(f"connection-limit-{port}", limit, restart=Restart.ON_FAILURE))
             await self._wait_for_quorum()
             self.state = save_state(self._paths, self.state, phase=Phase.MEMBER, peer_port=options.peer_port)
-            group.start(Component("etcd-maintenance", Maintenance(self._store.durable.client).run))
+            group.start(Component("etcd-maintenance", Maintenance(self._store.durable).run))
             group.start(Component("servers", self._election.observe))
             await self._encryption.check()
             group.start(Component("api", plane.api.run))
