@@ -23,6 +23,7 @@ from edgekube.server.controllers.rollouts.workload import (
     ENDING,
     Replica,
     Workload,
+    container_causes,
     replicas_of,
     update_id,
     waiting_reasons,
@@ -94,14 +95,20 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
 
 
 def _is_present(pod: core_v1.Pod, nodes: Mapping[str, core_v1.Node]) -> bool:
-    """Return whether a pod is known to run, and is neither offline nor starting after a boot.
+    """Return whether a pod is known to run or to be stuck, and is neither offline nor starting after a boot.
 
     Controllers replace pods that are not ready without regard to `maxUnavailable`. An outage of the server's
     connection would then update all nodes at once, possibly to a later version that they have not downloaded.
     """
     node = nodes.get(pod.spec.node_name)
     is_online = node is not None and is_node_ready(node) and not is_marked_not_ready(pod)
-    return is_online and (pod.status.phase == "Running" or _is_crashing(pod))
+    return is_online and (pod.status.phase == "Running" or _may_stay_pending(pod))
+
+
+def _may_stay_pending(pod: core_v1.Pod) -> bool:
+    """Return whether a pod has a fault or runs an init container. Only the update may end either state."""
+    is_initializing = any(each.state and each.state.running for each in pod.status.init_container_statuses)
+    return is_initializing or _is_crashing(pod) or bool(container_causes(pod))
 
 
 def _download_id(workload: Workload) -> str:

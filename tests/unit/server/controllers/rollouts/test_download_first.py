@@ -21,6 +21,19 @@ from tests.support.tables import cases
 
 NODES = {"a": node("a")}
 CRASHING = {"waiting": "CrashLoopBackOff", "status": {"phase": "Running"}}
+UNMOUNTABLE = {
+    "waiting": "ContainerCreating",
+    "conditions": [{"type": "cause.edgekube.io/main", "status": "True", "reason": "SecretMissing"}],
+}
+RUNNING = {
+    "name": "init",
+    "restartCount": 0,
+    "image": "",
+    "imageID": "",
+    "ready": False,
+    "state": {"running": {}},
+}
+INITIALIZING = {"waiting": "PodInitializing", "status": {"initContainerStatuses": [RUNNING]}}
 MARKED_NOT_READY = {"type": "Ready", "status": "False", "reason": "NodeNotReady"}
 REPLACEABLE = pod(
     "a", conditions=[{"type": "edgekube.io/NodeOffline", "status": "True", "reason": "Replaceable"}]
@@ -39,6 +52,8 @@ REPLACEABLE = pod(
         "window of a removed policy": ([announced("a", window=WINDOW)], {}, "DOWNLOAD", True),
         "trial of a removed policy": ([announced("a"), successor("a")], {}, "CANCEL", True),
         "starting after a boot": ([announced("a", "", waiting="ContainerCreating")], {}, None, True),
+        "cannot mount a volume": ([announced("a", **UNMOUNTABLE)], {}, None, False),
+        "init container does not finish": ([announced("a", **INITIALIZING)], {}, None, False),
         "cannot start": ([announced("a", "", waiting="ErrImagePull")], {}, "CANCEL", False),
         "crashing": ([pod("a", **CRASHING)], {}, "DOWNLOAD", True),
         "crashing after a boot": ([announced("a", "", waiting="CrashLoopBackOff")], {}, None, True),
