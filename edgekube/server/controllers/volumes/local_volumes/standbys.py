@@ -263,6 +263,8 @@ def plan_standbys(state: VolumeState) -> Plan:
         for each in state.volume.status.nodes:
             if each.has_copy and permission_refusal(state, each.node):
                 message += f" Node {each.node} keeps its last copy until that is replaced."
+        # After a boot without the server, the primary would wait for the promise of a dead standby.
+        roles |= {name: "Retired" for name in standby_names(state.volume) if state.is_written_off(name)}
         return Plan(spec=with_roles(state, roles), message=message)
     if all(state.is_online(name) and state.reports(name, "Ready") for name in chosen):
         surplus = (each for each in state.spec.placements if each.node not in {state.primary, *chosen})

@@ -123,6 +123,11 @@ def needing(**container):
     return pod(containers=[{"name": "main", "image": "db", **container}])
 
 
+@pytest.mark.parametrize(("settings", "role"), [(OFFLINE, "Standby"), (WRITTEN_OFF, "Retired")])
+def test_standby_that_the_owner_has_given_up_is_retired_without_a_replacement(settings, role):
+    assert roles_in(plan_standbys(state(b=settings, c=OFFLINE)).spec) == {"a": "Primary", "b": role}
+
+
 def test_node_that_lacks_a_device_of_the_pod_gets_no_copy():
     alone = volume(placements=volume().spec.placements[:1])
     camera = needing(resources={"requests": {"edgekube.io/camera": "1"}})
