@@ -7,7 +7,8 @@ import asyncio
 import itertools
 import os
 import tempfile
-from contextlib import aclosing
+import tracemalloc
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -32,9 +33,11 @@ from edgekube.apiserver.store.base import (
     StoreUnavailable,
 )
 from edgekube.apiserver.store.encryption import EncryptedStore, ValueCipher
+from edgekube.apiserver.store.etcd.messages import CompactionRequest
 from edgekube.apiserver.store.memory import MemoryStore
-from edgekube.apiserver.store.sqlite import SqliteStore
+from edgekube.apiserver.store.sqlite import SqliteStore, backup
 from edgekube.apiserver.store.write_monitor import WriteMonitor
+from edgekube.lib.formats.protobuf import Message
 from tests.support.etcd_cluster import running_etcd
 from tests.support.memory import reference_cycles
 
@@ -580,3 +583,54 @@ def test_etcd_store_matches_the_reference_model_under_random_operations(etcd):
         open_store = staticmethod(lambda _folder: etcd.store(changes=HISTORY))
 
     run_state_machine_as_test(EtcdMachine, settings=settings(CHECKS, max_examples=5 * len(etcd.members)))
+
+
+@asynccontextmanager
+async def etcd_store(etcd):
+    store = etcd.store()
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+async def test_etcd_snapshot_does_not_hold_the_store_in_memory(etcd, tmp_path):
+    async with etcd_store(etcd) as store:
+        for number in range(100):
+            await store.put(f"/a/{number}", b"small", expected=0)
+            await store.put(f"/b/{number}", bytes(200_000), expected=0)
+        tracemalloc.start()
+        try:
+            await store.snapshot(tmp_path / "copy")
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+    assert peak < 10_000_000
+    assert len(backup.read_all(tmp_path / "copy").records) == 200
+
+
+@pytest.mark.parametrize("compactions", [2, 100])
+async def test_etcd_snapshot_starts_again_after_a_compaction(etcd, tmp_path, monkeypatch, compactions):
+    async with etcd_store(etcd) as store:
+        records = [await store.put(f"/a/{number:02}", b"old", expected=0) for number in range(20)]
+        call = store.client.call
+        remaining = iter(range(compactions))
+
+        async def compact_after_a_page(method, request, **options):
+            response = await call(method, request, **options)
+            if getattr(request, "revision", 0) and next(remaining, None) is not None:
+                for index in (0, -1):
+                    old = records[index]
+                    records[index] = await store.put(old.key, b"new", expected=old.revision)
+                compaction = CompactionRequest(records[-1].revision)
+                await store.client.call_once("KV/Compact", compaction, reply=Message)
+            return response
+
+        monkeypatch.setattr(store.client, "call", compact_after_a_page)
+        if compactions == 100:
+            with pytest.raises(StoreUnavailable, match="compacted"):
+                await store.snapshot(tmp_path / "copy")
+            assert not list(tmp_path.iterdir())
+            monkeypatch.undo()
+        assert await store.snapshot(tmp_path / "copy") == records[-1].revision
+    assert backup.read_all(tmp_path / "copy").records == records

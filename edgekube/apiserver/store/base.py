@@ -19,6 +19,9 @@ import msgspec
 from edgekube.api.resource import Durability
 from edgekube.lib.errors import EdgekubeError, FatalError
 
+PAGE_BYTES = 1 << 20
+"""The total size of the values at which a list with a limit may end its page early."""
+
 
 class Record(msgspec.Struct, frozen=True, gc=False):
     """A key and its value.
@@ -123,7 +126,8 @@ class Store(Protocol):
         """Return the records whose keys start with `prefix`, in key order.
 
         Args:
-            limit: The maximum number of records, or 0 for all.
+            limit: The maximum number of records, or 0 for all. A page that has reached PAGE_BYTES may have
+                fewer records, so the caller must check `more`.
             after: Return only keys that sort after this one.
             revision: The revision at which to read, or 0 for the current one.
 

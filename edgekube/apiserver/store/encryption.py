@@ -6,13 +6,16 @@ store key is authenticated together with the value, so an attacker cannot swap t
 A value that fails authentication is returned as a damaged record, like one with a wrong checksum.
 """
 
+import io
 import os
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from edgekube.api.resource import Durability
@@ -30,7 +33,9 @@ from edgekube.apiserver.store.checksums import check_undamaged
 
 ENCRYPTED_PREFIX = b"k8s:enc:aesgcm:v1:"
 NONCE_BYTES = 12
+TAG_BYTES = 16
 KEY_BYTES = 32
+CHUNK_BYTES = 256 << 10
 PAGE_SIZE = 100
 NOT_DECRYPTABLE = "it cannot be decrypted"
 
@@ -155,7 +160,8 @@ class EncryptedStore:
     async def snapshot(self, path: Path) -> int:
         """Write a consistent backup, in which the values are still encrypted. See `Store.snapshot`."""
         for prefix in self._prefixes:
-            check_undamaged((await self.list(prefix)).records)
+            async for records in read_pages(self, prefix):
+                check_undamaged(records)
         return await self._store.snapshot(path)
 
     async def close(self) -> None:
@@ -251,6 +257,50 @@ class EncryptedStore:
             if error.current is not None:
                 error.current = self._decrypt_record(error.current)
             raise
+
+
+async def read_pages(store: Store, prefix: str) -> AsyncIterator[Sequence[Record]]:
+    """Yield the records under `prefix` in small pages. Each page is read at the newest revision."""
+    after = ""
+    while True:
+        page = await store.list(prefix, limit=PAGE_SIZE, after=after)
+        yield page.records
+        if not page.more:
+            return
+        after = page.records[-1].key
+
+
+def seal_chunks(key: bytes, chunks: Iterable[bytes], purpose: str) -> Iterator[bytes]:
+    """Encrypt data that is too large to copy. Together, the results have the format of `seal_file`."""
+    nonce = os.urandom(NONCE_BYTES)
+    encryptor = Cipher(algorithms.AES(key), modes.GCM(nonce)).encryptor()
+    encryptor.authenticate_additional_data(purpose.encode())
+    yield nonce
+    yield from map(encryptor.update, chunks)
+    yield encryptor.finalize()
+    yield encryptor.tag
+
+
+def open_stream(key: bytes, sealed: BinaryIO, purpose: str) -> bytearray:
+    """Decrypt the rest of a seekable file like `open_file`, but keep only the result in memory.
+
+    Raises:
+        StoreError: The key or purpose is different, or the data is damaged.
+    """
+    start = sealed.tell()
+    size = sealed.seek(0, io.SEEK_END) - start - NONCE_BYTES - TAG_BYTES
+    sealed.seek(start)
+    try:
+        content = bytearray(size)
+        decryptor = Cipher(algorithms.AES(key), modes.GCM(sealed.read(NONCE_BYTES))).decryptor()
+        decryptor.authenticate_additional_data(purpose.encode())
+        for offset in range(0, size, CHUNK_BYTES):
+            end = min(offset + CHUNK_BYTES, size)
+            content[offset:end] = decryptor.update(sealed.read(end - offset))
+        decryptor.finalize_with_tag(sealed.read(TAG_BYTES))
+    except (InvalidTag, ValueError) as error:
+        raise StoreError("the file was encrypted with another key, or is damaged") from error
+    return content
 
 
 def seal_file(key: bytes, content: bytes, purpose: str) -> bytes:

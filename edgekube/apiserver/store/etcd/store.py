@@ -11,13 +11,15 @@ going backward when the state is moved to a new etcd cluster.
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import (
+    PAGE_BYTES,
     Compacted,
     KeyExists,
     Record,
@@ -55,7 +57,15 @@ RESERVED_REVISIONS_KEY = "/volatile-revisions"
 """The key that holds the highest revision that may have been assigned to a volatile key."""
 TERM_REVISIONS = 1 << 36
 """The number of revisions reserved for each term. It lasts ten years at 200 writes per second."""
-PAGE_SIZE = 500
+FIRST_PAGE_KEYS = 2
+MAX_PAGE_KEYS = 64
+CAUTIOUS_PAGE_KEYS = 8
+"""The maximum number of keys in one request for a caller that does not keep all records in memory.
+
+etcd cannot limit a response in bytes, and the largest values can directly follow the smallest ones.
+"""
+SNAPSHOT_PAGE_KEYS = 500
+SNAPSHOT_ATTEMPTS = 5
 IMPORT_KEYS = 100
 """The maximum number of keys in one import transaction. etcd allows 128 operations."""
 IMPORT_BYTES = 256 << 10
@@ -114,16 +124,27 @@ class EtcdStore:
             newest = await self.revision()
             revision = revision or newest
         self._history.check(revision)
+        return await self._list_at(revision, prefix, limit=limit, after=after)
+
+    async def _list_at(self, revision: int, prefix: str, *, limit: int, after: str) -> RecordPage:
+        """List records with requests whose size adapts to the values in the previous response."""
         records: list[Record] = []
+        size = 0
+        count = FIRST_PAGE_KEYS
         while True:
             start = self._key(max(prefix, f"{after}\0" if after else ""))
-            size = min(PAGE_SIZE, limit - len(records)) if limit else PAGE_SIZE
-            page = await self._range(start, self._key(prefix) + b"\xff", limit=size, revision=revision)
+            count = (
+                min(count, CAUTIOUS_PAGE_KEYS, limit - len(records)) if limit else min(count, MAX_PAGE_KEYS)
+            )
+            page = await self._range(start, self._key(prefix) + b"\xff", limit=count, revision=revision)
             records += map(self._record, page.kvs)
+            sizes = [len(each.value) for each in page.kvs]
+            size += sum(sizes)
             remaining = page.count - len(page.kvs)
-            if not remaining or len(records) == limit:
+            if not remaining or (limit and (len(records) == limit or size >= PAGE_BYTES)):
                 return RecordPage(records, revision, remaining > 0, remaining)
             after = records[-1].key
+            count = min(4 * count, 1 + PAGE_BYTES // (1 + max(sizes)))
 
     async def put(
         self,
@@ -174,17 +195,46 @@ class EtcdStore:
         await self._advanced.until(lambda: self.changed_bytes >= total)
 
     async def snapshot(self, path: Path) -> int:
-        """Write a backup in the SQLite store's format, so that the SQLite store can open it."""
-        page = await self.export()
-        check_undamaged(page.records)
-        await asyncio.to_thread(write_new, path, page.records, await self.highest_revision())
-        return page.revision
+        """Write a backup in the SQLite store's format, so that the SQLite store can open it.
+
+        If etcd discards the backup's revision in the meantime, the backup starts again at a newer one.
+        """
+        for _ in range(SNAPSHOT_ATTEMPTS):
+            with suppress(Compacted):
+                return await self._write_snapshot(path)
+        raise StoreUnavailable(
+            f"the data changes too fast: etcd was compacted during {SNAPSHOT_ATTEMPTS} attempts to copy it"
+        )
+
+    async def _write_snapshot(self, path: Path) -> int:
+        revision = await self.revision()
+        loop = asyncio.get_running_loop()
+        abandoned = threading.Event()
+
+        def read_records() -> Iterator[Record]:
+            """Yield the records on the thread that writes the file. The event loop reads each page."""
+            after = ""
+            while not abandoned.is_set():
+                reading = self._list_at(revision, "", limit=SNAPSHOT_PAGE_KEYS, after=after)
+                page = asyncio.run_coroutine_threadsafe(reading, loop).result()
+                records = _for_backup(page.records)
+                check_undamaged(records)
+                yield from records
+                if not page.more:
+                    return
+                after = page.records[-1].key
+            raise StoreUnavailable("the snapshot was canceled")
+
+        try:
+            await asyncio.to_thread(write_new, path, read_records(), await self.highest_revision())
+        finally:
+            abandoned.set()
+        return revision
 
     async def export(self) -> RecordPage:
         """Return the records that belong in a backup, including those with a damaged value."""
         page = await self.list("")
-        omitted = (SERVERS_PREFIX, RESERVED_REVISIONS_KEY)
-        return RecordPage([each for each in page.records if not each.key.startswith(omitted)], page.revision)
+        return RecordPage(_for_backup(page.records), page.revision)
 
     async def highest_revision(self) -> int:
         """Return a revision that is at least as high as any that a durable or volatile key has had."""
@@ -393,6 +443,10 @@ class EtcdStore:
         return Record(
             key, value, found.mod_revision + self._offset, found.create_revision + self._offset, damage
         )
+
+
+def _for_backup(records: Sequence[Record]) -> list[Record]:
+    return [each for each in records if not each.key.startswith((SERVERS_PREFIX, RESERVED_REVISIONS_KEY))]
 
 
 def _put_operation(key: bytes, value: bytes, *, lease: int = 0) -> RequestOp:

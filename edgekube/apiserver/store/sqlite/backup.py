@@ -152,6 +152,16 @@ def read_all(path: Path) -> RecordPage:
         return RecordPage(records, schema.read_state(connection, path).reserved + 1)
 
 
+def scan_in_order(path: Path) -> Iterator[Record]:
+    """Yield the records of a new backup in key order, one at a time. This relies on the file's index.
+
+    Raises:
+        StoreError: The file is missing, damaged or not a store.
+    """
+    with integrity.open_verified(path) as connection:
+        yield from schema.scan_range(connection, "", after="")
+
+
 def serialize(path: Path) -> bytes:
     """Return a backup or a closed store as the content of one file, including its write-ahead log.
 

@@ -10,7 +10,8 @@ bytes written by a third.
 """
 
 import sqlite3
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
@@ -50,7 +51,7 @@ ROWS_PER_STATEMENT = 32
 """Statements handle several rows, because the writer thread must wait for the GIL after each statement."""
 DELETE = "DELETE FROM kv WHERE key IN ({})"
 RANGE = "FROM kv WHERE key >= ? AND key < ?"
-LIST = f"SELECT {COLUMNS} {RANGE} ORDER BY key LIMIT ?"
+LIST = f"SELECT {COLUMNS} {RANGE} ORDER BY key"
 COUNT = f"SELECT count(*) {RANGE}"
 MAX_CHARACTER = "\U0010ffff"
 
@@ -235,14 +236,11 @@ def folders(connection: sqlite3.Connection) -> set[str]:
     return {folder_of(key) for key, _, _ in connection.execute(SCAN_IDENTITIES)}
 
 
-def read_range(connection: sqlite3.Connection, prefix: str, *, after: str, limit: int) -> list[Record]:
-    """Return the records under `prefix` in key order.
-
-    Args:
-        after: Return only keys that sort after this one.
-        limit: The maximum number of records, or 0 for all.
-    """
-    return [_record(*row) for row in connection.execute(LIST, (*_span(prefix, after), limit or -1))]
+def scan_range(connection: sqlite3.Connection, prefix: str, *, after: str) -> Generator[Record, None, None]:
+    """Yield the records under `prefix` whose keys sort after the key `after`, in key order."""
+    with closing(connection.execute(LIST, _span(prefix, after))) as rows:
+        for row in rows:
+            yield _record(*row)
 
 
 def count_range(connection: sqlite3.Connection, prefix: str, *, after: str) -> int:

@@ -10,6 +10,7 @@ from typing import Any
 
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import (
+    PAGE_BYTES,
     Record,
     RecordPage,
     Store,
@@ -233,7 +234,17 @@ def _page(writer: WriterThread, prefix: str, *, after: str, limit: int) -> Recor
 
     This function runs on the thread that writes to the database.
     """
-    found = schema.read_range(writer.connection, prefix, after=after, limit=limit + 1 if limit else 0)
+    found: list[Record] = []
+    size = 0
+    with closing(schema.scan_range(writer.connection, prefix, after=after)) as rows:
+        for row in rows:
+            found.append(row)
+            # The record after the end of the page shows that there are more.
+            if limit and len(found) > limit:
+                break
+            size += len(row.value)
+            if limit and size >= PAGE_BYTES:
+                limit = len(found)
     volatile = {
         key: value for key, value in writer.volatile.items() if key.startswith(prefix) and key > after
     }
