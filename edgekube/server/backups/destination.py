@@ -6,12 +6,14 @@ Each snapshot is also encrypted with the backup key of its time, so an earlier k
 After a theft, `key_change` creates a new destination with a new master key in a subdirectory.
 """
 
+import asyncio
 import hmac
 import json
 import re
+import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -30,7 +32,7 @@ from edgekube.server.backups.records import EXTRA, Record, parse_records
 from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.space import Space
-from edgekube.server.snapshots.archive import Snapshots
+from edgekube.server.snapshots.archive import SMALL_STORE_BYTES, Snapshots, disk_folder
 
 T = TypeVar("T")
 
@@ -151,19 +153,29 @@ class Repositories:
         await server.unlock()
         await server.repair_index()
         taken_at = format_time(time.time())
-        try:
-            key = snapshots.key()
-            archive = await snapshots.take()
-        except (StoreError, OSError) as error:
-            raise BackupError(f"the server cannot take a snapshot: {error}") from error
-        output = await server.restic(
-            "backup", "--json", "--force", "--stdin", f"--stdin-filename={SNAPSHOT_FILE}", stdin=archive
-        )
+        with ExitStack() as stack:
+            try:
+                key = snapshots.key()
+                archive = await snapshots.take()
+                size_bytes = len(archive)
+                stdin: bytes | int = archive
+                if size_bytes > SMALL_STORE_BYTES:
+                    # The upload takes long, and restic needs much memory itself.
+                    file = stack.enter_context(tempfile.TemporaryFile(dir=disk_folder()))
+                    await asyncio.to_thread(file.write, archive)
+                    file.seek(0)
+                    stdin = file.fileno()
+                del archive
+            except (StoreError, OSError) as error:
+                raise BackupError(f"the server cannot take a snapshot: {error}") from error
+            output = await server.restic(
+                "backup", "--json", "--force", "--stdin", f"--stdin-filename={SNAPSHOT_FILE}", stdin=stdin
+            )
         # restic 0.14 prints only the start of the ID.
         prefix = json.loads(output.splitlines()[-1])["snapshot_id"]
         snapshot = next((name for name in await server.names("snapshots") if name.startswith(prefix)), prefix)
         record = await server.add_record(
-            Backup(id=snapshot, time=taken_at, size_bytes=len(archive)),
+            Backup(id=snapshot, time=taken_at, size_bytes=size_bytes),
             request=EXTRA + snapshot if is_extra else snapshot,
         )
         if not await self.accepts(key):

@@ -6,7 +6,7 @@ import hmac
 import re
 import time
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NoReturn
 
 import msgspec
@@ -78,8 +78,11 @@ class Repository:
     def _derive_key(self, purpose: str) -> bytes:
         return hmac.digest(self._key.encode(), f"edgekube {purpose} {self.path}".encode(), "sha256")
 
-    async def restic(self, *arguments: str, stdin: bytes = b"", **variables: str) -> bytes:
-        """Run a restic command with additional environment variables, and return its output."""
+    async def restic(self, *arguments: str, stdin: bytes | int = b"", **variables: str) -> bytes:
+        """Run a restic command with additional environment variables, and return its output.
+
+        `stdin` is the input itself, or the descriptor of a file that contains it.
+        """
         environment = go_environment(
             RESTIC_REPOSITORY=self.location, RESTIC_PASSWORD=self.password, **variables
         )
@@ -89,7 +92,7 @@ class Repository:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
             name = f"{self._namespace}/{self._volume}" if self._namespace else self.owner
             async with self._queue.slot(self._namespace or self.owner, name):
-                with memory_file(stdin) as file:
+                with nullcontext(stdin) if isinstance(stdin, int) else memory_file(stdin) as file:
                     running = run_program(
                         *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit
                     )

@@ -175,7 +175,9 @@ class BackupService:
         except (StoreError, OSError) as error:
             raise BackupError(str(error)) from error
         if isinstance(body, bytes):
-            return Response(body=body, content_type="application/octet-stream")
+            # Compression would make a second copy of a snapshot, which is encrypted and does not shrink.
+            headers = [("Content-Encoding", "identity")]
+            return Response(body=body, content_type="application/octet-stream", headers=headers)
         return json_response(body)
 
     async def _show(self, _request: Request) -> object:

@@ -9,20 +9,31 @@ To restore a snapshot on another machine, that machine needs the backup key.
 
 import asyncio
 import hashlib
+import io
+import os
 import tempfile
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import msgspec
 
 from edgekube.api.edge.backups import SNAPSHOT_MAGIC
 from edgekube.apiserver.cache.store_keys import ROOT
-from edgekube.apiserver.store.base import Compacted, Record, StoreError
-from edgekube.apiserver.store.encryption import KEY_BYTES, ValueCipher, open_file, seal_file
+from edgekube.apiserver.store.base import Compacted, StoreError
+from edgekube.apiserver.store.encryption import (
+    CHUNK_BYTES,
+    KEY_BYTES,
+    ValueCipher,
+    open_stream,
+    read_pages,
+    seal_chunks,
+)
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
@@ -33,8 +44,11 @@ from edgekube.server.snapshots.digest import DataDigest, volatile_prefixes
 from edgekube.server.snapshots.succession import SuccessionRecord
 
 PURPOSE = "snapshot"
-PAGE_SIZE = 200
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108 - holds a private directory, so that frequent copies spare the card
+DISK_FOLDER = "/var/tmp"  # noqa: S108 - holds a private directory, because /tmp can be in memory
+SMALL_STORE_BYTES = 8 << 20
+"""The size up to which the temporary copy of the store may be in a file system that uses memory."""
+MESSAGEPACK_BIN32 = b"\xc6"
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +80,17 @@ class SnapshotContent(msgspec.Struct, frozen=True):
     files: dict[str, bytes] = {}
     digest: bytes = b""
     origin: Origin | None = None
+
+
+class _Summary(msgspec.Struct, frozen=True):
+    """The part of `SnapshotContent` that can be decoded without copying the state."""
+
+    digest: bytes = b""
+
+
+def disk_folder() -> str | None:
+    """Return the folder for large temporary files, or None for the system's default."""
+    return DISK_FOLDER if os.access(DISK_FOLDER, os.W_OK) else None
 
 
 def read_key(path: Path) -> bytes:
@@ -103,10 +128,51 @@ def _hash_of(key: str) -> bytes:
 
 def seal_snapshot(content: SnapshotContent, key: bytes) -> bytes:
     """Encode and encrypt a snapshot. A snapshot for nodes is written often, so it is also compressed."""
-    if content.origin:
-        # The size reveals nothing about the keys, which are not compressed, or about the encrypted Secrets.
-        content = msgspec.structs.replace(content, state=zlib.compress(content.state))
-    return SNAPSHOT_MAGIC + seal_file(key, msgspec.msgpack.encode(content), PURPOSE)
+    state = zlib.compress(content.state) if content.origin else content.state
+    return _seal(content, io.BytesIO(state), key)
+
+
+def _seal(content: SnapshotContent, state: BinaryIO, key: bytes) -> bytes:
+    """Encode and encrypt a snapshot, with the file `state` in place of `content.state`."""
+    fields = msgspec.structs.asdict(content)
+    del fields["state"]
+    # msgspec cannot encode a stream. The state is the last field, so its bytes can follow its header.
+    fields["state"] = msgspec.Raw(MESSAGEPACK_BIN32 + state.seek(0, io.SEEK_END).to_bytes(4))
+    state.seek(0)
+    output = io.BytesIO()
+    output.write(SNAPSHOT_MAGIC)
+    output.writelines(seal_chunks(key, chain([msgspec.msgpack.encode(fields)], _chunks(state)), PURPOSE))
+    # Unlike `bytes.join`, this returns the buffer without copying it.
+    return output.getvalue()
+
+
+def _chunks(file: BinaryIO) -> Iterator[bytes]:
+    return iter(partial(file.read, CHUNK_BYTES), b"")
+
+
+def _compress(path: Path) -> Path:
+    """Write a compressed copy next to a file, and return its path."""
+    compressed = path.with_suffix(".zlib")
+    compressor = zlib.compressobj()
+    with path.open("rb") as source, compressed.open("wb") as target:
+        target.writelines(map(compressor.compress, _chunks(source)))
+        target.write(compressor.flush())
+    return compressed
+
+
+def _decrypt(file: BinaryIO, key: bytes) -> bytearray:
+    if file.read(len(SNAPSHOT_MAGIC)) != SNAPSHOT_MAGIC:
+        raise StoreError("the file is not a snapshot, or is damaged")
+    return open_stream(key, file, PURPOSE)
+
+
+def read_digest(file: BinaryIO, key: bytes) -> bytes:
+    """Authenticate a whole snapshot file and return its digest. This needs less memory than `open_snapshot`.
+
+    Raises:
+        StoreError: The key is wrong, or the snapshot is damaged.
+    """
+    return msgspec.msgpack.decode(_decrypt(file, key), type=_Summary).digest
 
 
 def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
@@ -115,11 +181,7 @@ def open_snapshot(data: bytes, key: bytes) -> SnapshotContent:
     Raises:
         StoreError: The key is wrong, or the snapshot is damaged.
     """
-    if not data.startswith(SNAPSHOT_MAGIC):
-        raise StoreError("the file is not a snapshot, or is damaged")
-    content = msgspec.msgpack.decode(
-        open_file(key, data.removeprefix(SNAPSHOT_MAGIC), PURPOSE), type=SnapshotContent
-    )
+    content = msgspec.msgpack.decode(_decrypt(io.BytesIO(data), key), type=SnapshotContent)
     if content.origin:
         return msgspec.structs.replace(content, state=zlib.decompress(content.state))
     return content
@@ -133,6 +195,7 @@ class Snapshots:
         self._key_file = key
         self._root = key.parent
         self._lock = asyncio.Lock()
+        self._last_copy_bytes = 0
 
     async def take(self, origin: Origin | None = None) -> bytes:
         """Take a snapshot and return it as an encrypted file. Pass `origin` if it is for a node.
@@ -141,7 +204,7 @@ class Snapshots:
             StoreError: The store is damaged or cannot be copied, or the backup key is lost.
         """
         async with self._lock:
-            with tempfile.TemporaryDirectory(dir=MEMORY_FOLDER if origin else None) as folder:
+            with tempfile.TemporaryDirectory(dir=await self._temporary_folder(origin)) as folder:
                 path = Path(folder) / "snapshot"
                 # The key for Secrets may be rotated while the store is copied.
                 keys = dict(self._encryption.keys)
@@ -150,6 +213,21 @@ class Snapshots:
                     self._encrypt, path, {**keys, **self._encryption.keys}, origin=origin
                 )
 
+    async def _temporary_folder(self, origin: Origin | None) -> str | None:
+        """Return the folder for the copy of the store, or None for the system's default."""
+        if await self._is_small():
+            return MEMORY_FOLDER if origin else None
+        return disk_folder()
+
+    async def _is_small(self) -> bool:
+        size = 0
+        async for records in read_pages(self._encryption.store, ROOT):
+            size += sum(len(record.value) for record in records)
+            # The copy of a SQLite store also contains its free pages.
+            if max(size, self._last_copy_bytes) > SMALL_STORE_BYTES:
+                return False
+        return True
+
     async def digest(self) -> bytes:
         """Return the digest that a snapshot would have now, without writing to the disk.
 
@@ -157,7 +235,7 @@ class Snapshots:
             StoreError: The store cannot be read.
         """
         digest = DataDigest(await asyncio.to_thread(read_identity_files, self._root))
-        async for records in self._pages():
+        async for records in read_pages(self._encryption.store, ROOT):
             await asyncio.to_thread(digest.add, records)
         return digest.result()
 
@@ -169,7 +247,7 @@ class Snapshots:
         """
         sizes = Counter[str]()
         volatile = volatile_prefixes()
-        async for records in self._pages():
+        async for records in read_pages(self._encryption.store, ROOT):
             for record in records:
                 if not record.key.startswith(volatile):
                     sizes["".join(record.key.removeprefix(ROOT).split("/")[2:-1])] += len(record.value)
@@ -179,15 +257,6 @@ class Snapshots:
             f"The largest namespace is {name}, with {sizes[name] / 1e6:.1f} MB "
             f"of {sizes.total() / 1e6:.1f} MB of objects."
         )
-
-    async def _pages(self) -> AsyncIterator[Sequence[Record]]:
-        after = ""
-        while True:
-            page = await self._encryption.store.list(ROOT, limit=PAGE_SIZE, after=after)
-            yield page.records
-            if not page.more:
-                return
-            after = page.records[-1].key
 
     async def revision(self) -> int:
         """Return the current revision of the store."""
@@ -212,7 +281,10 @@ class Snapshots:
         digest = DataDigest(files)
         digest.add(
             msgspec.structs.replace(record, value=cipher.decrypt(record.key, record.value))
-            for record in backup.read_all(path).records
+            for record in backup.scan_in_order(path)
         )
-        content = SnapshotContent(keys, path.read_bytes(), files, digest.result(), origin)
-        return seal_snapshot(content, read_key(self._key_file))
+        self._last_copy_bytes = path.stat().st_size
+        content = SnapshotContent(keys, b"", files, digest.result(), origin)
+        # The size reveals nothing about the keys, which are not compressed, or about the encrypted Secrets.
+        with (_compress(path) if origin else path).open("rb") as state:
+            return _seal(content, state, read_key(self._key_file))

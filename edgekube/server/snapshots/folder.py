@@ -2,14 +2,18 @@
 
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO, TypeVar
 
 from edgekube.api.edge.backups import Backup
 from edgekube.apiserver.store.base import StoreError
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.clock import format_time
-from edgekube.server.snapshots.archive import SnapshotContent, open_snapshot
+from edgekube.server.snapshots.archive import SnapshotContent, open_snapshot, read_digest
+
+T = TypeVar("T")
 
 PLACEMENT_SUFFIX = "-placement"
 """The end of the name of a snapshot that was taken because a volume's placement had changed."""
@@ -49,10 +53,19 @@ def read_verified(path: Path, key: bytes) -> SnapshotContent | None:
 
     The content was checked before it was encrypted, and decryption fails if a single bit has changed since.
     """
+    return _read_from_disk(path, lambda file: open_snapshot(file.read(), key))
+
+
+def read_verified_digest(path: Path, key: bytes) -> bytes | None:
+    """Verify a snapshot like `read_verified`, but return only its digest, which needs less memory."""
+    return _read_from_disk(path, lambda file: read_digest(file, key))
+
+
+def _read_from_disk(path: Path, read: Callable[[BinaryIO], T]) -> T | None:
     try:
         with path.open("rb") as file:
             # Drop the file from the page cache, which would hide what the SD card has really stored.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            return open_snapshot(file.read(), key)
+            return read(file)
     except (OSError, StoreError):
         return None

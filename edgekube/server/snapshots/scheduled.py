@@ -24,7 +24,12 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.filesystem.files import sync_folder, write_atomic
 from edgekube.lib.problems import Problem, Problems
 from edgekube.server.snapshots.archive import Snapshots, read_key
-from edgekube.server.snapshots.folder import PLACEMENT_SUFFIX, local_backups, read_verified, saved_snapshots
+from edgekube.server.snapshots.folder import (
+    PLACEMENT_SUFFIX,
+    local_backups,
+    read_verified_digest,
+    saved_snapshots,
+)
 
 log = logging.getLogger(__name__)
 
@@ -172,11 +177,13 @@ class ScheduledSnapshots:
             ):
                 suffix = PLACEMENT_SUFFIX if is_placement else ""
                 taken_at = datetime.fromtimestamp(self._clock(), UTC)
-                newest, digest = await asyncio.to_thread(
-                    self._write, await self._snapshots.take(), suffix, taken_at=taken_at
+                # A thread keeps its arguments for a while, but these bytes must be freed after the write.
+                pending = [await self._snapshots.take()]
+                newest = await asyncio.to_thread(
+                    lambda: self._write(pending.pop(), suffix, taken_at=taken_at)
                 )
+                digests[newest] = await asyncio.to_thread(self._read_back, newest)
                 log.info("saved %s", newest)
-                digests[newest] = digest
                 similar = {
                     path: each for path, each in digests.items() if _is_placement(path) == is_placement
                 }
@@ -186,8 +193,8 @@ class ScheduledSnapshots:
             self._retry_now.set()
             return newest
 
-    def _write(self, data: bytes, suffix: str, *, taken_at: datetime) -> tuple[Path, bytes]:
-        """Write a new snapshot file and read it back. Return its path and the digest of its data."""
+    def _write(self, data: bytes, suffix: str, *, taken_at: datetime) -> Path:
+        """Write a new snapshot file and return its path."""
         folder = self._paths.snapshots
         for unfinished in folder.glob(".snapshot-*"):
             unfinished.unlink()
@@ -195,11 +202,17 @@ class ScheduledSnapshots:
         path = folder / f"snapshot-{number}-{taken_at:%Y%m%dT%H%M%SZ}{suffix}"
         write_atomic(path, data)
         sync_folder(self._paths.root)
-        content = read_verified(path, read_key(self._paths.backup_key))
-        if content is None:
+        return path
+
+    def _read_back(self, path: Path) -> bytes:
+        """Return the digest of the data in a new snapshot file. Delete the file if it is damaged."""
+        digest = read_verified_digest(path, read_key(self._paths.backup_key))
+        if digest is None:
             path.unlink()
-            raise StoreError(f"a new snapshot in {folder} was damaged when it was read back from the disk")
-        return path, content.digest
+            raise StoreError(
+                f"a new snapshot in {path.parent} was damaged when it was read back from the disk"
+            )
+        return digest
 
     async def verify(self) -> Digests:
         """Read all snapshots from the disk, and report the damaged ones."""
@@ -210,8 +223,7 @@ class ScheduledSnapshots:
     def _read_digests(self) -> Digests:
         key = read_key(self._paths.backup_key)
         return {
-            each.path: content.digest if (content := read_verified(each.path, key)) else None
-            for each in saved_snapshots(self._paths.snapshots)
+            each.path: read_verified_digest(each.path, key) for each in saved_snapshots(self._paths.snapshots)
         }
 
     def _report_damage(self, digests: Digests) -> None:
