@@ -15,8 +15,7 @@ import msgspec
 from edgekube.host.runtime.base import ContainerRuntimeError, InvalidImage
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.host.runtime.podman.private_files.image_list import read_image_list
-from edgekube.host.runtime.podman.private_files.index import read_index
+from edgekube.host.runtime.podman.private_files.image_list import find_image, read_image_list
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.lib.json_types import JsonObject
 
@@ -53,9 +52,8 @@ class ImageInventory:
                 with suppress(EngineApiError):
                     await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
             return cause
-        index = await asyncio.to_thread(read_index, self._keeper.paths)
-        image_id = index.find_image(image)
-        if image_id in index.with_invalid_time():
+        image_id, has_invalid_time = await asyncio.to_thread(find_image, self._keeper.paths, image)
+        if has_invalid_time:
             cause = "its creation time has an invalid time zone"
         else:
             cause = await self._inspection_error(path, image_id=image_id or image)

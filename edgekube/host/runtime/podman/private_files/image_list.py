@@ -19,6 +19,17 @@ def read_image_list(paths: StoragePaths) -> list[JsonObject]:
     return [_item(index, key) for key in finished]
 
 
+def find_image(paths: StoragePaths, image: str) -> tuple[str, bool]:
+    """Look up an image by its ID or its full name, or raise OSError.
+
+    Returns:
+        The ID, which is "" if there is no such image, and whether its creation time is invalid.
+    """
+    index = read_index(paths)
+    image_id = index.find_image(image)
+    return image_id, image_id in index.with_invalid_time()
+
+
 def _item(index: Index, image: str) -> JsonObject:
     entry = index.images[image]
     names = entry.get("names") or ()
