@@ -41,13 +41,17 @@ def _command_for(world, problem):
     if problem.reason != "DataUnconfirmed":
         return problem.command
     # This remedy requires that the unreachable node is turned off.
-    if not all(node.is_reachable or node.faults["power"] for node in world.nodes.values()):
+    if not all(map(_is_reachable_or_off, world.nodes.values())):
         return ""
     if problem.command:
         return problem.command
     claim = world.claims[problem.subject.name]
     has_backup = claim.volume and world.server.backups.newest(claim.volume)
     return f"edgekube {'backup restore' if has_backup else 'volume start-empty'} {claim.name}"
+
+
+def _is_reachable_or_off(node):
+    return node.is_reachable or node.faults["power"]
 
 
 async def _run(world, command):
@@ -85,7 +89,8 @@ async def _use_data(world, claim, holding):
     elif claim.volume:
         # The app has continued with another volume, which this owner keeps.
         await _delete_data(world, claim, holding)
-    else:
+    elif all(_is_reachable_or_off(world.nodes[name]) for name in holding.data.peers):
+        # The prompt of the command requires that the other nodes with this data are online or turned off.
         async with world.owner(f"selects the data of {claim.name} on {holding.node}"):
             claim.decisions.append(Decision(action="UseData", at=now(), ended_at=now()))
             patch = {"spec": {"selected": [*_selected(world, holding.node), holding.data.path]}}
