@@ -55,7 +55,8 @@ async def test_status_updates_of_a_large_fleet_need_no_padding():
 
 async def test_occasional_large_writes_need_no_padding_while_another_server_makes_the_small_ones():
     log = Log()
-    leader, other = log.server(), log.server()
+    leader = log.server()
+    other = log.server()
     for number in range(20_000):
         await (log.write(leader, 4000) if number % 2000 else log.write(other, 1 << 20))
     assert 0 not in log.entries
