@@ -56,7 +56,8 @@ def test_implausible_clock_prevents_certificate_renewal_and_is_logged(tmp_path, 
     paths.store.touch()
     assert not credentials.renew(options, paths, NOW + off)
     assert f"the clock shows {NOW + off:%Y-%m-%d}" in caplog.text
-    assert f"last written at {NOW:%Y-%m-%d}" in caplog.text
+    written_at = datetime.fromtimestamp(paths.store.stat().st_mtime, UTC)
+    assert f"last written at {written_at:%Y-%m-%d}" in caplog.text
     caplog.clear()
     assert credentials.renew(options, paths, NOW + timedelta(days=179)) is False
     assert not caplog.text
