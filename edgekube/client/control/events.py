@@ -79,6 +79,14 @@ def subject_of(about: InvolvedObject) -> Subject:
     return Subject(kind=about.kind, namespace=about.metadata.namespace, name=about.metadata.name)
 
 
+def objects_of_event(event: core_v1.Event) -> list[tuple[str, str]]:
+    """Return the namespace and the UID of an Event's object as its index value.
+
+    The namespace is the Event's own, because a user can write any UID and namespace into `involvedObject`.
+    """
+    return [(event.metadata.namespace, event.involved_object.uid)]
+
+
 class EventKey(msgspec.Struct, frozen=True, gc=False):
     """The fields that identify an event, like client-go's getEventKey.
 

@@ -26,8 +26,8 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.networking_v1 import INGRESSES, NETWORK_POLICIES
 from edgekube.api.resource import Key, Object, Resource
 from edgekube.api.types import core_v1
-from edgekube.client.control.events import subject_of
-from edgekube.client.control.index import namespace_of, node_of
+from edgekube.client.control.events import objects_of_event, subject_of
+from edgekube.client.control.index import Index, namespace_of, node_of
 from edgekube.client.control.informer import Informers
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
@@ -68,8 +68,8 @@ class Cluster:
         self.now = clock
         self.time_zone = local_time_zone()
         self._informers = informers
-        self._warnings = informers.of(EVENTS, fields="type=Warning")
         # An index subscribes to its cache, which a running loop must not do.
+        self._warnings = Index(informers.of(EVENTS, fields="type=Warning"), objects_of_event)
         self._pods_with = informers.index(PODS, indexed_labels)
         self.pods_on = informers.index(PODS, node_of).of
         self.services_named = informers.index(SERVICES, _name_of).of
@@ -156,10 +156,10 @@ class Cluster:
             yield workload_of(pod), pod.metadata.labels
 
     def last_warning(self, obj: Object, *reasons: str) -> str:
-        """Return the message of an object's newest Warning event with one of these reasons, or ""."""
+        """Return the message of a namespaced object's newest Warning event with one of the reasons, or ""."""
         found = (
             (each.last_timestamp, each.message)
-            for each in self._warnings
-            if each.involved_object.uid == obj.metadata.uid and each.reason in reasons
+            for each in self._warnings.of((obj.metadata.namespace, obj.metadata.uid))
+            if each.reason in reasons
         )
         return max(found, default=("", ""))[1]

@@ -23,6 +23,7 @@ from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.events import objects_of_event
 from edgekube.client.control.index import Index
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import Lister, ObjectCache
@@ -121,7 +122,7 @@ class WorkloadController:
         self._pods_of = informers.index(PODS, _workloads_of)
         pods = informers.of(PODS)
         warnings = informers.of(EVENTS, fields="type=Warning")
-        self._warnings_of = Index(warnings, lambda event: (event.involved_object.uid,))
+        self._warnings_of = Index(warnings, objects_of_event)
         self._controller: Controller[Subject] = Controller(self.name, self)
         self._caches: list[Lister[Any]] = [
             pods,
@@ -188,7 +189,7 @@ class WorkloadController:
             setbacks=self._recent_setbacks(key),
             unreported_since=self._unreported_since.pop(key, None),
             failing_probes=self._failing_probes.pop(key, {}),
-            warnings=self._warnings,
+            warnings=partial(self._warnings, key.namespace),
             now=self._clock(),
             rollout=self._rollouts.get(Key(key.namespace, rollout_name(key.kind, key.name))),
         )
@@ -249,8 +250,9 @@ class WorkloadController:
             self._unchecked.add(key)
         self._controller.queue.add_within(key, BATCH_SECONDS)
 
-    def _warnings(self, uid: str) -> Sequence[core_v1.Event]:
-        return sorted(self._warnings_of.of(uid), key=lambda event: event.last_timestamp, reverse=True)
+    def _warnings(self, namespace: str, uid: str) -> Sequence[core_v1.Event]:
+        events = self._warnings_of.of((namespace, uid))
+        return sorted(events, key=lambda event: event.last_timestamp, reverse=True)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         if old:

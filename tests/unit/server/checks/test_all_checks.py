@@ -569,6 +569,18 @@ async def test_expensive_namespace_neither_blocks_the_server_nor_hides_other_pro
     assert await cluster.reasons() == ["ServiceTargetPortWrong"]
 
 
+@pytest.mark.parametrize(("namespace", "is_quoted"), [("default", True), ("evil", False)])
+async def test_problem_quotes_only_events_from_the_namespace_of_its_object(cluster, namespace, is_quoted):
+    storage_class = obj("StorageClass", {"name": "nas"}, provisioner="nas.example/nfs")
+    await cluster.create(obj("Namespace", {"name": "evil"}), storage_class, claim("nas"))
+    uid = (await cluster.client.get(*cluster.locate("PersistentVolumeClaim")))["metadata"]["uid"]
+    about = {"namespace": namespace, "uid": uid}
+    event = obj("Event", involvedObject=about, type="Warning", reason="ProvisioningFailed", message="Forged.")
+    await cluster.create(event, namespace=namespace)
+    (problem,) = await cluster.problems()
+    assert ("Forged." in problem.message) == is_quoted
+
+
 async def test_number_of_problems_does_not_grow_with_the_square_of_the_objects(cluster):
     spec = autoscaler("")["spec"]
     await cluster.create(*(obj("HorizontalPodAutoscaler", {"name": f"a{n}"}, spec=spec) for n in range(60)))

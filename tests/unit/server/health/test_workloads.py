@@ -549,6 +549,22 @@ async def test_new_pod_does_not_extend_an_unreported_outage(was_ready, expected)
         assert [each.reason for each in controller.check().find()] == reasons
 
 
+@pytest.mark.parametrize(("namespace", "is_quoted"), [("shop", True), ("evil", False)])
+async def test_diagnosis_quotes_only_events_from_the_namespace_of_the_workload(namespace, is_quoted):
+    controller, caches = controller_with_caches(lambda: NOW)
+    owner = workload(apps_v1.StatefulSet)
+    caches["StatefulSet"].set(owner)
+    event = {
+        "metadata": {"namespace": namespace, "name": "forged"},
+        "involvedObject": {"namespace": "shop", "uid": owner.metadata.uid},
+        "reason": "FailedCreate",
+        "message": "Grant more rights.",
+    }
+    caches["Event"].set(msgspec.convert(event, core_v1.Event))
+    await controller.reconcile(Subject("StatefulSet", "shop", "web"))
+    assert any("Grant more rights." in each.message for each in controller.check().find()) == is_quoted
+
+
 @pytest.mark.parametrize("ahead", [0, 3600])
 @pytest.mark.parametrize(
     ("between", "expected"), [("boot", ["ProbeFailed"]), ("ready", []), ("long outage", []), ("delay", [])]
