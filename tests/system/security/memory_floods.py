@@ -3,15 +3,20 @@
 Each flood checks that the server has accepted its requests, so that it cannot pass by being malformed.
 """
 
+import base64
 import http.client
 import json
+import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 
+from edgekube.lab.lab import PROGRAM
+from tests.support.e2e.harness import running_lab
 from tests.support.waiting import eventually
 
 PROTOBUF = "application/vnd.kubernetes.protobuf"
@@ -20,6 +25,8 @@ MEGABYTE = "x" * 10**6
 MANY_KEYS = {f"k{number}": "ab" for number in range(19_000)}
 LABELS = {"owner": "helm"}
 """This label lets objects exceed the limit of their namespace."""
+LATE_PROGRAM = ("sh", "-c", 'sleep 5; exec "$@"', "sh", *PROGRAM)
+"""The server reads its memory limit when it starts, and the lab sets the limit just after the boot."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +80,38 @@ class Attacker:
             body = {"metadata": {"name": f"m{number}", "labels": LABELS}, "data": data}
             status, text = self.call("POST", "configmaps", body)
             assert status == 201, text
+
+
+@contextmanager
+def lab_with_small_servers(directory, *, servers):
+    """Run a lab with one node, whose servers each have 512 MiB and a slow card."""
+    with running_lab(directory, name="ek-small", nodes=1, servers=servers) as cluster:
+        lab = cluster.lab
+        for server in lab.servers:
+            lab.power(server, "off")
+            lab.limits(server, "on")
+            lab.programs[server] = LATE_PROGRAM
+        for server in lab.servers:
+            lab.power(server, "on")
+        eventually(lambda: lab.ready("node1"), "the servers have restarted", seconds=180)
+        yield cluster
+
+
+def create_attacker(cluster):
+    """Create a restricted namespace, and return a user who can edit it."""
+    kubectl = partial(cluster.kubectl, "-n", "flood")
+    kubectl("create", "namespace", "flood")
+    kubectl("label", "namespace", "flood", "pod-security.kubernetes.io/enforce=restricted")
+    kubectl("create", "serviceaccount", "user")
+    kubectl("create", "rolebinding", "user", "--clusterrole=edit", "--serviceaccount=flood:user")
+    view = cluster.json("config", "view", "--raw", "--minify")["clusters"][0]["cluster"]
+    context = ssl.create_default_context(cadata=base64.b64decode(view["certificate-authority-data"]).decode())
+    port = cluster.lab.options.port
+    return Attacker(
+        connect=partial(http.client.HTTPSConnection, "127.0.0.1", port, context=context, timeout=120),
+        token=kubectl("create", "token", "user").strip(),
+        namespace="flood",
+    )
 
 
 def unread_lists(attacker):
