@@ -33,7 +33,7 @@ from edgekube.apiserver.store.base import (
     StoreUnavailable,
 )
 from edgekube.apiserver.store.encryption import EncryptedStore, ValueCipher
-from edgekube.apiserver.store.etcd.messages import CompactionRequest
+from edgekube.apiserver.store.etcd.messages import RANGE, CompactionRequest
 from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.apiserver.store.sqlite import SqliteStore, backup
 from edgekube.apiserver.store.write_monitor import WriteMonitor
@@ -586,8 +586,8 @@ def test_etcd_store_matches_the_reference_model_under_random_operations(etcd):
 
 
 @asynccontextmanager
-async def etcd_store(etcd):
-    store = etcd.store()
+async def etcd_store(etcd, prefix=""):
+    store = etcd.store(prefix)
     try:
         yield store
     finally:
@@ -609,28 +609,125 @@ async def test_etcd_snapshot_does_not_hold_the_store_in_memory(etcd, tmp_path):
     assert len(backup.read_all(tmp_path / "copy").records) == 200
 
 
-@pytest.mark.parametrize("compactions", [2, 100])
-async def test_etcd_snapshot_starts_again_after_a_compaction(etcd, tmp_path, monkeypatch, compactions):
+async def compact(store):
+    await store.client.call_once("KV/Compact", CompactionRequest(await store.revision()), reply=Message)
+
+
+def before_each_page(monkeypatch, store, action):
+    """Run `action(number)` before each request for a range of keys. Fail if the requests do not end."""
+    call = store.client.call
+    numbers = itertools.count()
+
+    async def interfere(method, request, **options):
+        if method == RANGE and request.range_end:
+            number = next(numbers)
+            assert number < 40, "the read does not end"
+            await action(number)
+        return await call(method, request, **options)
+
+    monkeypatch.setattr(store.client, "call", interfere)
+
+
+async def read_snapshot(store, folder):
+    await store.snapshot(folder / "copy")
+    backup.verify(folder / "copy")
+    return backup.read_all(folder / "copy").records
+
+
+async def read_list(store, _folder):
+    return (await store.list("/a/")).records
+
+
+async def read_page(store, _folder):
+    return (await store.list("/a/", limit=500)).records
+
+
+async def read_export(store, _folder):
+    return (await store.export()).records
+
+
+@pytest.mark.parametrize("read", [read_snapshot, read_list, read_page, read_export])
+@pytest.mark.parametrize("first_compaction", [0, 2, 1000])
+async def test_etcd_read_returns_one_revision_while_another_server_writes_and_compacts(
+    etcd, tmp_path, monkeypatch, read, first_compaction
+):
+    async with etcd_store(etcd, f"/{tmp_path}") as store, etcd_store(etcd, f"/{tmp_path}") as other:
+        records = [await store.put(f"/a/{number:02}", b"old", expected=0) for number in range(30)]
+        current = {record.key: record.revision for record in records}
+
+        async def change_and_compact(number):
+            for key in ("/a/00", "/a/28", f"/a/{number * 7 % 28:02}", f"/a/{number * 5:02}-new"):
+                current[key] = (await other.put(key, b"new", expected=current.get(key, 0))).revision
+            for key in ("/a/29", f"/a/{27 - number:02}"):
+                if key in current:
+                    await other.delete(key, expected=current.pop(key))
+            await store.revision()
+            if number >= first_compaction:
+                await compact(other)
+
+        before_each_page(monkeypatch, store, change_and_compact)
+        assert await read(store, tmp_path) == records
+
+
+async def test_etcd_pages_keep_their_limit_and_miss_no_key_after_a_compaction(etcd, monkeypatch):
     async with etcd_store(etcd) as store:
-        records = [await store.put(f"/a/{number:02}", b"old", expected=0) for number in range(20)]
-        call = store.client.call
-        remaining = iter(range(compactions))
+        records = [await store.put(f"/a/{number}", b"old", expected=0) for number in range(6)]
 
-        async def compact_after_a_page(method, request, **options):
-            response = await call(method, request, **options)
-            if getattr(request, "revision", 0) and next(remaining, None) is not None:
-                for index in (0, -1):
-                    old = records[index]
-                    records[index] = await store.put(old.key, b"new", expected=old.revision)
-                compaction = CompactionRequest(records[-1].revision)
-                await store.client.call_once("KV/Compact", compaction, reply=Message)
-            return response
+        async def delete_all_and_compact(number):
+            if not number:
+                for record in records:
+                    await store.delete(record.key, expected=record.revision)
+                await compact(store)
 
-        monkeypatch.setattr(store.client, "call", compact_after_a_page)
-        if compactions == 100:
-            with pytest.raises(StoreUnavailable, match="compacted"):
+        before_each_page(monkeypatch, store, delete_all_and_compact)
+        first = await store.list("/a/", limit=4)
+        second = await store.list("/a/", limit=4, after="/a/3", revision=first.revision)
+        assert (first.records, first.more, first.remaining) == (records[:4], True, 2)
+        assert (second.records, second.more, second.remaining) == (records[4:], False, 0)
+
+
+async def test_etcd_snapshot_ends_although_keys_are_created_faster_than_it_reads(etcd, tmp_path, monkeypatch):
+    async with etcd_store(etcd) as store:
+        records = [await store.put(key, b"old", expected=0) for key in ("/a", "/z")]
+
+        async def create_and_compact(number):
+            for index in range(10):
+                await store.put(f"/m/{number:02}/{index}", b"new", expected=0)
+            await compact(store)
+
+        before_each_page(monkeypatch, store, create_and_compact)
+        assert await read_snapshot(store, tmp_path) == records
+
+
+@pytest.mark.parametrize("interruptions", [2, 100])
+async def test_etcd_snapshot_starts_again_if_the_watch_has_missed_changes(
+    etcd, tmp_path, monkeypatch, interruptions
+):
+    async with etcd_store(etcd, f"/{tmp_path}") as store, etcd_store(etcd, f"/{tmp_path}") as other:
+        records = [await store.put("/a", b"old", expected=0)]
+        stream = store.client.stream
+        is_connected = asyncio.Event()
+
+        async def stream_when_connected(*arguments, **options):
+            await is_connected.wait()
+            async with aclosing(stream(*arguments, **options)) as responses:
+                async for response in responses:
+                    yield response
+
+        async def change_while_disconnected(number):
+            if number < interruptions:
+                is_connected.clear()
+                store.client.close()
+                for _ in range(2):
+                    records[0] = await other.put("/a", b"new", expected=records[0].revision)
+                await compact(other)
+                is_connected.set()
+
+        monkeypatch.setattr(store.client, "stream", stream_when_connected)
+        before_each_page(monkeypatch, store, change_while_disconnected)
+        if interruptions == 100:
+            with pytest.raises(StoreUnavailable, match="cannot keep up"):
                 await store.snapshot(tmp_path / "copy")
             assert not list(tmp_path.iterdir())
             monkeypatch.undo()
-        assert await store.snapshot(tmp_path / "copy") == records[-1].revision
-    assert backup.read_all(tmp_path / "copy").records == records
+        assert await read_snapshot(store, tmp_path) == records

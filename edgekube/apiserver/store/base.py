@@ -57,7 +57,8 @@ class StoreEvent(msgspec.Struct, frozen=True, gc=False):
 class RecordPage:
     """A page of records in key order, all read at `revision`.
 
-    `more` is true if the limit cut the list short.
+    `more` is true if the limit cut the list short. `remaining` is the number of omitted records. It is an
+    estimate if etcd was compacted during the read, and the next page can then be empty.
     """
 
     records: Sequence[Record]

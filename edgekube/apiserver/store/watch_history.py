@@ -7,6 +7,7 @@ receives Compacted. Use this module only from the event loop's thread.
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from itertools import takewhile
 
 from edgekube.apiserver.store.base import Compacted, FutureRevision, Record, StoreEvent
 
@@ -147,6 +148,12 @@ class WatchHistory:
         if not watchers:
             del self._watchers[watcher.prefix]
             self._unaligned_prefixes.discard(watcher.prefix)
+
+    def events_after(self, revision: int) -> list[StoreEvent]:
+        """Return all events that are newer than `revision`. Raise the same errors as `check`."""
+        self.check(revision)
+        newer = takewhile(lambda change: change.record.revision > revision, reversed(self._history))
+        return list(newer)[::-1]
 
     def check(self, revision: int) -> None:
         """Raise Compacted or FutureRevision if the state at `revision` cannot be listed."""

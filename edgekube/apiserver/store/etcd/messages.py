@@ -36,22 +36,28 @@ class KeyValue(Message, frozen=True):
 
 
 class RangeRequest(Message, frozen=True):
-    """A linearizable read of `key`, or of the keys from `key` up to but excluding `range_end`."""
+    """A linearizable read of `key`, or of the keys from `key` up to but excluding `range_end`.
+
+    With `max_create_revision`, etcd loads the whole range into its memory before it applies the limit.
+    """
 
     key: Annotated[bytes, 1] = b""
     range_end: Annotated[bytes, 2] = b""
     limit: Annotated[int, 3] = 0
     revision: Annotated[int, 4] = 0
+    max_create_revision: Annotated[int, 13] = 0
 
 
 class RangeResponse(Message, frozen=True):
     """etcd's response to a read of a key range, with the keys in order.
 
-    `count` is the number of keys in the range, regardless of the request's limit.
+    `count` is the number of keys in the range, regardless of the request's limit and filter. `more` is true
+    if the limit cut the response short.
     """
 
     header: Annotated[ResponseHeader, 1] = ResponseHeader()
     kvs: Annotated[tuple[KeyValue, ...], 2] = ()
+    more: Annotated[bool, 3] = False
     count: Annotated[int, 4] = 0
 
 

@@ -41,6 +41,7 @@ from edgekube.apiserver.store.etcd.messages import (
     TxnRequest,
     TxnResponse,
 )
+from edgekube.apiserver.store.etcd.paged_read import PagedRead
 from edgekube.apiserver.store.etcd.url import DEFAULT_PREFIX, parse_url
 from edgekube.apiserver.store.sqlite.backup import write_new
 from edgekube.apiserver.store.watch_history import MAX_EVENTS, WatchHistory
@@ -57,14 +58,12 @@ RESERVED_REVISIONS_KEY = "/volatile-revisions"
 """The key that holds the highest revision that may have been assigned to a volatile key."""
 TERM_REVISIONS = 1 << 36
 """The number of revisions reserved for each term. It lasts ten years at 200 writes per second."""
-FIRST_PAGE_KEYS = 2
 MAX_PAGE_KEYS = 64
 CAUTIOUS_PAGE_KEYS = 8
 """The maximum number of keys in one request for a caller that does not keep all records in memory.
 
 etcd cannot limit a response in bytes, and the largest values can directly follow the smallest ones.
 """
-SNAPSHOT_PAGE_KEYS = 500
 SNAPSHOT_ATTEMPTS = 5
 IMPORT_KEYS = 100
 """The maximum number of keys in one import transaction. etcd allows 128 operations."""
@@ -106,6 +105,7 @@ class EtcdStore:
         self._offset_key = f"{prefix}/revision-offset".encode()
         self._offset = 0
         self._history = WatchHistory(0, changes=changes)
+        self._reads: set[PagedRead] = set()
         self._advanced = Signal()
         self._newest = SharedCall(self._read_revision)
         self._watch_task: asyncio.Task[None] | None = None
@@ -121,30 +121,61 @@ class EtcdStore:
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
         """Return the records under `prefix` in key order. See `Store.list` for the arguments."""
         if not revision or revision > self._history.revision:
-            newest = await self.revision()
-            revision = revision or newest
-        self._history.check(revision)
-        return await self._list_at(revision, prefix, limit=limit, after=after)
-
-    async def _list_at(self, revision: int, prefix: str, *, limit: int, after: str) -> RecordPage:
-        """List records with requests whose size adapts to the values in the previous response."""
+            await self.revision()
+        revision = revision or self._history.revision
         records: list[Record] = []
         size = 0
-        count = FIRST_PAGE_KEYS
-        while True:
-            start = self._key(max(prefix, f"{after}\0" if after else ""))
-            count = (
-                min(count, CAUTIOUS_PAGE_KEYS, limit - len(records)) if limit else min(count, MAX_PAGE_KEYS)
-            )
-            page = await self._range(start, self._key(prefix) + b"\xff", limit=count, revision=revision)
-            records += map(self._record, page.kvs)
-            sizes = [len(each.value) for each in page.kvs]
-            size += sum(sizes)
-            remaining = page.count - len(page.kvs)
-            if not remaining or (limit and (len(records) == limit or size >= PAGE_BYTES)):
-                return RecordPage(records, revision, remaining > 0, remaining)
-            after = records[-1].key
-            count = min(4 * count, 1 + PAGE_BYTES // (1 + max(sizes)))
+        with self._reading(revision, prefix, after=after) as read:
+            while True:
+                max_keys = min(limit - len(records), CAUTIOUS_PAGE_KEYS) if limit else MAX_PAGE_KEYS
+                page = await self._read_page(read, max_keys=max_keys)
+                records += page.records
+                size += sum(len(each.value) for each in page.records)
+                if limit and (len(records) >= limit or size >= PAGE_BYTES):
+                    remaining = page.remaining + len(records[limit:])
+                    return RecordPage(records[:limit], revision, remaining > 0, remaining)
+                if not page.more:
+                    return RecordPage(records, revision)
+
+    @contextmanager
+    def _reading(self, revision: int, prefix: str, *, after: str) -> Iterator[PagedRead]:
+        """Keep the records of `revision` readable inside the `with` block, even if etcd is compacted."""
+        read = PagedRead(revision, prefix, after=after)
+        read.observe(self._history.events_after(revision))
+        self._reads.add(read)
+        try:
+            yield read
+        finally:
+            self._reads.remove(read)
+
+    async def _read_page(self, read: PagedRead, *, max_keys: int) -> RecordPage:
+        """Return the next records of `read`. The page can be empty although more records follow.
+
+        Raises:
+            Compacted: etcd has discarded changes before this store's watch received them.
+        """
+        revision = read.revision - self._offset
+        request = RangeRequest(
+            self._key(max(read.prefix, f"{read.after}\0" if read.after else "")),
+            self._key(read.prefix) + b"\xff",
+            limit=min(read.page_keys, max_keys),
+            revision=0 if read.is_compacted else revision,
+            max_create_revision=revision if read.skips_new_keys else 0,
+        )
+        try:
+            response = await self._read(request)
+        except EtcdRefused as error:
+            if read.is_compacted or "compacted" not in str(error):
+                raise
+            read.is_compacted = True
+            return await self._read_page(read, max_keys=max_keys)
+        if read.is_compacted:
+            await self._wait_for_revision(response.header.revision + self._offset)
+            if read.has_missed_changes:
+                raise Compacted(self._history.revision)
+        records = read.advance([self._record(each) for each in response.kvs], more=response.more)
+        remaining = response.count - len(response.kvs) if response.more else 0
+        return RecordPage(records, read.revision, response.more, remaining)
 
     async def put(
         self,
@@ -197,39 +228,39 @@ class EtcdStore:
     async def snapshot(self, path: Path) -> int:
         """Write a backup in the SQLite store's format, so that the SQLite store can open it.
 
-        If etcd discards the backup's revision in the meantime, the backup starts again at a newer one.
+        Writes and compactions do not interrupt the backup. It starts again only if this store's watch has
+        missed changes, for example while it was disconnected.
         """
         for _ in range(SNAPSHOT_ATTEMPTS):
-            with suppress(Compacted):
-                return await self._write_snapshot(path)
+            await self.revision()
+            with suppress(Compacted), self._reading(self._history.revision, "", after="") as read:
+                await self._write_snapshot(path, read)
+                return read.revision
         raise StoreUnavailable(
-            f"the data changes too fast: etcd was compacted during {SNAPSHOT_ATTEMPTS} attempts to copy it"
+            f"this server cannot keep up with etcd: it missed changes during {SNAPSHOT_ATTEMPTS} attempts "
+            "to copy the data"
         )
 
-    async def _write_snapshot(self, path: Path) -> int:
-        revision = await self.revision()
+    async def _write_snapshot(self, path: Path, read: PagedRead) -> None:
         loop = asyncio.get_running_loop()
         abandoned = threading.Event()
 
         def read_records() -> Iterator[Record]:
             """Yield the records on the thread that writes the file. The event loop reads each page."""
-            after = ""
             while not abandoned.is_set():
-                reading = self._list_at(revision, "", limit=SNAPSHOT_PAGE_KEYS, after=after)
+                reading = self._read_page(read, max_keys=CAUTIOUS_PAGE_KEYS)
                 page = asyncio.run_coroutine_threadsafe(reading, loop).result()
                 records = _for_backup(page.records)
                 check_undamaged(records)
                 yield from records
                 if not page.more:
                     return
-                after = page.records[-1].key
             raise StoreUnavailable("the snapshot was canceled")
 
         try:
             await asyncio.to_thread(write_new, path, read_records(), await self.highest_revision())
         finally:
             abandoned.set()
-        return revision
 
     async def export(self) -> RecordPage:
         """Return the records that belong in a backup, including those with a damaged value."""
@@ -306,15 +337,6 @@ class EtcdStore:
     async def _commit(self, request: TxnRequest) -> TxnResponse:
         return await self.client.call_once(messages.TXN, request, reply=TxnResponse)
 
-    async def _range(self, start: bytes, end: bytes, *, limit: int, revision: int) -> RangeResponse:
-        request = RangeRequest(start, end, limit=limit, revision=revision - self._offset)
-        try:
-            return await self._read(request)
-        except EtcdRefused as error:
-            if "compacted" in str(error):
-                raise Compacted(self._history.revision) from error
-            raise
-
     async def _write(self, key: str, operation: RequestOp, *, expected: int) -> tuple[int, Record | None]:
         """Write to a key if it has the expected revision.
 
@@ -371,11 +393,16 @@ class EtcdStore:
     async def _read_revision(self) -> int:
         revision = await self._fetch_revision()
         if self._watch_task is None or self._watch_task.done():
-            self._history.restart(revision)
+            self._restart_history(revision)
             watch = supervise(Component("etcd-watch", self._keep_watching))
             self._watch_task = asyncio.create_task(watch, name="etcd-watch")
         await self._wait_for_revision(revision)
         return revision
+
+    def _restart_history(self, revision: int) -> None:
+        self._history.restart(revision)
+        for read in self._reads:
+            read.has_missed_changes = True
 
     async def _wait_for_revision(self, revision: int) -> None:
         """Wait until the etcd watch has delivered all events up to `revision`."""
@@ -411,7 +438,7 @@ class EtcdStore:
         async with aclosing(responses):
             async for response in responses:
                 if response.compact_revision:
-                    self._history.restart(await self._fetch_revision())
+                    self._restart_history(await self._fetch_revision())
                 seen = self._history.revision - self._offset
                 if events := [each for each in response.events if each.kv.mod_revision > seen]:
                     self.changed_bytes += sum(
@@ -420,6 +447,8 @@ class EtcdStore:
                     store_events = [
                         self._event(each) for each in events if each.kv.key.startswith(self._root)
                     ]
+                    for read in self._reads:
+                        read.observe(store_events)
                     self._history.publish(store_events, events[-1].kv.mod_revision + self._offset)
                 self._advanced.notify()
                 if response.canceled or response.compact_revision:
