@@ -26,6 +26,7 @@ from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.pagination import ListPage, roll_back, select_page, select_page_cooperatively
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.store.base import Compacted, Record, Store, StoreEvent, StoreUnavailable
+from edgekube.lib.aio import race
 from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
@@ -149,6 +150,8 @@ class WatchCache:
         self.namespace_bytes: dict[str, int] = {}
         """The total footprint of the objects in each namespace."""
         self._store = store
+        self._changes_during_list: dict[str, tuple[int, Record | None]] | None = {}
+        """The revision and result of each key's last change during a list, or None after the list."""
         self._model = model
         self._on_quarantine_change = on_quarantine_change
         self._on_changes = on_changes
@@ -363,15 +366,15 @@ class WatchCache:
         After an outage, the watch resumes at the last revision. The store is listed again only if it has
         compacted the missed changes, or if an object enters or leaves the quarantine.
         """
-        listed = False
+        self._changes_during_list = {}
         while True:
             try:
-                if not listed:
-                    await self._list()
-                    listed = True
-                await self._watch_store()
+                if self._changes_during_list is None:
+                    await self._watch_store(self.revision)
+                else:
+                    await self._list_and_watch()
                 self.ready.clear()
-                listed = False
+                self._changes_during_list = {}
             except Compacted:
                 log.info(
                     "the datastore watch on %s expired because its revision was compacted. Listing "
@@ -379,7 +382,7 @@ class WatchCache:
                     self.prefix,
                 )
                 self.ready.clear()
-                listed = False
+                self._changes_during_list = {}
             except StoreUnavailable as error:
                 log.warning(
                     "the datastore watch on %s failed: %s; retrying in %g s",
@@ -389,12 +392,36 @@ class WatchCache:
                 )
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _watch_store(self) -> None:
+    async def _list_and_watch(self) -> None:
+        """Load the cache, and then continue like `_watch_store`.
+
+        The watch starts before the list. If clients write fast, the store's history is shorter than a list
+        takes, so a watch that started afterward would expire every time.
+        """
+
+        async def list_and_wait() -> None:
+            await self._list()
+            await asyncio.Event().wait()
+
+        revision = (await self._store.list(self.prefix, limit=1)).revision
+        await race(self._watch_store(revision), list_and_wait())
+
+    async def _watch_store(self, after: int) -> None:
         """Apply the store's changes to the cache. Return when an object enters or leaves the quarantine.
 
         No watch event can express that, so the caller lists the store again, and so do all watchers.
         """
-        async for changes in self._store.watch(self.prefix, after=self.revision):
+        async for batch in self._store.watch(self.prefix, after=after):
+            if self._changes_during_list is not None:
+                for change in batch:
+                    record = change.record
+                    self._changes_during_list[record.key] = (
+                        record.revision,
+                        None if change.deleted else record,
+                    )
+                continue
+            if not (changes := [change for change in batch if change.record.revision > self.revision]):
+                continue
             try:
                 cache_events = filter(None, map(self._cache_event, changes))
                 self._publish(cache_events, changes[-1].record.revision)
@@ -416,12 +443,12 @@ class WatchCache:
             raise _Unreadable("it has the name of another object")
         return entry
 
-    def _key(self, record: Record) -> Key:
-        namespace, _, name = record.key.removeprefix(self.prefix).rpartition("/")
+    def _key(self, store_key: str) -> Key:
+        namespace, _, name = store_key.removeprefix(self.prefix).rpartition("/")
         return Key(namespace, name)
 
     def _cache_event(self, change: StoreEvent) -> CacheEvent | None:
-        if self.quarantined and self._key(change.record) in self.quarantined:
+        if self.quarantined and self._key(change.record.key) in self.quarantined:
             raise _Unreadable("its previous version is quarantined")
         previous = self._entries.get(change.record.key.removeprefix(self.prefix))
         if change.deleted:
@@ -436,19 +463,35 @@ class WatchCache:
         page = await self._store.list(self.prefix)
         entries: dict[str, CacheEntry] = {}
         quarantined: dict[Key, Record] = {}
-        budget = TimeBudget()
-        for record in page.records:
-            await budget.checkpoint()
+
+        def load(record: Record) -> None:
             try:
                 entry = self._entry(record, model=self._model)
             except _Unreadable as error:
                 log.warning("the stored object %s is quarantined, because %s", record.key, error)
-                quarantined[self._key(record)] = msgspec.structs.replace(record, value=b"", damage=str(error))
+                quarantined[self._key(record.key)] = msgspec.structs.replace(
+                    record, value=b"", damage=str(error)
+                )
             else:
                 entries[entry.path] = entry
+
+        budget = TimeBudget()
+        for record in page.records:
+            await budget.checkpoint()
+            load(record)
+        # Nothing below may yield to the event loop, because the watch would then add further changes.
+        revision = page.revision
+        for key, (changed_at, latest) in (self._changes_during_list or {}).items():
+            if changed_at > page.revision:
+                revision = max(revision, changed_at)
+                entries.pop(key.removeprefix(self.prefix), None)
+                quarantined.pop(self._key(key), None)
+                if latest is not None:
+                    load(latest)
+        self._changes_during_list = None
         has_changed = quarantined != self.quarantined
         self.quarantined = quarantined
-        self._replace_contents(entries, page.revision)
+        self._replace_contents(entries, revision)
         if has_changed:
             self._on_quarantine_change()
 

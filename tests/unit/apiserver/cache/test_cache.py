@@ -656,9 +656,9 @@ class InterruptibleStore:
     def __getattr__(self, name):
         return getattr(self._store, name)
 
-    async def list(self, prefix):
-        self.lists += 1
-        return await self._store.list(prefix)
+    async def list(self, prefix, *, limit=0):
+        self.lists += not limit
+        return await self._store.list(prefix, limit=limit)
 
     async def watch(self, prefix, *, after):
         async for batch in self._store.watch(prefix, after=after):
@@ -713,6 +713,43 @@ async def test_watch_continues_after_a_temporary_store_outage():
             gone = await harness.delete("a")
             assert store.lists == 1
             assert await drain(watcher) == [("ADDED", "b", revision), ("DELETED", "a", gone)]
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("writes", [0, 20])
+async def test_watch_cache_loads_although_more_writes_than_the_history_holds_occur_during_each_list(writes):
+    class BusyStore(InterruptibleStore):
+        async def list(self, prefix, *, limit=0):
+            if limit:
+                return await super().list(prefix, limit=limit)
+            assert self.lists < 3, "the cache never finishes loading"
+            await write(f"{PODS}default/early", pod("early"))
+            page = await super().list(prefix)
+            await write(f"{PODS}default/changed", pod("changed", phase="Running"))
+            await write(f"{PODS}default/new", pod("new"))
+            if gone := revisions.pop(f"{PODS}default/gone", 0):
+                await self.delete(f"{PODS}default/gone", expected=gone)
+            for _ in range(writes):
+                await write("/registry/configmaps/other/flood", b"{}")
+            return page
+
+    async def write(key, value):
+        revisions[key] = (await store.put(key, value, expected=revisions.get(key, 0))).revision
+        await asyncio.sleep(0.01)
+
+    store = BusyStore(MemoryStore(changes=5))
+    revisions = {}
+    for name in ("changed", "gone", "kept"):
+        await write(f"{PODS}default/{name}", pod(name))
+    async with running(store) as harness:
+        await asyncio.sleep(10)
+        assert [(entry.name, entry.revision) for entry in harness.cache.page().entries] == [
+            (name, revisions[f"{PODS}default/{name}"]) for name in ("changed", "early", "kept", "new")
+        ]
+        with harness.cache.watch(harness.cache.revision) as watcher:
+            later = await harness.put("later")
+            assert await drain(watcher) == [("ADDED", "later", later)]
+    assert store.lists == 1
 
 
 class Client:
