@@ -11,6 +11,7 @@ from edgekube.apiserver.admission.certificates import CertificateRequests, Signe
 from edgekube.apiserver.admission.confined_services import ConfinedServices
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
+from edgekube.apiserver.admission.image_repositories import ImageRepositories
 from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
@@ -117,6 +118,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             NamespaceAccess(storage, pod_security, rbac=rbac, authorization=authorization),
             CriticalPods(storage, pod_security),
             ProtectedFinalizers(authorization),
+            ImageRepositories(storage, authorization),
             ServiceAddressAnnouncer(),
             ConfinedServices(storage, pod_security),
             MutatingAdmissionPolicies(

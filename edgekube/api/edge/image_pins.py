@@ -36,6 +36,8 @@ class ImagePin(_Value, frozen=True, kw_only=True):
     With Tag, it pulls the tag and compares the result with `digest`. This applies to a digest that only one
     other node has reported, so that a stolen node cannot choose the image.
     """
+    repository: str = ""
+    """For a push, the repository of the pod's namespace. The PushedImage may have been deleted."""
 
 
 class PodImages(_Value, frozen=True, kw_only=True):

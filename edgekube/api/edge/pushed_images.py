@@ -3,6 +3,9 @@
 `edgekube image push` uploads an image to a server and records its tag as a PushedImage. The pods of the same
 namespace then get this image instead of the registry's image with that name. The name of the object derives
 from the image name, so every component finds it without a search.
+
+Servers, backups and nodes keep images after their namespace was deleted. They store them under the name of
+the namespace's *repository*, which contains a UID, so that a new namespace with the same name gets none.
 """
 
 import hashlib
@@ -22,6 +25,8 @@ REGISTRY_SUBRESOURCE = "registry"
 """The subresource that serves the OCI distribution API."""
 PUSHED_HOST = "pushed.edgekube.internal"
 """The registry host in the names of pushed images on a node. It is never resolved."""
+REPOSITORY_ANNOTATION = "edgekube.io/image-repository"
+"""The repository of a PushedImage, or of a restored namespace. The API server keeps it from changing."""
 MAX_PREVIOUS_DIGESTS = 2
 READABLE_NAME_LENGTH = 22
 HASH_LENGTH = 40
@@ -153,11 +158,27 @@ def kept_digests(pushed: PushedImage) -> set[str]:
     return {pushed.spec.digest, *pushed.spec.previous_digests, *pushed.status.retained_digests}
 
 
+def namespace_repository(namespace: core_v1.Namespace) -> str:
+    """Return the repository of a namespace, which is NAME.UID. A restored namespace keeps its earlier one."""
+    meta = namespace.metadata
+    return meta.annotations.get(REPOSITORY_ANNOTATION, f"{meta.name}.{meta.uid}")
+
+
+def repository_of(pushed: PushedImage) -> str:
+    """Return the repository of a stored PushedImage. The API server sets it at the creation."""
+    return pushed.metadata.annotations.get(REPOSITORY_ANNOTATION, pushed.metadata.namespace)
+
+
+def repository_namespace(repository: str) -> str:
+    """Return the name of the namespace that has or had a repository."""
+    return repository.partition(".")[0]
+
+
 def local_reference(pushed: PushedImage) -> str:
     """Return the name under which a node stores the newest push of an image."""
-    return push_reference(pushed.metadata.namespace, pushed.metadata.name, digest=pushed.spec.digest)
+    return push_reference(repository_of(pushed), pushed.metadata.name, digest=pushed.spec.digest)
 
 
-def push_reference(namespace: str, name: str, *, digest: str) -> str:
+def push_reference(repository: str, name: str, *, digest: str) -> str:
     """Return the name under which a node stores one push. `name` is the name of the PushedImage."""
-    return f"{PUSHED_HOST}/{namespace}/{name}:{digest.replace(':', '-')}"
+    return f"{PUSHED_HOST}/{repository}/{name}:{digest.replace(':', '-')}"

@@ -15,7 +15,7 @@ from edgekube.api.edge.backups import (
     NodeCopiesStatus,
 )
 from edgekube.api.edge.problems import ProblemList, shortened
-from edgekube.api.edge.pushed_images import PushedImage
+from edgekube.api.edge.pushed_images import PushedImage, repository_of
 from edgekube.api.errors import Forbidden, NotFound, StatusError
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS, PUSHED_IMAGES, Board, VolumeSummary
@@ -73,7 +73,7 @@ def read_recovery(session: Session) -> str:
     with suppress(StatusError):  # The server reports invalid settings.
         url = msgspec.convert(session.get(CONFIGURATION_PATH), BackupConfiguration).destination.url
         stored = msgspec.convert(session.get(IMAGES_PATH), set[tuple[str, str]])
-    missing = [each for each in pushed if (each.metadata.namespace, each.spec.digest) not in stored]
+    missing = [each for each in pushed if (repository_of(each), each.spec.digest) not in stored]
     lost = pushed if url.startswith("/") else missing
     if not (images := [f"{each.metadata.namespace}/{each.spec.image}" for each in lost]):
         return text

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class Blob:
     """A manifest or a layer, with the size that its image states."""
 
-    namespace: str
+    repository: str
     digest: str
     size: int
 
@@ -18,7 +18,7 @@ class Blob:
 class Image:
     """One push. A part of an image is useless, so it gets either all its space or none."""
 
-    namespace: str
+    repository: str
     digest: str
     blobs: Mapping[Blob, int]
     """The space that each blob takes at the destination."""
@@ -50,19 +50,19 @@ def plan_images(images: Sequence[Image], room: int) -> list[Image]:
     images = sorted(images, key=lambda each: not each.is_stored)
     groups = defaultdict[str, list[Image]](list)
     for image in images:
-        groups[image.namespace].append(image)
-    demands = {namespace: _size_of(own) for namespace, own in groups.items()}
+        groups[image.repository].append(image)
+    demands = {repository: _size_of(own) for repository, own in groups.items()}
     part = _fair_part(list(demands.values()), room)
     over = {name for name, own in groups.items() if _size_of(each for each in own if each.is_stored) > part}
-    entitled = [each for each in images if each.is_stored or each.namespace not in over]
+    entitled = [each for each in images if each.is_stored or each.repository not in over]
     used = dict.fromkeys(groups, 0)
     blobs: set[Blob] = set()
     kept: dict[tuple[str, str], Image] = {}
     for candidates, limit in ((entitled, part), (images, room)):
         for image in candidates:
             added = sum(size for blob, size in image.blobs.items() if blob not in blobs)
-            if added <= min(limit - used[image.namespace], room - sum(used.values())):
-                used[image.namespace] += added
+            if added <= min(limit - used[image.repository], room - sum(used.values())):
+                used[image.repository] += added
                 blobs.update(image.blobs)
-                kept[image.namespace, image.digest] = image
-    return sorted(kept.values(), key=lambda each: demands[each.namespace])
+                kept[image.repository, image.digest] = image
+    return sorted(kept.values(), key=lambda each: demands[each.repository])

@@ -4,7 +4,7 @@ Layers are compressed and named by their digests, so restic would gain nothing. 
 for each backup. Each blob is instead stored once, in the encrypted chunks in which servers copy images from
 each other. A server that lacks an image therefore uses the destination like another server.
 
-A chunk's name and key depend on the namespace, so a user cannot get another namespace's image by its digest.
+A chunk's name and key depend on the repository, so a user cannot get another namespace's image by its digest.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from typing import Protocol
 import msgspec
 
 from edgekube.api.edge.problems import shortened
+from edgekube.api.edge.pushed_images import repository_namespace
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.formats.decoding import MalformedData, decode_json
@@ -37,7 +38,7 @@ LISTS = "images/lists"
 """The directory with one file for each backup of the server, which lists the images that it needs."""
 
 Images = Mapping[str, set[str]]
-"""The digests of image indexes, by namespace."""
+"""The digests of image indexes, by repository."""
 
 
 class LocalImages(Protocol):
@@ -50,7 +51,7 @@ class LocalImages(Protocol):
         """Return a chunk. Raise MissingContent unless its blob is intact."""
 
     def names(self) -> Mapping[tuple[str, str], str]:
-        """Return the name of each image, by the namespace and the digest of its newest push."""
+        """Return the name of each image, by the repository and the digest of its newest push."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +59,7 @@ class ImageBackup:
     """The result of backing up the images."""
 
     stored: frozenset[tuple[str, str]] = frozenset()
-    """The namespace and the digest of each image that is complete at the destination."""
+    """The repository and the digest of each image that is complete at the destination."""
     refusal: str = ""
     """A message that names the images for which there is no room."""
 
@@ -95,7 +96,7 @@ class ImageArchive:
             room = max(max_bytes, sum(sizes.values()))
             names = local.names()
             wanted = await self._inspect(images, local, sizes=sizes)
-            wanted.sort(key=lambda each: (each.namespace, each.digest) not in names)
+            wanted.sort(key=lambda each: (each.repository, each.digest) not in names)
             kept, expendable = await self._divide(wanted, local, sizes=sizes, room=room)
             planned = set(_keys(kept))
 
@@ -130,7 +131,9 @@ class ImageArchive:
         lists = [await self._list(name) for name in await self._files.names(LISTS)]
         listed = await self._inspect(_union(filter(None, lists)), local, sizes=sizes)
         current = _keys(wanted)
-        earlier = [each for each in listed if each.is_stored and (each.namespace, each.digest) not in current]
+        earlier = [
+            each for each in listed if each.is_stored and (each.repository, each.digest) not in current
+        ]
         unknown -= self._files_of(_blobs_in(earlier), sizes)
         # The backup with a damaged list may need any file.
         settled = unknown if None in lists else set()
@@ -140,13 +143,13 @@ class ImageArchive:
         # After a restore, the destination has the only copy of an image until the server has fetched it.
         for blob in set(_blobs_in(each for each in wanted if each.is_stored)).difference(_blobs_in(kept)):
             try:
-                await _read_locally(local, Chunk(blob.namespace, blob.digest, 0))
+                await _read_locally(local, Chunk(blob.repository, blob.digest, 0))
             except MissingContent:
                 settled |= self._files_of([blob], sizes)
         expendable: dict[str, str] = {}
         for image in (each for each in candidates if each.is_stored):
             if files := sorted(self._files_of(image.blobs, sizes) - settled):
-                expendable |= dict.fromkeys(files, "") | {files[-1]: f"{image.namespace}/{image.digest}"}
+                expendable |= dict.fromkeys(files, "") | {files[-1]: f"{image.repository}/{image.digest}"}
                 settled.update(files)
         # An interrupted deletion can have left the later chunks of an image that is now kept.
         settled.update(self._name(chunk) for blob in _blobs_in(kept) for chunk, _ in _chunks_of(blob))
@@ -163,15 +166,15 @@ class ImageArchive:
             raise MissingContent(chunk.digest)
 
         found = []
-        for namespace, digest in sorted((each, digest) for each in images for digest in images[each]):
-            blobs, is_complete = await _blobs_of({namespace: {digest}}, read)
+        for repository, digest in sorted((each, digest) for each in images for digest in images[each]):
+            blobs, is_complete = await _blobs_of({repository: {digest}}, read)
             if is_complete:
                 space = {
                     each: each.size + (each.size + CHUNK_BYTES - 1) // CHUNK_BYTES * self._overhead_bytes
                     for each in blobs
                 }
                 is_stored = self._has_all(blobs, sizes)
-                found.append(Image(namespace=namespace, digest=digest, blobs=space, is_stored=is_stored))
+                found.append(Image(repository=repository, digest=digest, blobs=space, is_stored=is_stored))
         return found
 
     def _has_all(self, blobs: Iterable[Blob], sizes: Mapping[str, int]) -> bool:
@@ -257,7 +260,7 @@ class ImageArchive:
                 await self._files.delete(f"{LISTS}/{name}")
 
     def _name(self, chunk: Chunk) -> str:
-        text = f"{chunk.namespace} {chunk.digest} {chunk.offset}"
+        text = f"{chunk.repository} {chunk.digest} {chunk.offset}"
         return hmac.digest(self._name_key, text.encode(), "sha256").hex()
 
     async def _list(self, backup: str) -> Images | None:
@@ -284,9 +287,10 @@ async def _read_locally(local: LocalImages, chunk: Chunk) -> bytes:
 
 def _refusal(omitted: Iterable[tuple[str, str]], names: Mapping[tuple[str, str], str]) -> str:
     ordered = sorted(omitted, key=lambda each: (each not in names, each))
-    labels = [
-        f"{each[0]}/{names[each]}" if each in names else f"earlier pushes in {each[0]}" for each in ordered
-    ]
+    labels = []
+    for key in ordered:
+        namespace = repository_namespace(key[0])
+        labels.append(f"{namespace}/{names[key]}" if key in names else f"earlier pushes in {namespace}")
     if not labels:
         return ""
     listed = shortened(list(dict.fromkeys(labels)))
@@ -296,13 +300,13 @@ def _refusal(omitted: Iterable[tuple[str, str]], names: Mapping[tuple[str, str],
 def _union(lists: Iterable[Images]) -> Images:
     union: dict[str, set[str]] = {}
     for images in lists:
-        for namespace, digests in images.items():
-            union.setdefault(namespace, set()).update(digests)
+        for repository, digests in images.items():
+            union.setdefault(repository, set()).update(digests)
     return union
 
 
 def _keys(images: Iterable[Image]) -> frozenset[tuple[str, str]]:
-    return frozenset((each.namespace, each.digest) for each in images)
+    return frozenset((each.repository, each.digest) for each in images)
 
 
 def _blobs_in(images: Iterable[Image]) -> Iterable[Blob]:
@@ -312,7 +316,7 @@ def _blobs_in(images: Iterable[Image]) -> Iterable[Blob]:
 def _chunks_of(blob: Blob) -> Iterator[tuple[Chunk, int]]:
     """Yield the chunks with their sizes. A manifest can state any size, so the caller must limit them."""
     for offset in range(0, blob.size, CHUNK_BYTES):
-        yield Chunk(blob.namespace, blob.digest, offset), min(CHUNK_BYTES, blob.size - offset)
+        yield Chunk(blob.repository, blob.digest, offset), min(CHUNK_BYTES, blob.size - offset)
 
 
 async def _blobs_of(images: Images, read: ReadChunk) -> tuple[Iterable[Blob], bool]:
@@ -328,10 +332,10 @@ async def _blobs_of(images: Images, read: ReadChunk) -> tuple[Iterable[Blob], bo
         except (MissingContent, MalformedData):
             is_complete = False
             continue
-        blobs[Blob(namespace=document.namespace, digest=document.digest, size=len(data))] = None
+        blobs[Blob(repository=document.repository, digest=document.digest, size=len(data))] = None
         for part in parts:
             if media_type == INDEX_TYPE:
-                pending.append((Chunk(document.namespace, part.digest, 0), MANIFEST_TYPE))
+                pending.append((Chunk(document.repository, part.digest, 0), MANIFEST_TYPE))
             else:
-                blobs[Blob(namespace=document.namespace, digest=part.digest, size=max(0, part.size))] = None
+                blobs[Blob(repository=document.repository, digest=part.digest, size=max(0, part.size))] = None
     return blobs, is_complete

@@ -96,7 +96,7 @@ class ServerSchedule:
         self.last_backup = 0
         """The Unix time of the newest backup, or 0 if it is unknown."""
         self.stored_images = frozenset[tuple[str, str]]()
-        """The namespaces and digests of the images at the destination. It is empty after a failure."""
+        """The repositories and digests of the images at the destination. It is empty after a failure."""
 
     def request_backup(self) -> None:
         """Upload a snapshot soon, because a recovery would need something that the last one lacks."""

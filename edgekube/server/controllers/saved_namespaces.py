@@ -20,7 +20,12 @@ import msgspec
 
 from edgekube.api.edge import users
 from edgekube.api.edge.local_volumes import outlives_claim
-from edgekube.api.edge.pushed_images import PushedImage, kept_digests
+from edgekube.api.edge.pushed_images import (
+    REPOSITORY_ANNOTATION,
+    PushedImage,
+    kept_digests,
+    namespace_repository,
+)
 from edgekube.api.errors import MethodNotAllowed, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
@@ -70,6 +75,10 @@ async def save_namespace(client: Client, namespace: core_v1.Namespace, *, scheme
     ):
         return
     data, size, images = await _compress(client, namespace, scheme=scheme)
+    kept = {
+        IMAGES_ANNOTATION: " ".join(sorted(images)),
+        REPOSITORY_ANNOTATION: namespace_repository(namespace),
+    }
     await delete_saved(client, meta.uid)
     for number, start in enumerate(range(0, len(data), PART_BYTES)):
         is_last = start + PART_BYTES >= len(data)
@@ -77,7 +86,7 @@ async def save_namespace(client: Client, namespace: core_v1.Namespace, *, scheme
             namespace=HOME,
             name=f"deleted-namespace-{meta.uid}-{number:05}",
             labels={UID_LABEL: meta.uid} | ({NAME_LABEL: meta.name} if is_last else {}),
-            annotations={IMAGES_ANNOTATION: " ".join(sorted(images))} if is_last else {},
+            annotations=kept if is_last else {},
             owner_references=owners,
         )
         entries = {ENTRY: data[start : start + PART_BYTES], SIZE_ENTRY: size.to_bytes(8)}

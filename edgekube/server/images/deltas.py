@@ -89,7 +89,7 @@ class LayerPair:
 
 
 Job = tuple[str, LayerPair]
-"""The namespace and the layers of one delta."""
+"""The repository and the layers of one delta."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,16 +153,16 @@ class DeltaCache:
         self._results: dict[Job, _Result] = {}
         self._changed = Signal()
 
-    async def list_deltas(self, namespace: str, manifest: str, *, bases: Sequence[str]) -> DeltaList:
+    async def list_deltas(self, repository: str, manifest: str, *, bases: Sequence[str]) -> DeltaList:
         """Return the deltas for a manifest, and start to create the missing ones.
 
         Args:
-            namespace: The namespace of all images.
+            repository: The repository of all images.
             manifest: The digest of the manifest. The caller must have checked that the client may read it.
             bases: The index digests of the images that the client has. Unknown images are ignored.
         """
-        pairs = await self._storage.run(partial(self._find_pairs, namespace, manifest, bases=bases))
-        keys = [(namespace, pair) for pair in pairs]
+        pairs = await self._storage.run(partial(self._find_pairs, repository, manifest, bases=bases))
+        keys = [(repository, pair) for pair in pairs]
         now = asyncio.get_running_loop().time()
         for key in keys:
             if (known := self._results.get(key)) and not known.delta and known.expires_at <= now:
@@ -181,11 +181,11 @@ class DeltaCache:
             is_postponed=any(result.is_postponed for result in results),
         )
 
-    def find(self, namespace: str, layer: str, *, digest: str) -> Path | None:
+    def find(self, repository: str, layer: str, *, digest: str) -> Path | None:
         """Return the file of a delta for a layer, or None if this server does not have it."""
         for key, result in self._results.items():
             delta = result.delta
-            if key[0] == namespace and delta and (delta.layer, delta.digest) == (layer, digest):
+            if key[0] == repository and delta and (delta.layer, delta.digest) == (layer, digest):
                 if result.path and result.path.exists():
                     return result.path
                 del self._results[key]
@@ -202,28 +202,28 @@ class DeltaCache:
                 async with time_limit(RETRY_SECONDS if self._results else None):
                     await self._changed.until(lambda: bool(self._queue))
             if self._queue:
-                namespace, pair = self._queue[0]
-                self._results[namespace, pair] = await self._attempt(namespace, pair)
+                repository, pair = self._queue[0]
+                self._results[repository, pair] = await self._attempt(repository, pair)
                 self._queue = advance_queue(self._queue)
                 self._changed.notify()
             await self._expire()
 
-    def _find_pairs(self, namespace: str, manifest: str, *, bases: Sequence[str]) -> list[LayerPair]:
+    def _find_pairs(self, repository: str, manifest: str, *, bases: Sequence[str]) -> list[LayerPair]:
         unreadable = suppress(MissingContent, MalformedData, OSError)
         with unreadable:
-            platform, needed = self._read_layers(namespace, manifest)
+            platform, needed = self._read_layers(repository, manifest)
             present: list[Layer] = []
             for digest in bases[:MAX_BASE_IMAGES]:
                 with unreadable:
-                    index = decode_json(self._storage.read_json(namespace, digest), Index)
+                    index = decode_json(self._storage.read_json(repository, digest), Index)
                     if entry := next((each for each in index.manifests if each.platform == platform), None):
-                        present += self._read_layers(namespace, entry.digest)[1]
+                        present += self._read_layers(repository, entry.digest)[1]
             return plan(needed, present)
         return []
 
-    def _read_layers(self, namespace: str, digest: str) -> tuple[Platform, list[Layer]]:
-        manifest = decode_json(self._storage.read_json(namespace, digest), Manifest)
-        config = decode_json(self._storage.read_json(namespace, manifest.config.digest), ImageConfiguration)
+    def _read_layers(self, repository: str, digest: str) -> tuple[Platform, list[Layer]]:
+        manifest = decode_json(self._storage.read_json(repository, digest), Manifest)
+        config = decode_json(self._storage.read_json(repository, manifest.config.digest), ImageConfiguration)
         steps = [step.created_by for step in config.history or () if not step.empty_layer]
         if len(steps) != len(manifest.layers):
             steps = [""] * len(manifest.layers)
@@ -234,13 +234,13 @@ class DeltaCache:
             if blob.media_type.endswith("gzip")
         ]
 
-    async def _attempt(self, namespace: str, pair: LayerPair) -> _Result:
+    async def _attempt(self, repository: str, pair: LayerPair) -> _Result:
         clock = asyncio.get_running_loop().time
         started_at = clock()
-        path = self._folder / hashlib.sha256(repr((namespace, pair)).encode()).hexdigest()
+        path = self._folder / hashlib.sha256(repr((repository, pair)).encode()).hexdigest()
         try:
             async with time_limit(TIME_LIMIT_SECONDS):
-                delta = await self._create(namespace, pair, path=path)
+                delta = await self._create(repository, pair, path=path)
         except TimeoutError:
             log.warning("the server is too busy to create a delta for image layer %s", pair.layer.digest)
             reason = "the server was too busy to create it"
@@ -263,11 +263,11 @@ class DeltaCache:
         await asyncio.to_thread(_remove, path)
         return result
 
-    async def _create(self, namespace: str, pair: LayerPair, *, path: Path) -> Delta:
+    async def _create(self, repository: str, pair: LayerPair, *, path: Path) -> Delta:
         require_program()
         max_bytes = min(int(pair.layer.size * MAX_DELTA_SHARE), MAX_DELTA_BYTES)
         for digest in (pair.base.digest, pair.layer.digest):
-            if not await self._storage.run(self._storage.has, namespace, digest):
+            if not await self._storage.run(self._storage.has, repository, digest):
                 raise DeltaError(f"this server does not have the layer {digest}")
         await asyncio.to_thread(private_folder, self._folder)
         async with (
@@ -277,7 +277,7 @@ class DeltaCache:
         ):
 
             async def reserve(size_bytes: int) -> None:
-                await space.enter_async_context(self._quota.reserve(namespace, size_bytes))
+                await space.enter_async_context(self._quota.reserve(repository, size_bytes))
 
             await self._decompress(pair.base.digest, output=base, reserve=reserve)
             size = await self._decompress(pair.layer.digest, output=layer, reserve=reserve)

@@ -12,12 +12,12 @@ import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 import msgspec
 from aiohttp import web
 
-from edgekube.api import names
-from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage
+from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, PushedImage, namespace_repository
 from edgekube.api.errors import (
     BadRequest,
     Forbidden,
@@ -28,6 +28,7 @@ from edgekube.api.errors import (
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.request_info import parse_path
 from edgekube.apiserver.base.user import User
@@ -60,6 +61,13 @@ ERROR_CODES = {400: "MANIFEST_INVALID", 403: "DENIED", 404: "BLOB_UNKNOWN", 429:
 MAX_REQUESTS_PER_USER = 32
 
 
+class _Image(NamedTuple):
+    """The PushedImage in the path of a request, which need not exist, and the repository of its namespace."""
+
+    key: Key
+    repository: str
+
+
 class RegistryGateway:
     """Checks the requests for pushed images, and passes them to the registry."""
 
@@ -69,6 +77,7 @@ class RegistryGateway:
         storage: ImageStorage,
         *,
         images: Lister[PushedImage],
+        namespaces: Lister[core_v1.Namespace],
         deltas: DeltaCache,
         quota: PushQuota,
     ) -> None:
@@ -77,6 +86,7 @@ class RegistryGateway:
         self._registry = registry
         self._storage = storage
         self._images = images
+        self._namespaces = namespaces
         self._slots = TransferSlots("images", per_user=MAX_REQUESTS_PER_USER)
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
@@ -84,12 +94,11 @@ class RegistryGateway:
         address = parse_path(request.path)
         assert address is not None
         try:
-            if names.label(address.namespace):
-                raise NotFound("the path of a pushed image must contain a valid namespace")
+            if (namespace := self._namespaces.get(Key("", address.namespace))) is None:
+                raise NotFound("the path of a pushed image must contain an existing namespace")
+            image = _Image(Key(address.namespace, address.name), namespace_repository(namespace))
             with self._slots.hold(request.user):
-                return await self._route(
-                    raw, request, key=Key(address.namespace, address.name), path=address.rest
-                )
+                return await self._route(raw, request, image=image, path=address.rest)
         except (StatusError, OSError) as error:
             if raw.writer.output_size:
                 raise
@@ -98,23 +107,23 @@ class RegistryGateway:
             return _error_response(InternalError(f"the server cannot access its pushed images: {error}"))
 
     async def _route(
-        self, raw: web.BaseRequest, request: Request, *, key: Key, path: str
+        self, raw: web.BaseRequest, request: Request, *, image: _Image, path: str
     ) -> web.StreamResponse:
         method = request.method
         query = {}
         digest = ""
         if method == "GET" and (delta := DELTA_PATH.fullmatch(path)):
-            await self._require_readable(request.user, key, delta[1])
+            await self._require_readable(request.user, image, delta[1])
             if delta[2]:
-                return await self._send_delta(raw, key.namespace, layer=delta[1], digest=delta[2])
+                return await self._send_delta(raw, image.repository, layer=delta[1], digest=delta[2])
             bases = DIGEST.findall(request.query.get("from", ""))
-            found = await self._deltas.list_deltas(key.namespace, delta[1], bases=bases)
+            found = await self._deltas.list_deltas(image.repository, delta[1], bases=bases)
             return web.Response(body=msgspec.json.encode(found), content_type="application/json")
         if content := CONTENT_PATH.fullmatch(path):
             digest = f"sha256:{content[2]}"
             path = f"{content[1]}/{digest}"
             if method in {"GET", "HEAD"}:
-                await self._prepare_read(request, key, digest=digest)
+                await self._prepare_read(request, image, digest=digest)
             elif (method, content[1]) == ("PUT", "manifests"):
                 _check_manifest(request)
             else:
@@ -129,14 +138,14 @@ class RegistryGateway:
             digest = query["digest"]
         else:
             raise _unsupported(request, path)
-        async with self._writing(request, key, digest=digest):
-            return await self._forward(raw, request, key=key, path=path, query=query)
+        async with self._writing(request, image, digest=digest):
+            return await self._forward(raw, request, image=image, path=path, query=query)
 
     async def _send_delta(
-        self, raw: web.BaseRequest, namespace: str, *, layer: str, digest: str
+        self, raw: web.BaseRequest, repository: str, *, layer: str, digest: str
     ) -> web.StreamResponse:
         """Send a delta, or the rest of it if the request has the header `Range: bytes=START-`."""
-        path = self._deltas.find(namespace, layer, digest=digest)
+        path = self._deltas.find(repository, layer, digest=digest)
         if path is None:
             # This error makes the node request the list again. After a 404, it would pull the whole layer.
             raise ServiceUnavailable("this server has not created the delta, or the delta has expired")
@@ -154,31 +163,31 @@ class RegistryGateway:
                     await response.write(chunk)
             return response
 
-    async def _prepare_read(self, request: Request, key: Key, *, digest: str) -> None:
+    async def _prepare_read(self, request: Request, image: _Image, *, digest: str) -> None:
         storage = self._storage
-        await self._require_readable(request.user, key, digest)
+        await self._require_readable(request.user, image, digest)
         is_node = bool(node_of(request.user))
         if request.method == "HEAD" and not is_node:
             # A client that finds a blob does not upload it, so the blob must stay until its push ends.
-            await storage.run(storage.protect, key.namespace, digest)
-        if not await storage.run(storage.has, key.namespace, digest):
+            await storage.run(storage.protect, image.repository, digest)
+        if not await storage.run(storage.has, image.repository, digest):
             raise (
                 self._no_copy()
                 if is_node
-                else NotFound(f"the namespace {key.namespace} has no blob {digest}")
+                else NotFound(f"the namespace {image.key.namespace} has no blob {digest}")
             )
 
-    async def _require_readable(self, user: User, key: Key, digest: str) -> None:
+    async def _require_readable(self, user: User, image: _Image, digest: str) -> None:
         """Raise an error if the user is a node and the digest is not in the newest or a retained push."""
         if not node_of(user):
             return
-        pushed = self._images.get(key)
+        pushed = self._images.get(image.key)
         if pushed is None:
-            raise NotFound(f"the pushed image {key} does not exist")
+            raise NotFound(f"the pushed image {image.key} does not exist")
         is_incomplete = False
         for index in dict.fromkeys((pushed.spec.digest, *pushed.status.retained_digests)):
             try:
-                contents = await self._storage.run(self._storage.contents, key.namespace, index)
+                contents = await self._storage.run(self._storage.contents, image.repository, index)
             except MissingContent:
                 is_incomplete = True
                 continue
@@ -195,24 +204,24 @@ class RegistryGateway:
         )
 
     @asynccontextmanager
-    async def _writing(self, request: Request, key: Key, *, digest: str) -> AsyncIterator[None]:
+    async def _writing(self, request: Request, image: _Image, *, digest: str) -> AsyncIterator[None]:
         """Reserve the space that a request needs. `digest` names the content that a PUT completes."""
         if request.method in {"GET", "HEAD", "DELETE"}:
             yield
             return
-        async with self._quota.reserve(key.namespace, len(request.body) + ENTRY_BYTES):
+        async with self._quota.reserve(image.repository, len(request.body) + ENTRY_BYTES):
             if request.method == "PUT":
-                await self._storage.run(self._storage.protect, key.namespace, digest)
+                await self._storage.run(self._storage.protect, image.repository, digest)
             yield
 
     async def _forward(
-        self, raw: web.BaseRequest, request: Request, *, key: Key, path: str, query: Mapping[str, str]
+        self, raw: web.BaseRequest, request: Request, *, image: _Image, path: str, query: Mapping[str, str]
     ) -> web.StreamResponse:
-        repository = f"/v2/{key.namespace}/"
+        prefix = f"/v2/{image.repository}/"
         headers = {name: request.headers[name] for name in REQUEST_HEADERS if name in request.headers}
         headers["Accept"] = f"{INDEX_TYPE}, {MANIFEST_TYPE}"
         async with self._registry.request(
-            request.method, repository + path, query=query, headers=headers, body=request.body
+            request.method, prefix + path, query=query, headers=headers, body=request.body
         ) as reply:
             if request.method == "PUT" and path.startswith("manifests/") and reply.ok:
                 await asyncio.to_thread(self._storage.sync)
@@ -221,8 +230,8 @@ class RegistryGateway:
                 headers={name: reply.headers[name] for name in RESPONSE_HEADERS if name in reply.headers},
             )
             if location := reply.headers.get("Location"):
-                base = PUSHED_IMAGES.path(*key, REGISTRY_SUBRESOURCE)
-                response.headers["Location"] = f"{base}/{location.removeprefix(repository)}"
+                base = PUSHED_IMAGES.path(*image.key, REGISTRY_SUBRESOURCE)
+                response.headers["Location"] = f"{base}/{location.removeprefix(prefix)}"
             await send_stream(raw, response, body=reply.content)
             return response
 

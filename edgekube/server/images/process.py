@@ -79,7 +79,7 @@ class RegistryProcess:
         """Send a request to the registry and yield its response, regardless of the status code.
 
         Args:
-            path: A path such as `/v2/NAMESPACE/blobs/DIGEST`.
+            path: A path such as `/v2/REPOSITORY/blobs/DIGEST`.
 
         Raises:
             ServiceUnavailable: The registry cannot be started, or the connection to it failed.

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
+from edgekube.api.edge.pushed_images import repository_namespace
 from edgekube.api.errors import InsufficientStorage
 from edgekube.api.quantity import parse_size
 from edgekube.api.resource import Key
@@ -35,7 +36,7 @@ class _Account:
 
 
 class PushQuota:
-    """Counts the blobs, the unfinished uploads and the writes in progress of each namespace."""
+    """Counts the blobs, the unfinished uploads and the writes in progress of each repository."""
 
     def __init__(self, storage: ImageStorage, namespaces: Lister[core_v1.Namespace]) -> None:
         self._storage = storage
@@ -43,16 +44,17 @@ class PushQuota:
         self._accounts = defaultdict[str, _Account](_Account)
 
     @asynccontextmanager
-    async def reserve(self, namespace: str, size_bytes: int) -> AsyncIterator[None]:
+    async def reserve(self, repository: str, size_bytes: int) -> AsyncIterator[None]:
         """Count bytes while the block writes them. Raise InsufficientStorage if there is no room."""
         await asyncio.to_thread(self._storage.require_space, size_bytes)
-        account = self._accounts[namespace]
+        account = self._accounts[repository]
         async with account.lock:
             now = asyncio.get_running_loop().time()
-            if now >= account.expires_at or size_bytes > self._room(namespace):
-                await self._measure(namespace)
-            if size_bytes > self._room(namespace):
-                limit = self._limit(namespace)
+            if now >= account.expires_at or size_bytes > self._room(repository):
+                await self._measure(repository)
+            if size_bytes > self._room(repository):
+                limit = self._limit(repository)
+                namespace = repository_namespace(repository)
                 raise InsufficientStorage(
                     f"the pushed images of the namespace {namespace} would exceed their limit of "
                     f"{limit / 2**20:.0f} MiB. Unfinished pushes count for up to three hours. Delete images, "
@@ -66,21 +68,21 @@ class PushQuota:
             account.pending_bytes -= size_bytes
             account.stored_bytes += size_bytes
 
-    async def _measure(self, namespace: str) -> None:
-        account = self._accounts[namespace]
+    async def _measure(self, repository: str) -> None:
+        account = self._accounts[repository]
         before = account.stored_bytes
-        used = await asyncio.to_thread(self._storage.used_bytes, namespace)
+        used = await asyncio.to_thread(self._storage.used_bytes, repository)
         total, free = await asyncio.to_thread(self._storage.disk_bytes)
         account.stored_bytes += used - before
         account.default_limit = plan_default_limit(used, total_bytes=total, free_bytes=free)
         account.expires_at = asyncio.get_running_loop().time() + MEASUREMENT_SECONDS
 
-    def _room(self, namespace: str) -> int:
-        account = self._accounts[namespace]
-        return self._limit(namespace) - account.stored_bytes - account.pending_bytes
+    def _room(self, repository: str) -> int:
+        account = self._accounts[repository]
+        return self._limit(repository) - account.stored_bytes - account.pending_bytes
 
-    def _limit(self, namespace: str) -> int:
-        if found := self._namespaces.get(Key("", namespace)):
+    def _limit(self, repository: str) -> int:
+        if found := self._namespaces.get(Key("", repository_namespace(repository))):
             with suppress(KeyError, ValueError):
                 return parse_size(found.metadata.annotations[MAX_PUSHED_BYTES])
-        return self._accounts[namespace].default_limit
+        return self._accounts[repository].default_limit

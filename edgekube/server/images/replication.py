@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.pushed_images import ImageCopy, PushedImage
+from edgekube.api.edge.pushed_images import ImageCopy, PushedImage, repository_of
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.store.peers import PeerMethods
@@ -43,7 +43,7 @@ PROBLEM_AFTER_SECONDS = 60.0
 class Chunk(msgspec.Struct, frozen=True):
     """Selects up to `CHUNK_BYTES` of a blob or a manifest."""
 
-    namespace: str
+    repository: str
     digest: Digest
     offset: int
 
@@ -54,7 +54,7 @@ ReadChunk = Callable[[Chunk], Awaitable[bytes]]
 async def read_chunk(storage: ImageStorage, chunk: Chunk) -> bytes:
     """Return a chunk of this server's images. Raise MissingContent unless its blob is intact."""
     return await storage.run(
-        partial(storage.read, chunk.namespace, chunk.digest, offset=chunk.offset, limit=CHUNK_BYTES)
+        partial(storage.read, chunk.repository, chunk.digest, offset=chunk.offset, limit=CHUNK_BYTES)
     )
 
 
@@ -111,7 +111,7 @@ class ImageCopier:
         """Return the names of the other servers."""
         return self._others.names() if self._others else ()
 
-    async def copy(self, source: str, namespace: str, *, digest: str) -> None:
+    async def copy(self, source: str, repository: str, *, digest: str) -> None:
         """Copy the missing parts of the image whose index has this digest from a server or from `BACKUPS`.
 
         Raises:
@@ -119,28 +119,28 @@ class ImageCopier:
             OSError: The disk has failed.
         """
         read = partial(self._read, source)
-        await self._copy_manifest(read, namespace, digest=digest, media_type=INDEX_TYPE)
+        await self._copy_manifest(read, repository, digest=digest, media_type=INDEX_TYPE)
         await asyncio.to_thread(self._storage.sync)
 
-    async def _copy_manifest(self, read: ReadChunk, namespace: str, *, digest: str, media_type: str) -> None:
+    async def _copy_manifest(self, read: ReadChunk, repository: str, *, digest: str, media_type: str) -> None:
         storage = self._storage
-        data = await read(Chunk(namespace, digest, 0))
+        data = await read(Chunk(repository, digest, 0))
         for part in references_of(media_type, data):
-            await storage.run(storage.protect, namespace, part.digest)
+            await storage.run(storage.protect, repository, part.digest)
             if media_type == INDEX_TYPE:
-                await self._copy_manifest(read, namespace, digest=part.digest, media_type=MANIFEST_TYPE)
-            elif not await storage.run(storage.has_blob_file, namespace, part):
-                await self._copy_blob(read, namespace, blob=part)
-        await storage.run(storage.protect, namespace, digest)
-        path = f"/v2/{namespace}/manifests/{digest}"
+                await self._copy_manifest(read, repository, digest=part.digest, media_type=MANIFEST_TYPE)
+            elif not await storage.run(storage.has_blob_file, repository, part):
+                await self._copy_blob(read, repository, blob=part)
+        await storage.run(storage.protect, repository, digest)
+        path = f"/v2/{repository}/manifests/{digest}"
         async with self._registry.request(
             "PUT", path, headers={"Content-Type": media_type}, body=data
         ) as reply:
             await _require_success(reply)
 
-    async def _copy_blob(self, read: ReadChunk, namespace: str, *, blob: Descriptor) -> None:
+    async def _copy_blob(self, read: ReadChunk, repository: str, *, blob: Descriptor) -> None:
         await asyncio.to_thread(self._storage.require_space, blob.size)
-        async with self._registry.request("POST", f"/v2/{namespace}/blobs/uploads/") as reply:
+        async with self._registry.request("POST", f"/v2/{repository}/blobs/uploads/") as reply:
             await _require_success(reply)
             upload = urlsplit(reply.headers["Location"])
         query = dict(parse_qsl(upload.query)) | {"digest": blob.digest}
@@ -149,7 +149,7 @@ class ImageCopier:
         async def chunks() -> AsyncIterator[bytes]:
             try:
                 for offset in range(0, blob.size, CHUNK_BYTES):
-                    yield await read(Chunk(namespace, blob.digest, offset))
+                    yield await read(Chunk(repository, blob.digest, offset))
             except EdgekubeError as error:
                 # Ending the body early makes the registry reject the digest and delete the upload.
                 failures.append(error)
@@ -228,23 +228,23 @@ class CopyReconciler:
 
     async def _obtain_retained(self, pushed: PushedImage) -> bool:
         """Copy the earlier pushes that revisions contain. Return False if that must be tried again."""
-        namespace = pushed.metadata.namespace
+        repository = repository_of(pushed)
         missing = set(pushed.status.retained_digests) - {pushed.spec.digest}
         for source in (*self._copier.servers(), BACKUPS):
             for digest in sorted(missing):
                 # The status does not show which server has an earlier push, so each one is tried.
                 with suppress(EdgekubeError, OSError):
-                    if not await self._storage.run(self._storage.is_complete, namespace, digest):
-                        await self._copier.copy(source, namespace, digest=digest)
+                    if not await self._storage.run(self._storage.is_complete, repository, digest):
+                        await self._copier.copy(source, repository, digest=digest)
                     missing.remove(digest)
         return not missing
 
     async def _obtain(self, pushed: PushedImage) -> ImageCopy:
         """Return this server's entry for `status.copies`, after copying the image if necessary."""
-        namespace = pushed.metadata.namespace
+        repository = repository_of(pushed)
         digest = pushed.spec.digest
         entry = ImageCopy(server=self._server, observed_generation=pushed.metadata.generation or 0)
-        is_complete = partial(self._storage.run, self._storage.is_complete, namespace, digest)
+        is_complete = partial(self._storage.run, self._storage.is_complete, repository, digest)
         sources = [copy.server for copy in pushed.status.copies if copy.digest == digest]
         sources = [each for each in sources if each in self._copier.servers()]
         missing = self._missing.get(key_of(pushed))
@@ -256,7 +256,7 @@ class CopyReconciler:
                 return replace(entry, digest=digest)
         for source in sources:
             try:
-                await self._copier.copy(source, namespace, digest=digest)
+                await self._copier.copy(source, repository, digest=digest)
                 if await is_complete():
                     return replace(entry, digest=digest)
             except (EdgekubeError, OSError) as error:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from edgekube.api.edge.pushed_images import PushedImage, kept_digests
+from edgekube.api.edge.pushed_images import REPOSITORY_ANNOTATION, PushedImage, kept_digests, repository_of
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
@@ -46,10 +46,10 @@ RECHECK_PAUSE_SECONDS = 5.0
 
 
 def needed_digests(images: Iterable[PushedImage]) -> dict[str, set[str]]:
-    """Return the index digests of the images that a server keeps, by namespace."""
+    """Return the index digests of the images that a server keeps, by repository."""
     digests = defaultdict[str, set[str]](set)
     for pushed in images:
-        digests[pushed.metadata.namespace] |= kept_digests(pushed)
+        digests[repository_of(pushed)] |= kept_digests(pushed)
     return digests
 
 
@@ -83,9 +83,12 @@ class ImageRegistry:
         self._images = images = informers.of(PUSHED_IMAGES)
         self._registry = registry = RegistryProcess(folder)
         self._storage = storage = ImageStorage(folder / DATA)
-        quota = PushQuota(storage, informers.of(NAMESPACES))
+        namespaces = informers.of(NAMESPACES)
+        quota = PushQuota(storage, namespaces)
         self._deltas = DeltaCache(storage, folder / "deltas", quota=quota)
-        self.gateway = RegistryGateway(registry, storage, images=images, deltas=self._deltas, quota=quota)
+        self.gateway = RegistryGateway(
+            registry, storage, images=images, namespaces=namespaces, deltas=self._deltas, quota=quota
+        )
         self.methods = peer_methods(storage)
         reconciler = CopyReconciler(
             images,
@@ -116,21 +119,21 @@ class ImageRegistry:
         )
 
     async def needed(self) -> dict[str, set[str]]:
-        """Return the index digests of all pushed images by namespace, including those of saved namespaces."""
+        """Return the index digests of all images by repository, including those of saved namespaces."""
         await self._images.synced.wait()
         digests = needed_digests(self._images)
         # A cache could still lack the namespace that was saved just before its images were deleted.
         for saved in (await self._client.list(SECRETS, namespace=HOME, labels=NAME_LABEL)).items:
             found = DIGEST.findall(saved.metadata.annotations.get(IMAGES_ANNOTATION, ""))
-            digests.setdefault(saved.metadata.labels[NAME_LABEL], set()).update(found)
+            digests.setdefault(saved.metadata.annotations.get(REPOSITORY_ANNOTATION, ""), set()).update(found)
         # A restore can have replaced a saved namespace with its images in the meantime.
-        for namespace, current in needed_digests(self._images).items():
-            digests.setdefault(namespace, set()).update(current)
+        for repository, current in needed_digests(self._images).items():
+            digests.setdefault(repository, set()).update(current)
         return digests
 
     def names(self) -> dict[tuple[str, str], str]:
-        """Return the name of each image, by the namespace and the digest of its newest push."""
-        return {(each.metadata.namespace, each.spec.digest): each.spec.image for each in self._images}
+        """Return the name of each image, by the repository and the digest of its newest push."""
+        return {(repository_of(each), each.spec.digest): each.spec.image for each in self._images}
 
     async def read(self, chunk: Chunk) -> bytes:
         """Return a chunk of an image. Raise MissingContent unless its blob is intact."""
@@ -169,8 +172,8 @@ class ImageRegistry:
             await wait_for_event(self._spec_changed, COLLECTION_PERIOD_SECONDS)
 
     def _delete_unneeded(self, needed: dict[str, set[str]]) -> None:
-        for namespace, digests in self._hold.digests(self._storage.manifests).items():
-            needed.setdefault(namespace, set()).update(digests)
+        for repository, digests in self._hold.digests(self._storage.manifests).items():
+            needed.setdefault(repository, set()).update(digests)
         self._storage.collect_garbage(needed)
 
     async def _expire_hold(self) -> None:

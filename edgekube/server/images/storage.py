@@ -1,7 +1,8 @@
 """Verifies the files of a server's registry, and deletes those that no pushed image needs.
 
 docker-registry stores each blob once, under its digest. A *link* file makes a blob part of a repository,
-which is a namespace here. The registry serves its files without checking them, so this module does that.
+of which each namespace has one. The registry serves its files without checking them, so this module
+does that.
 
 `docker-registry garbage-collect` is not used. It needs tags, deletes the parts of multi-architecture images
 (https://github.com/distribution/distribution/issues/3178), and cannot run during a push.
@@ -100,8 +101,8 @@ def references_of(media_type: str, data: bytes) -> tuple[Descriptor, ...]:
 class ImageStorage:
     """The directory in which the registry stores its data.
 
-    The methods block, and raise OSError if the disk fails. Call them through `run`. Namespaces and digests
-    become parts of paths, so the caller must have validated them.
+    The methods block, and raise OSError if the disk fails. Call them through `run`. Repositories and
+    digests become parts of paths, so the caller must have validated them.
     """
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
@@ -111,7 +112,7 @@ class ImageStorage:
         self._verified: dict[str, tuple[tuple[int, ...], float]] = {}
         """The identity of each verified file and the time of the verification, by digest."""
         self._protected: dict[tuple[str, str], float] = {}
-        """The time until which each blob of an unfinished push is kept, by namespace and digest."""
+        """The time until which each blob of an unfinished push is kept, by repository and digest."""
         self._has_deleted_damage = False
         self.content_lost = asyncio.Event()
         """Set when a blob that an image needs has turned out to be damaged or missing."""
@@ -138,61 +139,63 @@ class ImageStorage:
         with self._opened(f"{_blob_folder(digest)}/data") as descriptor:
             return os.fdopen(open_regular(descriptor), "rb")
 
-    def has(self, namespace: str, digest: str) -> bool:
-        """Return whether a namespace has an intact blob or manifest. A damaged one is deleted."""
+    def has(self, repository: str, digest: str) -> bool:
+        """Return whether a repository has an intact blob or manifest. A damaged one is deleted."""
         links = (LAYER_LINKS, MANIFEST_LINKS)
-        return any(self._is_linked(namespace, each, digest) for each in links) and self._verify(digest)
+        return any(self._is_linked(repository, each, digest) for each in links) and self._verify(digest)
 
-    def has_blob_file(self, namespace: str, blob: Descriptor) -> bool:
-        """Return whether a namespace has a layer or a configuration of the right size, without reading it."""
+    def has_blob_file(self, repository: str, blob: Descriptor) -> bool:
+        """Return whether a repository has a layer or configuration of the right size, without reading it."""
         with suppress(FileNotFoundError), self.open_blob(blob.digest) as file:
             is_complete = os.fstat(file.fileno()).st_size == blob.size
-            return is_complete and self._is_linked(namespace, LAYER_LINKS, blob.digest)
+            return is_complete and self._is_linked(repository, LAYER_LINKS, blob.digest)
         return False
 
-    def read(self, namespace: str, digest: str, *, offset: int, limit: int) -> bytes:
+    def read(self, repository: str, digest: str, *, offset: int, limit: int) -> bytes:
         """Return up to `limit` bytes of a blob or manifest. Raise MissingContent unless it is intact."""
-        if not self.has(namespace, digest):
+        if not self.has(repository, digest):
             raise MissingContent(f"{digest} is missing")
         with self.open_blob(digest) as file:
             file.seek(offset)
             return file.read(limit)
 
-    def read_json(self, namespace: str, digest: str) -> bytes:
+    def read_json(self, repository: str, digest: str) -> bytes:
         """Return a manifest or a configuration. Raise MissingContent if it is missing or too large."""
-        data = self.read(namespace, digest, offset=0, limit=MAX_JSON_BYTES)
+        data = self.read(repository, digest, offset=0, limit=MAX_JSON_BYTES)
         if digest_of(data) != digest:
             self._verified.pop(digest, None)
             raise MissingContent(f"{digest} is damaged, or larger than {MAX_JSON_BYTES} bytes")
         return data
 
-    def contents(self, namespace: str, digest: str) -> ImageContents:
+    def contents(self, repository: str, digest: str) -> ImageContents:
         """Return the parts of the image whose index has this digest.
 
         Raises:
             MissingContent: The index or a manifest is missing or invalid. The blobs are not checked.
         """
-        manifests = self._references(namespace, digest, media_type=INDEX_TYPE)
+        manifests = self._references(repository, digest, media_type=INDEX_TYPE)
         blobs = {
             blob.digest: blob
             for manifest in manifests
-            for blob in self._references(namespace, manifest.digest, media_type=MANIFEST_TYPE)
+            for blob in self._references(repository, manifest.digest, media_type=MANIFEST_TYPE)
         }
         return ImageContents(manifests, tuple(blobs.values()))
 
-    def is_complete(self, namespace: str, digest: str) -> bool:
+    def is_complete(self, repository: str, digest: str) -> bool:
         """Return whether all parts of an image are present. Layers are verified only when they are served."""
         try:
-            return all(self.has_blob_file(namespace, blob) for blob in self.contents(namespace, digest).blobs)
+            return all(
+                self.has_blob_file(repository, blob) for blob in self.contents(repository, digest).blobs
+            )
         except MissingContent:
             return False
 
-    def used_bytes(self, namespace: str) -> int:
-        """Return the size of a namespace's blobs and unfinished uploads. Any thread may call this."""
+    def used_bytes(self, repository: str) -> int:
+        """Return the size of a repository's blobs and unfinished uploads. Any thread may call this."""
         total = 0
         # Uploads come first, so that one that becomes a blob in the meantime is not missed.
         for kind in (UPLOADS, LAYER_LINKS, MANIFEST_LINKS):
-            parent = f"{REPOSITORIES}/{namespace}/{kind}"
+            parent = f"{REPOSITORIES}/{repository}/{kind}"
             for name in self._list(parent):
                 folder = f"{parent}/{name}" if kind == UPLOADS else _blob_folder(name)
                 # The registry writes a file with the state of the hash for each chunk of an upload.
@@ -220,14 +223,14 @@ class ImageStorage:
                 "with `edgekube image list -A` and delete some, or free other space on the server"
             )
 
-    def protect(self, namespace: str, digest: str) -> None:
+    def protect(self, repository: str, digest: str) -> None:
         """Prepare for a push that uses this blob or manifest, and keep it until a PushedImage refers to it.
 
         A damaged file with this digest is deleted, because the registry would prefer it to the upload.
         """
         self._verify(digest)
-        self._protected.pop((namespace, digest), None)
-        self._protected[namespace, digest] = self._clock() + PROTECTED_SECONDS
+        self._protected.pop((repository, digest), None)
+        self._protected[repository, digest] = self._clock() + PROTECTED_SECONDS
         if len(self._protected) > MAX_PROTECTED_BLOBS:
             del self._protected[next(iter(self._protected))]
 
@@ -236,37 +239,37 @@ class ImageStorage:
         sync_file_system(self._folder)
 
     def manifests(self) -> dict[str, set[str]]:
-        """Return the digests of all stored indexes and manifests, by namespace."""
+        """Return the digests of all stored indexes and manifests, by repository."""
         return {
-            namespace: {
-                f"sha256:{name}" for name in self._list(f"{REPOSITORIES}/{namespace}/{MANIFEST_LINKS}")
+            repository: {
+                f"sha256:{name}" for name in self._list(f"{REPOSITORIES}/{repository}/{MANIFEST_LINKS}")
             }
-            for namespace in self._list(REPOSITORIES)
+            for repository in self._list(REPOSITORIES)
         }
 
     def collect_garbage(self, images: Mapping[str, Iterable[str]]) -> None:
         """Delete all data except that of the given images and of unfinished pushes.
 
         Args:
-            images: The index digests of the images to keep, by namespace.
+            images: The index digests of the images to keep, by repository.
         """
         needed = {
-            (namespace, part)
-            for namespace, digests in images.items()
+            (repository, part)
+            for repository, digests in images.items()
             for digest in digests
-            for part in self._reachable(namespace, digest)
+            for part in self._reachable(repository, digest)
         }
         now = self._clock()
         self._protected = {
             blob: until for blob, until in self._protected.items() if until > now and blob not in needed
         }
         needed.update(self._protected)
-        for namespace in self._list(REPOSITORIES):
-            self._remove_abandoned_uploads(f"{REPOSITORIES}/{namespace}/{UPLOADS}")
+        for repository in self._list(REPOSITORIES):
+            self._remove_abandoned_uploads(f"{REPOSITORIES}/{repository}/{UPLOADS}")
             for links in (MANIFEST_LINKS, LAYER_LINKS):
-                for name in self._list(f"{REPOSITORIES}/{namespace}/{links}"):
-                    if (namespace, f"sha256:{name}") not in needed:
-                        self._remove(f"{REPOSITORIES}/{namespace}/{links}/{name}")
+                for name in self._list(f"{REPOSITORIES}/{repository}/{links}"):
+                    if (repository, f"sha256:{name}") not in needed:
+                        self._remove(f"{REPOSITORIES}/{repository}/{links}/{name}")
         kept = {digest for _, digest in needed}
         for prefix in self._list(BLOBS):
             for name in self._list(f"{BLOBS}/{prefix}"):
@@ -274,27 +277,27 @@ class ImageStorage:
                     self._verified.pop(f"sha256:{name}", None)
                     self._remove(f"{BLOBS}/{prefix}/{name}")
 
-    def _reachable(self, namespace: str, digest: str) -> set[str]:
+    def _reachable(self, repository: str, digest: str) -> set[str]:
         """Return the digests of an image's parts, as far as its index and manifests are readable."""
         found = {digest}
         with suppress(MissingContent):
-            for manifest in self._references(namespace, digest, media_type=INDEX_TYPE):
+            for manifest in self._references(repository, digest, media_type=INDEX_TYPE):
                 found.add(manifest.digest)
                 with suppress(MissingContent):
-                    blobs = self._references(namespace, manifest.digest, media_type=MANIFEST_TYPE)
+                    blobs = self._references(repository, manifest.digest, media_type=MANIFEST_TYPE)
                     found.update(blob.digest for blob in blobs)
         return found
 
-    def _references(self, namespace: str, digest: str, *, media_type: str) -> tuple[Descriptor, ...]:
-        if not self._is_linked(namespace, MANIFEST_LINKS, digest):
+    def _references(self, repository: str, digest: str, *, media_type: str) -> tuple[Descriptor, ...]:
+        if not self._is_linked(repository, MANIFEST_LINKS, digest):
             raise MissingContent(f"the manifest {digest} is missing")
         try:
-            return references_of(media_type, self.read_json(namespace, digest))
+            return references_of(media_type, self.read_json(repository, digest))
         except MalformedData as error:
             raise MissingContent(f"the manifest {digest} is invalid: {error}") from error
 
-    def _is_linked(self, namespace: str, links: str, digest: str) -> bool:
-        path = f"{REPOSITORIES}/{namespace}/{links}/{digest.removeprefix('sha256:')}/link"
+    def _is_linked(self, repository: str, links: str, digest: str) -> bool:
+        path = f"{REPOSITORIES}/{repository}/{links}/{digest.removeprefix('sha256:')}/link"
         try:
             # A power cut can leave the file empty.
             return read_beneath(self._folder, path, limit=2 * len(digest)) == digest.encode()

@@ -27,7 +27,7 @@ class UndoHold:
         self._path = path
 
     def digests(self, stored: Callable[[], dict[str, set[str]]]) -> Mapping[str, set[str]]:
-        """Return the digests to keep, by namespace. An empty or damaged file is filled from `stored`."""
+        """Return the digests to keep, by repository. An empty or damaged file is filled from `stored`."""
         if not self._path.exists():
             return {}
         if (hold := self._load()) is None:

@@ -6,6 +6,7 @@ from edgekube.api.edge.pushed_images import (
     local_reference,
     push_reference,
     pushed_image_name,
+    repository_namespace,
     short_image_name,
 )
 from edgekube.api.resource import Key
@@ -39,4 +40,6 @@ class PushedImages:
 
 def pinned_reference(namespace: str, pin: ImagePin) -> str:
     """Return the local name of the push that a revision contains."""
-    return push_reference(namespace, pushed_image_name(pin.image), digest=pin.digest)
+    # A pin must not select the repository of another namespace. No image is stored under the name alone.
+    repository = pin.repository if repository_namespace(pin.repository) == namespace else namespace
+    return push_reference(repository, pushed_image_name(pin.image), digest=pin.digest)

@@ -4,7 +4,7 @@ import ssl
 from functools import partial
 from urllib.parse import urlsplit
 
-from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE
+from edgekube.api.edge.pushed_images import REGISTRY_SUBRESOURCE, repository_namespace
 from edgekube.host.runtime.base import ClusterServers
 from edgekube.host.runtime.registry.client import RegistryClient
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
@@ -23,10 +23,10 @@ def server_clients(servers: ClusterServers, reference: ImageReference) -> list[R
     """Return a client for each server, in the order in which to try them. They use no HTTP proxy.
 
     Args:
-        reference: The name of a pushed image on the node, whose path is `NAMESPACE/NAME`.
+        reference: The name of a pushed image on the node, whose path is `REPOSITORY/NAME`.
     """
-    namespace, _, name = reference.path.partition("/")
-    path = f"namespaces/{namespace}/pushedimages/{name}/{REGISTRY_SUBRESOURCE}"
+    repository, _, name = reference.path.partition("/")
+    path = f"namespaces/{repository_namespace(repository)}/pushedimages/{name}/{REGISTRY_SUBRESOURCE}"
     tls = partial(client_context, servers)
     return [
         RegistryClient(

@@ -19,6 +19,7 @@ from edgekube.api.edge.backups import (
     RecoveryRequest,
     existed_at,
 )
+from edgekube.api.edge.pushed_images import REPOSITORY_ANNOTATION, namespace_repository
 from edgekube.api.errors import AlreadyExists, BadRequest, Conflict, Invalid, NotFound, StatusError
 from edgekube.api.helpers.persistent_volumes import Claim, claim_reference
 from edgekube.api.kinds.core_v1 import (
@@ -32,6 +33,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.scheme import Scheme
+from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.backups.recovery import objects
@@ -116,7 +118,9 @@ class Recoverer:
         """Create the namespace, or continue with that of an unfinished restore. Return its UID."""
         tree = objects.as_new(saved)
         uid = saved["metadata"]["uid"]
-        tree["metadata"].setdefault("annotations", {})[UNFINISHED_RESTORE] = uid
+        annotations = tree["metadata"].setdefault("annotations", {})
+        annotations[UNFINISHED_RESTORE] = uid
+        annotations[REPOSITORY_ANNOTATION] = namespace_repository(msgspec.convert(saved, core_v1.Namespace))
         meta = (await self._create(tree))["metadata"]
         if meta.get("annotations", {}).get(UNFINISHED_RESTORE) != uid:
             raise Conflict(f"another namespace with the name {meta['name']} exists. Delete it first")

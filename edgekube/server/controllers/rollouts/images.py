@@ -266,8 +266,12 @@ class RevisionImages:
         if not entries:
             return ImagePin(image=image)
         first = entries[0]
+        if first.pushed and not first.reported_by:
+            return ImagePin(
+                image=image, digest=first.digest, source="Push", repository=self._workload.repository
+            )
         if not first.reported_by:
-            return ImagePin(image=image, digest=first.digest, source="Push" if first.pushed else "Digest")
+            return ImagePin(image=image, digest=first.digest, source="Digest")
         is_current = revision == self._workload.revision
         if is_current and revision != self._status.stable_revision:
             return ImagePin(image=image, digest=first.digest)

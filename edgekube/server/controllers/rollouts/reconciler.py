@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
+from edgekube.api.edge.pushed_images import namespace_repository
 from edgekube.api.edge.staged_rollouts import rollout_name, writes_to_host
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
 from edgekube.api.helpers.pod_references import pod_claims
@@ -184,6 +185,7 @@ class RolloutReconciler:
         self._policies = context.informers.of(ROLLOUT_POLICIES)
         self._nodes = context.informers.of(core.NODES)
         self._pods = context.informers.of(core.PODS)
+        self._namespaces = context.informers.of(core.NAMESPACES)
         self._pushed_images = context.informers.of(PUSHED_IMAGES)
         self._pushed = context.informers.index(PUSHED_IMAGES, namespace_of)
         self._claim_templates = context.informers.of(RESOURCE_CLAIM_TEMPLATES)
@@ -326,6 +328,9 @@ class RolloutReconciler:
         self, workload: Workload, nodes: Mapping[str, core_v1.Node], *, memory: _Memory
     ) -> Directions:
         owner = workload.owner
+        key = Key("", owner.metadata.namespace)
+        namespace = self._namespaces.get(key) or await self._client.get(core.NAMESPACES, key)
+        workload = dataclasses.replace(workload, repository=namespace_repository(namespace))
         rollout = await self._without_old_requests(await self._rollout_of(owner), workload.revision)
         policy = self._policies.get(Key(owner.metadata.namespace, policy_name(owner)))
         now = self._tick()

@@ -91,6 +91,8 @@ class Workload:
     """Takes a node name and a revision, and returns what it reads from ConfigMaps and Secrets, by key."""
     pushes_of: Callable[[str], Mapping[str, str]] = lambda _revision: {}
     """Returns the digests of a revision's pushed images, by image name."""
+    repository: str = ""
+    """The repository of the namespace's pushed images. Only a staged rollout sets it."""
     pins_of: Callable[[str, str], tuple[ImagePin, ...]] = lambda _revision, _node: ()
     """Returns the image pins of a revision on a node. Only a staged rollout has pins."""
     surges: bool = False

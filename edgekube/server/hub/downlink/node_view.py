@@ -20,7 +20,13 @@ from edgekube.api.edge.listeners import PORT_CLOSED
 from edgekube.api.edge.local_volumes import LOCAL_VOLUMES_PATH, LocalVolume, LocalVolumeStatus
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, SWITCHED, UPDATE_DIGESTS, UPDATE_READY
-from edgekube.api.edge.pushed_images import PUSHED_IMAGES_PATH, PushedImage, PushedImageSpec
+from edgekube.api.edge.pushed_images import (
+    PUSHED_IMAGES_PATH,
+    REPOSITORY_ANNOTATION,
+    PushedImage,
+    PushedImageSpec,
+    repository_of,
+)
 from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices, unneeded_claims
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION, CONFINED_ANNOTATION
 from edgekube.api.helpers.device_taints import device_id, results_of
@@ -222,11 +228,15 @@ def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
 
 
 def _pushed_image(pushed: PushedImage) -> PushedImage:
-    """Reduce a PushedImage to its identity, its image name and its digest."""
+    """Reduce a PushedImage to its identity, its repository, its image name and its digest."""
     meta = pushed.metadata
     return PushedImage(
         metadata=meta_v1.ObjectMeta(
-            name=meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=meta.resource_version
+            name=meta.name,
+            namespace=meta.namespace,
+            uid=meta.uid,
+            resource_version=meta.resource_version,
+            annotations={REPOSITORY_ANNOTATION: repository_of(pushed)},
         ),
         spec=PushedImageSpec(image=pushed.spec.image, digest=pushed.spec.digest),
     )

@@ -5,19 +5,28 @@ import json
 from functools import partial
 from urllib.parse import parse_qsl, urlsplit
 
+import msgspec
 import pytest
 import yaml
 
+from edgekube.api.edge.backups import BackupList, RecoveryRequest
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
+from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec, VolumePlacement
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
+from edgekube.api.edge.pushed_images import local_reference
 from edgekube.api.errors import BadRequest, Forbidden, NotFound, StatusError
 from edgekube.api.kinds.core_v1 import NAMESPACES, PODS
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, PUSHED_IMAGES
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1, rbac_v1
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.user import User
 from edgekube.client.rest import RestClient
+from edgekube.server.backups.recovery.objects import as_new
+from edgekube.server.backups.recovery.service import Recoverer
+from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.controllers.saved_namespaces import delete_saved, save_namespace
 from tests.support.paths import REPO_ROOT
 from tests.support.pushed_images import layer_of, registry_path, small_layout
 from tests.support.waiting import until
@@ -158,3 +167,54 @@ async def test_unfinished_upload_cannot_exceed_the_limit_of_its_namespace(server
     await server.call(upload)
     with pytest.raises(StatusError, match="limit of 3 MiB"):
         await server.call(upload)
+
+
+@pytest.mark.attack("user", "downloads the pushed images of a deleted namespace")
+async def test_only_a_restored_namespace_gets_the_images_of_a_deleted_one(server, tmp_path):
+    client = server.plane.manager
+    namespaces = server.plane.informers.of(NAMESPACES)
+    key = Key("", "shop")
+    layout = small_layout(tmp_path)
+    layer = layer_of(layout)
+    await server.create_namespace("shop")
+    pushed = (await server.push(layout, namespace="shop")).pushed
+
+    async def delete_namespace():
+        await client.delete(NAMESPACES, key)
+        await until(lambda: not namespaces.get(key), seconds=30)
+
+    # A saved namespace keeps its layers while it has retained data.
+    volume = LocalVolume(
+        metadata=meta_v1.ObjectMeta(name="pvc-1"),
+        spec=LocalVolumeSpec(
+            claim_namespace="shop",
+            claim_name="db",
+            is_protected=True,
+            placements=(VolumePlacement(node="node1", path="/storage/pvc-1_shop_db", role="Primary"),),
+        ),
+    )
+    await client.create(LOCAL_VOLUMES, volume)
+    await save_namespace(client, await client.get(NAMESPACES, key), scheme=server.plane.api.scheme)
+    await delete_namespace()
+
+    await server.create_namespace("shop")
+    forged = await client.create(PUSHED_IMAGES, as_new(msgspec.to_builtins(pushed)), namespace="shop")
+    index = layout.manifests[-1]
+    for path in (f"blobs/{layer.digest}", f"manifests/{index.digest}"):
+        with pytest.raises(NotFound, match="the namespace shop has no blob"):
+            await server.read(path, namespace="shop")
+    path = registry_path("shop", "app:1", f"manifests/{index.digest}")
+    with pytest.raises(BadRequest, match="MANIFEST_BLOB_UNKNOWN"):
+        await server.call(
+            lambda rest: rest.request("PUT", path, body=index.data, content_type=index.media_type)
+        )
+    assert local_reference(forged) != local_reference(pushed)
+    new_uid = namespaces.get(key).metadata.uid
+    await delete_namespace()
+    # The volume has no retention time yet, so the new namespace was saved too.
+    await delete_saved(client, new_uid)
+
+    recoverer = Recoverer(client, Sources(client, None, snapshots=None), scheme=server.plane.api.scheme)
+    assert not (await recoverer.recover_namespace(RecoveryRequest(namespace="shop"), BackupList())).failures
+    assert await server.read(f"blobs/{layer.digest}", namespace="shop") == layer.path.read_bytes()
+    assert local_reference(await client.get(PUSHED_IMAGES, key_of(pushed))) == local_reference(pushed)

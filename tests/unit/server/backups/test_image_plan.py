@@ -8,8 +8,8 @@ from edgekube.server.backups.image_plan import Blob, Image, plan_images
 def image(text):
     """Parse a namespace's letter and a size. A capital letter marks a stored image."""
     namespace = text[0].lower()
-    blob = Blob(namespace=namespace, digest=text, size=int(text[1:]))
-    return Image(namespace=namespace, digest=text, blobs={blob: blob.size}, is_stored=text.isupper())
+    blob = Blob(repository=namespace, digest=text, size=int(text[1:]))
+    return Image(repository=namespace, digest=text, blobs={blob: blob.size}, is_stored=text.isupper())
 
 
 @pytest.mark.parametrize(

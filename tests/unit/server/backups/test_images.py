@@ -118,7 +118,7 @@ async def test_namespace_over_its_fair_part_gives_way_as_far_as_needed(disk, tmp
     names = {("big", digests[0]): "a:1", ("big", digests[1]): "b:1", ("big", digests[2]): "c:1"}
 
     async def read(chunk):
-        if state != "current" and chunk.namespace == "big" and "shop" in needed:
+        if state != "current" and chunk.repository == "big" and "shop" in needed:
             raise MissingContent(chunk.digest)
         return contents[chunk.digest]
 

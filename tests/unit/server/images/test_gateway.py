@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import User
 from edgekube.client.control.object_cache import ObjectCache
@@ -20,6 +21,12 @@ EDITOR = User("editor", ())
 UPLOAD = "blobs/uploads/" + "0" * 36
 
 
+def namespace_of(name):
+    """Return a namespace whose repository has the same name, like that of a StoredImage."""
+    annotations = {"edgekube.io/image-repository": name}
+    return core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=name, annotations=annotations))
+
+
 class Server:
     """A gateway that stores the image app:1 of the namespace `shop`."""
 
@@ -33,6 +40,7 @@ class Server:
             Mock(request=self.forward),
             self.storage,
             images=ObjectCache([self.image.pushed()]),
+            namespaces=ObjectCache(map(namespace_of, ("shop", "other", "full"))),
             deltas=Mock(list_deltas=AsyncMock(return_value={})),
             quota=quota_of(self.storage, shop="1Gi", full="1Ki"),
         )

@@ -17,13 +17,18 @@ IMAGE = "app:1"
 SERVERS = "pushed.edgekube.internal"
 
 
-def push(harness, digit, *, image=IMAGE):
+def push(harness, digit, *, image=IMAGE, repository="shop.1"):
     """Send a push of IMAGE to the node, and return its local name."""
     name = pushed_image_name(IMAGE)
-    metadata = meta_v1.ObjectMeta(namespace="shop", name=name, resource_version=digit)
+    metadata = meta_v1.ObjectMeta(
+        namespace="shop",
+        name=name,
+        resource_version=repository + digit,
+        annotations={"edgekube.io/image-repository": repository},
+    )
     spec = PushedImageSpec(image=image, digest=f"sha256:{digit * 64}")
     harness.cache.pushed_images.set(PushedImage(metadata=metadata, spec=spec))
-    return f"{SERVERS}/shop/{name}:sha256-{digit * 64}"
+    return f"{SERVERS}/{repository}/{name}:sha256-{digit * 64}"
 
 
 def ensure(harness, image=IMAGE, *, policy="IfNotPresent", namespace="shop", **options):
@@ -126,5 +131,29 @@ async def test_push_does_not_stand_in_for_a_name_in_a_registry_even_with_a_forge
     trusted = f"docker.io/library/{IMAGE}"
     assert (await ensure(harness, trusted)).id != pushed.id
     for image in (IMAGE, trusted):
-        rules = UpdateRules(pin=ImagePin(image=image, digest=f"sha256:{'1' * 64}", source="Push"))
+        rules = UpdateRules(
+            pin=ImagePin(image=image, digest=f"sha256:{'1' * 64}", source="Push", repository="shop.1")
+        )
         assert ((await ensure(harness, image, rules=rules)).id == pushed.id) == (image == IMAGE)
+
+
+@pytest.mark.attack("user", "downloads the pushed images of a deleted namespace")
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_new_namespace_does_not_get_the_cached_image_of_a_deleted_one(harness, is_pinned):
+    def pinned(repository):
+        digest = f"sha256:{'1' * 64}"
+        return UpdateRules(pin=ImagePin(image=IMAGE, digest=digest, source="Push", repository=repository))
+
+    def rules(repository):
+        return pinned(repository) if is_pinned else UpdateRules()
+
+    harness.start()
+    push(harness, "1")
+    cached = await ensure(harness)
+    harness.machine.pull_errors[SERVERS] = "no intact copy"
+    assert await ensure(harness, rules=rules("shop.1")) == cached
+    with pytest.raises(ImageUnavailable, match="no intact copy"):
+        await ensure(harness, rules=pinned("shop.1"), namespace="other")
+    push(harness, "1", repository="shop.2")
+    with pytest.raises(ImageUnavailable, match="no intact copy"):
+        await ensure(harness, rules=rules("shop.2"))

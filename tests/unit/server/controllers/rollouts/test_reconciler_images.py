@@ -9,7 +9,7 @@ from edgekube.api.edge.budgets import METERED_HOURS
 from edgekube.api.edge.pod_rollouts import labeled_revision
 from edgekube.api.edge.pushed_images import pushed_image_name
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, abort_patch
-from edgekube.api.kinds.core_v1 import PODS, SECRETS
+from edgekube.api.kinds.core_v1 import NAMESPACES, PODS, SECRETS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key, key_of
 from edgekube.cli.rollout.revisions import restored_template
@@ -137,7 +137,10 @@ async def test_push_of_the_same_tag_goes_through_the_waves_and_stays_rolled_back
     await push(cluster, OLD, 3)
     await push(cluster, OLD, 4)
     (pushed,) = cluster.informers.of(PUSHED_IMAGES)
-    assert f"sha256:{1:064}" in needed_digests([pushed])["default"]
+    repository = f"default.{(await cluster.client.get(NAMESPACES, Key('', 'default'))).metadata.uid}"
+    assert f"sha256:{1:064}" in needed_digests([pushed])[repository]
+    pulls = [name for board in cluster.boards for name in board.machine.pulls]
+    assert {name.split("/")[1] for name in pulls if name.startswith("pushed.")} == {repository}
     await until(lambda: running_pushes(fleet) == [4, 4], 200)
 
 
