@@ -369,10 +369,7 @@ class WatchCache:
         self._changes_during_list = {}
         while True:
             try:
-                if self._changes_during_list is None:
-                    await self._watch_store(self.revision)
-                else:
-                    await self._list_and_watch()
+                await self._continue_watching()
                 self.ready.clear()
                 self._changes_during_list = {}
             except Compacted:
@@ -392,8 +389,8 @@ class WatchCache:
                 )
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _list_and_watch(self) -> None:
-        """Load the cache, and then continue like `_watch_store`.
+    async def _continue_watching(self) -> None:
+        """Load the cache unless it is loaded, and continue like `_watch_store`.
 
         The watch starts before the list. If clients write fast, the store's history is shorter than a list
         takes, so a watch that started afterward would expire every time.
@@ -403,8 +400,11 @@ class WatchCache:
             await self._list()
             await asyncio.Event().wait()
 
-        revision = (await self._store.list(self.prefix, limit=1)).revision
-        await race(self._watch_store(revision), list_and_wait())
+        if self._changes_during_list is None:
+            await self._watch_store(self.revision)
+        else:
+            revision = (await self._store.list(self.prefix, limit=1)).revision
+            await race(self._watch_store(revision), list_and_wait())
 
     async def _watch_store(self, after: int) -> None:
         """Apply the store's changes to the cache. Return when an object enters or leaves the quarantine.
