@@ -169,7 +169,7 @@ class PodmanService:
         self.pid = 0
         """The PID of the service, or 0 if it is not running."""
         self._oci_runtime = oci_runtime
-        self._enter = tuple(enter)
+        self.enter = tuple(enter)
         self._check_interval = check_interval
         self._idle_seconds = idle_seconds
         self._is_idle = False
@@ -178,7 +178,7 @@ class PodmanService:
     @property
     def url(self) -> str:
         """The URL of podman's API socket, from which `open_runtime` creates a runtime client."""
-        runtime = (*self._enter, oci_runtime_program(self._oci_runtime))
+        runtime = (*self.enter, oci_runtime_program(self._oci_runtime))
         return f"{self.paths.url}&{urlencode({'oci-runtime': runtime}, doseq=True, safe='/')}"
 
     def is_idle(self) -> bool:
@@ -257,7 +257,7 @@ class PodmanService:
         """Describe an API service for `listener`. `launcher` starts podman. `temporary` is its TMPDIR."""
         service = (*launcher, *self.command(temporary), "system", "service", f"--time={idle_seconds}")
         return Program(
-            (*self._enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
+            (*self.enter, "sh", "-c", _ACTIVATION_SCRIPT, "sh", *service),
             cwd=self.paths.run / "work",
             env=os.environ | {"CONTAINERS_CONF": str(self.paths.settings)},
             stdin=listener.fileno(),

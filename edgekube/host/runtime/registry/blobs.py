@@ -25,6 +25,7 @@ from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets
 from edgekube.host.runtime.registry.layer_server import BlobTicket
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.formats.decoding import MalformedData
 
 log = logging.getLogger(__name__)
 
@@ -192,6 +193,16 @@ class BlobCache:
         with suppress(OSError):
             await asyncio.to_thread(self._receipt(digest).touch)
         await asyncio.to_thread(_unlink, self._unpackable())
+
+    async def read_whole(self, digest: str, *, limit: int, name: str) -> bytes:
+        """Return a small blob. If it exceeds `limit` bytes, raise MalformedData, which calls it `name`."""
+        buffer = bytearray()
+        async with aclosing(self.read(digest)) as chunks:
+            async for chunk in chunks:
+                buffer += chunk
+                if len(buffer) > limit:
+                    raise MalformedData(f"{name} is larger than {limit >> 10} KiB")
+        return bytes(buffer)
 
     def _receipt(self, digest: str) -> Path:
         """Return the empty file that shows a later attempt that this owner has received a whole blob."""

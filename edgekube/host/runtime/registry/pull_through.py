@@ -5,7 +5,7 @@ After an interrupted pull, podman downloads each blob from the start and cannot 
 from the real one and caches blobs on disk as they arrive.
 
 A failed download resumes where it stopped, even in a later pull or after a reboot. Podman does not request
-layers that it already has. It receives only the manifests that the agent has written (see `offer`).
+layers that it already has. It stores only the manifests that the agent has written (see `offer`).
 """
 
 import asyncio
@@ -30,9 +30,9 @@ from edgekube.host.runtime.registry.client import (
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, release_frames
-from edgekube.lib.formats.decoding import has_more_values
+from edgekube.lib.formats.decoding import decode_json, has_more_values
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
-from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, Manifest
+from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, Descriptor, Manifest, digest_of
 from edgekube.lib.oci.reference import TEMPORARY_REPOSITORY, ImageReference
 
 ROOT = f"/v2/{TEMPORARY_REPOSITORY}/"
@@ -46,13 +46,16 @@ MANIFEST_DEADLINE_SECONDS = 10.0
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_JSON_VALUES = 50_000
 """The limit for a manifest or a configuration. A decoded value can be 30 times as large as its text."""
+DOCKER_MANIFEST_TYPE = "application/vnd.docker.distribution.manifest.v2+json"
 MANIFEST_TYPES = (
     INDEX_TYPE,
     MANIFEST_TYPE,
     "application/vnd.docker.distribution.manifest.list.v2+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
+    DOCKER_MANIFEST_TYPE,
 )
 HEADERS = {"Docker-Distribution-Api-Version": "registry/2.0", "Connection": "close"}
+NOT_FOUND = b'{"errors": [{"code": "MANIFEST_UNKNOWN", "message": "manifest unknown"}]}'
+"""Without this body, a pull fails if the node's registries.d makes podman search for attached signatures."""
 
 
 class PullThroughRegistry:
@@ -84,7 +87,9 @@ class PullThroughRegistry:
         self.names: list[str] = []
         """The temporary image names that `offer` has returned."""
         self._documents: dict[str, bytes] = {}
+        self._manifest_type = MANIFEST_TYPE
         self._layers: dict[str, str] = {}
+        self._withheld: dict[str, asyncio.Event] = {}
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -100,10 +105,35 @@ class PullThroughRegistry:
         self._server.close()
         await cancel_and_wait(*self._tasks)
 
+    @property
+    def host(self) -> str:
+        """This registry's address and port."""
+        assert self._server is not None
+        return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+
+    def offer_without_layers(
+        self, name: str, manifest: bytes, configuration: bytes, *, layers: Sequence[Descriptor]
+    ) -> asyncio.Event:
+        """Serve a registry's own manifest under a tag or digest, but refuse its layers.
+
+        Returns:
+            An event that is set when an authenticated client requests one of the layers.
+        """
+        is_docker = decode_json(manifest, Manifest).media_type == DOCKER_MANIFEST_TYPE
+        self._manifest_type = DOCKER_MANIFEST_TYPE if is_docker else MANIFEST_TYPE
+        self._documents = {
+            f"{ROOT}manifests/{name}": manifest,
+            f"{ROOT}blobs/{digest_of(configuration)}": configuration,
+        }
+        self._layers = {}
+        requested = asyncio.Event()
+        self._withheld = {f"{ROOT}blobs/{each.digest}": requested for each in layers}
+        return requested
+
     def offer(self, manifest: Manifest, configuration: bytes, *, has_layers: bool) -> str:
         """Serve this image instead of the previous one, and return the name under which podman pulls it."""
-        assert self._server is not None
-        port = self._server.sockets[0].getsockname()[1]
+        self._manifest_type = MANIFEST_TYPE
+        self._withheld = {}
         tag = secrets.token_hex(8)
         self._documents = {
             f"{ROOT}manifests/{tag}": msgspec.json.encode(manifest),
@@ -112,7 +142,7 @@ class PullThroughRegistry:
         self._layers = {f"{ROOT}blobs/{each.digest}": each.digest for each in manifest.layers if has_layers}
         self.blob_error = None
         self.blobs.record_progress()
-        self.names.append(f"127.0.0.1:{port}/{TEMPORARY_REPOSITORY}:{tag}")
+        self.names.append(f"{self.host}/{TEMPORARY_REPOSITORY}:{tag}")
         return self.names[-1]
 
     async def current_digest(self) -> str:
@@ -172,7 +202,7 @@ class PullThroughRegistry:
         if request.headers.get("authorization") != basic_authorization(self.credentials):
             await connection.respond(401, HEADERS | {"WWW-Authenticate": 'Basic realm="edgekube"'})
         elif document := self._documents.get(target):
-            headers = {"content-type": MANIFEST_TYPE, "content-length": str(len(document))}
+            headers = {"content-type": self._manifest_type, "content-length": str(len(document))}
             await connection.respond(200, HEADERS | headers, document)
         elif target in self._layers and request.method == "GET":
             await connection.start_response(200, HEADERS)
@@ -180,8 +210,13 @@ class PullThroughRegistry:
                 async for chunk in chunks:
                     await connection.send(chunk)
             await connection.end_response()
+        elif target == "/v2/":
+            await connection.respond(200, HEADERS)
         else:
-            await connection.respond(200 if target == "/v2/" else 404, HEADERS)
+            if target in self._withheld:
+                self._withheld[target].set()
+            body = b"" if request.method == "HEAD" else NOT_FOUND
+            await connection.respond(404, HEADERS | {"content-type": "application/json"}, body)
 
     async def _fetch_manifest(self, method: str, path: str) -> tuple[str, bytes]:
         """Fetch a manifest, retrying after connection errors so that one lost response is not fatal."""

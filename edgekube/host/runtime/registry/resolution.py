@@ -6,7 +6,6 @@ import platform
 import re
 import sys
 from collections.abc import Sequence
-from contextlib import aclosing
 from dataclasses import dataclass
 
 import msgspec
@@ -39,10 +38,16 @@ class ResolvedImage:
 
     digest: str
     """The digest of the index, or of the manifest if the image has no index."""
-    manifest_digest: str
+    manifest: bytes
+    """The registry's manifest for this node's platform."""
     configuration: bytes
     layers: Sequence[Descriptor]
     diff_ids: Sequence[str]
+
+    @property
+    def manifest_digest(self) -> str:
+        """The digest of `manifest`, which is what a signature covers."""
+        return digest_of(self.manifest)
 
 
 def node_platforms(machine: str, *, is_64_bit: bool) -> list[Platform]:
@@ -91,7 +96,7 @@ async def resolve(relay: PullThroughRegistry, reference: ImageReference) -> Reso
     configuration, diff_ids = await _read_configuration(relay.blobs, manifest)
     return ResolvedImage(
         digest=digest,
-        manifest_digest=digest_of(data),
+        manifest=data,
         configuration=configuration,
         layers=manifest.layers,
         diff_ids=diff_ids,
@@ -110,13 +115,9 @@ async def _read_configuration(blobs: BlobCache, manifest: Manifest) -> tuple[byt
     """Download an image's configuration, and return it with the diff ID that it claims for each layer."""
     if len(manifest.layers) > MAX_LAYERS:
         raise MalformedData(f"the image has more than {MAX_LAYERS} layers")
-    buffer = bytearray()
-    async with aclosing(blobs.read(manifest.config.digest)) as chunks:
-        async for chunk in chunks:
-            buffer += chunk
-            if len(buffer) > MAX_CONFIGURATION_BYTES:
-                raise MalformedData(f"the configuration is larger than {MAX_CONFIGURATION_BYTES >> 10} KiB")
-    data = bytes(buffer)
+    data = await blobs.read_whole(
+        manifest.config.digest, limit=MAX_CONFIGURATION_BYTES, name="the configuration"
+    )
     if has_more_values(data, MAX_JSON_VALUES):
         raise NoMemoryForImage(f"the image's configuration has more than {MAX_JSON_VALUES} values")
     diff_ids = decode_json(data, ImageConfiguration).rootfs.diff_ids

@@ -52,6 +52,7 @@ from edgekube.host.runtime.registry.resolution import ResolvedImage, resolve
 from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE, REJECT, read_policy
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import (
     DIGEST_TAG_PREFIX,
     ImageReference,
@@ -218,19 +219,17 @@ class ImagePuller:
             if self._options.registries
             else []
         )
-        if requirements != {ACCEPT}:
-            if not policy.names_registry_of(reference):
-                await asyncio.to_thread(self._require_listed, reference, configured=endpoints)
-            if max_bytes is not None:
-                raise PullTooLarge(
-                    f"the size of {reference.exact} is not known, and a download limit applies"
-                )
-            return await self._pull_signed(reference, credentials, endpoints=endpoints)
+        needs_signature = requirements != {ACCEPT}
         relay = await asyncio.to_thread(self._create_relay, reference, credentials, configured=endpoints)
-        if local is not None and f"{reference.repository}@{await relay.current_digest()}" in local.digests:
+        if local and not needs_signature and _has_digest(local, reference, await relay.current_digest()):
             return local.id
         async with self._serving(relay, max_bytes):
             image = await resolve(relay, reference)
+            if needs_signature:
+                await self._verify(relay, reference, image=image, rules=policy.rules(reference))
+                if local and _has_digest(local, reference, image.digest):
+                    relay.blobs.remove()
+                    return local.id
             image_id = await self._pull_through_relay(
                 relay, reference, image=image, ignores_policy=not policy.accepts_everything
             )
@@ -241,48 +240,29 @@ class ImagePuller:
         relay.blobs.remove()
         return image_id
 
-    def _require_listed(self, reference: ImageReference, *, configured: Sequence[RegistryEndpoint]) -> None:
-        """Raise ImagePullError unless the node's configuration names an image's registry.
-
-        Before podman checks a signature, it follows the registry's token realm and redirects to any address.
-        """
-        try:
-            endpoints = (*configured, *registry_endpoints(reference, read_registries_conf()))
-        except (OSError, ValueError) as error:
-            raise ImagePullError(f"the node's registries.conf is invalid: {error}") from error
-        if reference.host not in {
-            *self._options.insecure,
-            *(each.host for each in endpoints if each.is_listed),
-        }:
-            raise ImagePullError(
-                f"{reference.exact}: the image needs a signature, so the agent cannot check the addresses to "
-                "which its registry refers. If you trust the registry, add it to `configs` in the node's "
-                "registries.yaml",
-                problem_reason="RegistryAddressForbidden",
-            )
-
-    async def _pull_signed(
+    async def _verify(
         self,
+        relay: PullThroughRegistry,
         reference: ImageReference,
-        credentials: RegistryCredentials | None,
         *,
-        endpoints: Sequence[RegistryEndpoint],
-    ) -> str:
-        """Let podman download an image. It stores nothing unless a key that the node trusts has signed it."""
-        for endpoint in endpoints[:-1]:
-            self._warn_once(
-                f"registry mirror {endpoint.host} from registries.yaml is ignored for images that need a "
-                "signature, because podman downloads them itself. Add the mirror to podman's registries.conf"
-            )
-        configured = next((each.credentials for each in endpoints if each.host == reference.host), None)
-        work = partial(
-            _send_pull,
-            image=reference.exact,
-            credentials=credentials or configured,
-            secure=reference.host not in self._options.insecure,
-            stall=PULL_STALL_SECONDS,
+        image: ResolvedImage,
+        rules: Sequence[JsonObject],
+    ) -> None:
+        """Download an image's signatures, and raise ImagePullError unless they satisfy the `rules`."""
+        from edgekube.host.runtime.podman.images import verification  # noqa: PLC0415 - rarely needed
+        from edgekube.host.runtime.registry import signatures  # noqa: PLC0415 - rarely needed
+
+        folder = POLICY_FILE.with_name("registries.d")
+        found = await signatures.download_signatures(
+            await asyncio.to_thread(signatures.read_signature_sources, folder, reference),
+            relay,
+            path=reference.path,
+            digest=image.manifest_digest,
+            connect=partial(self._upstream, proxies=ProxySettings.from_environment(os.environ)),
         )
-        return await self._run(work, names=(reference.exact,), ignores_policy=False)
+        await verification.verify_signatures(
+            image, relay, reference=reference, signatures=found, rules=rules, service=self._options.service
+        )
 
     @asynccontextmanager
     async def _serving(self, relay: PullThroughRegistry, max_bytes: int | None) -> AsyncIterator[None]:
@@ -376,7 +356,7 @@ class ImagePuller:
         """Pull an image through the local pull-through registry `relay`, and return the image ID."""
 
         async def work(podman: PodmanClientPool) -> str:
-            send = partial(_send_pull, podman, credentials=relay.credentials, secure=False, stall=None)
+            send = partial(_send_pull, podman, credentials=relay.credentials)
             return await store_image(image, relay, reference=reference, storage=self._storage, pull=send)
 
         relay.blobs.record_progress()
@@ -436,24 +416,21 @@ class ImagePuller:
                         await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
 
 
-async def _send_pull(
-    podman: PodmanClientPool,
-    image: str,
-    *,
-    credentials: RegistryCredentials | None,
-    secure: bool,
-    stall: float | None,
-) -> str:
-    """Pull an image through podman's API and return the image ID.
+def _has_digest(image: ImageInfo, reference: ImageReference, digest: str) -> bool:
+    return f"{reference.repository}@{digest}" in image.digests
+
+
+async def _send_pull(podman: PodmanClientPool, image: str, *, credentials: RegistryCredentials) -> str:
+    """Make podman pull an image from the pull-through registry, and return the image ID.
 
     Podman responds with status 200 at once, so errors must be read from the streamed response body.
     """
-    query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
+    query = {"reference": image, "policy": "always", "tlsVerify": "false"}
     request = ApiRequest("POST", "/images/pull", query, headers=_auth_header(credentials))
     image_id = ""
     failure = ""
     try:
-        async for line in podman.lines(request, stall=stall):
+        async for line in podman.lines(request, stall=None):
             report: dict[str, Any] = msgspec.json.decode(line)
             failure = report.get("error") or failure
             image_id = report.get("id") or image_id
@@ -481,12 +458,8 @@ def owner_of(repository: str, credentials: RegistryCredentials | None) -> str:
     return hashlib.sha256(text).hexdigest()[:32]
 
 
-def _auth_header(credentials: RegistryCredentials | None) -> dict[str, str]:
-    if credentials is None:
-        return {}
+def _auth_header(credentials: RegistryCredentials) -> dict[str, str]:
     auth = {"username": credentials.username, "password": credentials.password}
-    if not credentials.username:
-        auth = {"identitytoken": credentials.password}
     return {"X-Registry-Auth": base64.urlsafe_b64encode(msgspec.json.encode(auth)).decode()}
 
 

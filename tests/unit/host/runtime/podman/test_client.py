@@ -1,23 +1,24 @@
 """Test both Podman API clients, podman-py and the built-in one, against a faulty fake service."""
 
 import asyncio
-import json
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 
-from edgekube.host.runtime.base import ContainerNotFound, ImagePullError, RuntimeUnavailable
+from edgekube.host.runtime.base import (
+    ContainerNotFound,
+    ImagePullError,
+    RegistryCredentials,
+    RuntimeUnavailable,
+)
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
-from edgekube.host.runtime.podman.images.options import PullOptions
-from edgekube.host.runtime.podman.images.pull import ImagePuller
+from edgekube.host.runtime.podman.images.pull import _send_pull
 from edgekube.host.runtime.podman.runtime import open_runtime
-from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from tests.support.waiting import until
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -222,15 +223,10 @@ async def test_concurrent_podman_requests_use_bounded_thread_pool(tmp_path):
         assert 0 < sum(thread.name.startswith("podman") for thread in threads) <= THREADS
 
 
-async def test_image_pull_error_inside_http_200_stream_is_raised(monkeypatch, tmp_path):
-    monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
-
+async def test_image_pull_error_inside_http_200_stream_is_raised(tmp_path):
     async def pulled(service):
         async with pool(service) as podman:
-            puller = ImagePuller(
-                podman, PullOptions(insecure=("localhost",)), storage=None, inventory=AsyncMock()
-            )
-            return await puller.pull("localhost/x:1", None, max_bytes=None, local=None)
+            return await _send_pull(podman, "localhost/x:1", credentials=RegistryCredentials("ann", "secret"))
 
     def stream(text):
         return CHUNKED, b"%x\r\n%s\r\n0\r\n\r\n" % (len(text), text)
@@ -248,28 +244,3 @@ async def test_image_pull_error_inside_http_200_stream_is_raised(monkeypatch, tm
     ) as service:
         assert await pulled(service) == "abc"
         assert b"tlsVerify=false" in service.requests[0]
-
-
-@pytest.mark.attack("user", "makes podman contact a hostile registry under a policy that requires signatures")
-async def test_podman_downloads_signed_images_only_from_registries_that_the_node_names(monkeypatch, tmp_path):
-    signed = [{"type": "sigstoreSigned"}]
-    scopes = dict.fromkeys(("policy.example/team", "*.cloud.example"), signed)
-    policy = tmp_path / "policy.json"
-    policy.write_text(json.dumps({"default": signed, "transports": {"docker": scopes}}))
-    monkeypatch.setattr("edgekube.host.runtime.podman.images.pull.POLICY_FILE", policy)
-    (tmp_path / "registries.conf").write_text('[[registry]]\nlocation = "conf.example"\n')
-    monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
-    registries = tmp_path / "registries.yaml"
-    registries.write_text(
-        "configs: {yaml.example: {}}\nmirrors: {mirrored.example: {endpoint: [https://yaml.example]}}\n"
-    )
-    response = b'd\r\n{"id":"abc"}\n\r\n0\r\n\r\n'
-    async with fake_service(tmp_path, CHUNKED, response) as service, pool(service) as podman:
-        puller = ImagePuller(podman, PullOptions(registries=registries), storage=None, inventory=AsyncMock())
-        for host in ("hostile.example", "vm.cloud.example", "mirrored.example"):
-            with pytest.raises(ImagePullError, match="add it to `configs`") as refusal:
-                await puller.pull(f"{host}/team/app:1", None)
-            assert refusal.value.problem_reason == "RegistryAddressForbidden"
-        assert not service.requests
-        for host in ("policy.example", "yaml.example", "conf.example"):
-            assert await puller.pull(f"{host}/team/app:1", None) == "abc"

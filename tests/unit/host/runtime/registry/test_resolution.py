@@ -35,11 +35,11 @@ def test_node_prefers_the_newest_variant_that_it_can_run(machine, is_64_bit, exp
 )
 async def test_creation_time_that_could_damage_the_index_of_all_images_is_refused(fields):
     async def read(text):
-        async def chunks(_digest):
-            yield f"{{{text}}}".encode()
+        async def read_whole(_digest, **_limits):
+            return f"{{{text}}}".encode()
 
         manifest = Manifest(config=Descriptor(CONFIG_TYPE, "", 0), layers=())
-        return await _read_configuration(Mock(read=chunks), manifest)
+        return await _read_configuration(Mock(read_whole=read_whole), manifest)
 
     assert await read('"created": "2020-01-01T00:00:00.123456789-07:00", "Created": null')
     with pytest.raises(MalformedData, match="creation time"):

@@ -47,7 +47,6 @@ from edgekube.host.runtime.registry.client import RegistryClient, RegistryRefusa
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.lan import Lan
 from edgekube.host.runtime.registry.layer_exchange import LayerExchange, tickets_of
-from edgekube.host.runtime.registry.signature_policy import SignaturePolicy
 from edgekube.lib import pki
 from edgekube.lib.architecture import goarch
 from edgekube.lib.oci.manifests import MANIFEST_TYPE, digest_of
@@ -488,14 +487,7 @@ def test_docker_manifest_with_zstd_layers_is_pulled_by_tag_and_by_digest(run_in_
     run_in_machine(test)
 
 
-@pytest.mark.parametrize("has_relay", [True, False])
-def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
-    run_in_machine, upload_zstd_image, has_relay, monkeypatch
-):
-    if not has_relay:
-        monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
-        monkeypatch.setattr(SignaturePolicy, "names_registry_of", lambda *_: True)
-
+def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(run_in_machine, upload_zstd_image):
     async def test(runtime):
         images = runtime().images
         upload_zstd_image("s390x")
@@ -507,7 +499,7 @@ def test_cause_of_a_failed_pull_does_not_depend_on_the_image_name(
             with pytest.raises(ImagePullError) as failure:
                 await images.pull(f"{EXPORTER}:{tag}", credentials)
             assert (failure.type, failure.value.problem_reason) == (ImagePullError, expected)
-        assert ("linux/s390x" in str(failure.value)) is has_relay
+        assert "linux/s390x" in str(failure.value)
 
     run_in_machine(test)
 
@@ -695,14 +687,10 @@ async def add_image(images, source, tag, *, folder, settings, top=None):
     return await images.load(folder / "image.tar")
 
 
-@pytest.mark.parametrize("source", ["relay", "signed", "archive"])
+@pytest.mark.parametrize("source", ["relay", "archive"])
 def test_image_that_podman_cannot_read_is_refused_and_does_not_affect_other_images(
     run_in_machine, registry, tmp_path, monkeypatch, source
 ):
-    if source == "signed":
-        monkeypatch.setattr(SignaturePolicy, "requirements", lambda *_: {"signedBy"})
-        monkeypatch.setattr(SignaturePolicy, "names_registry_of", lambda *_: True)
-
     def stored():
         return registry.podman("images", "--all", "--quiet"), set(registry.paths.data.glob("layers/*/diff"))
 

@@ -35,7 +35,7 @@ def prepare(tmp_path, monkeypatch):
             Mock(fetch=AsyncMock(return_value=msgspec.json.encode(offer)), blobs=blobs),
             Mock(),
             image=ResolvedImage(
-                digest=DIGEST, manifest_digest=DIGEST, configuration=b"", layers=(part,), diff_ids=["changed"]
+                digest=DIGEST, manifest=b"", configuration=b"", layers=(part,), diff_ids=["changed"]
             ),
             paths=Mock(),
             is_metered=is_metered,
