@@ -201,6 +201,11 @@ class ImageInfo:
     """The architecture as a GOARCH value. It is "" in image lists, which do not include it."""
     is_pulled: bool = field(default=False, compare=False)
     """Whether the image has a name that only the agent's pulls assign."""
+    memory_bytes: int = field(default=0, compare=False)
+    """An estimate of the memory that the stored image costs the node, or 0 if it is unknown.
+
+    Like `size`, it includes shared layers. Only image lists have it.
+    """
     label_bytes: int = 0
     """The total size of the image's labels. The runtime copies these labels to each container.
 

@@ -1,5 +1,7 @@
 """Removes unused images when the disk fills up, like the kubelet's images/image_gc_manager.go.
 
+It also removes them when they cost too much memory, because thousands of small layers need little disk space.
+
 It removes images that were pulled from a registry, because those can be pulled again. It also removes images
 without a name, such as the previous version of an imported image. Imported images stay until `edgekube image
 rm` removes them.
@@ -37,6 +39,8 @@ log = logging.getLogger(__name__)
 
 PERIOD_SECONDS = 300.0
 STARTUP_POLL_SECONDS = 1.0
+MEMORY_SHARE = 0.1
+"""The share of the node's memory that stored images may cost before unused ones are removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +129,16 @@ def expired_images(
     return [i for i in images if now - max(records[i.id].used, records[i.id].first) > settings.max_age]
 
 
+def images_over_memory(images: Sequence[ImageInfo], excess_bytes: float) -> list[ImageInfo]:
+    """Return the first of these images whose removal frees `excess_bytes` of memory."""
+    selected = []
+    for image in images:
+        if excess_bytes > 0:
+            selected.append(image)
+            excess_bytes -= image.memory_bytes
+    return selected
+
+
 def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
     return any(fnmatch.fnmatchcase(name, pattern) for name in image.names for pattern in patterns)
 
@@ -184,16 +198,21 @@ class ImageGc:
             await asyncio.sleep(PERIOD_SECONDS)
 
     async def collect(self) -> None:
-        """Remove expired images, and then more images if the disk is too full.
+        """Remove expired images, and then more images if they cost too much memory or disk space.
 
         Raises:
             ImageGcError: Not enough space could be freed.
             ContainerRuntimeError: A runtime request failed.
         """
         async with self._lock:
-            found = await self._candidates(keeps_spares=True)
+            images = await self._images.list()
+            found = await self._candidates(images, keeps_spares=True)
             now = self._clock()
             old = expired_images(found, self._records, self._settings, now)
+            stats = self._board.stats(sensors=False)
+            allowed_bytes = (stats.memory_working_set + stats.memory_available) * MEMORY_SHARE
+            excess_bytes = sum(image.memory_bytes for image in images if image not in old) - allowed_bytes
+            old += images_over_memory([image for image in found if image not in old], excess_bytes)
             for image in old:
                 await self._remove(image)
             target_bytes = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
@@ -223,7 +242,8 @@ class ImageGc:
         """
         async with self._lock:
             await self._images.remove_partial_downloads()
-            await self._free(await self._candidates(keeps_spares=False), math.inf)
+            images = await self._images.list()
+            await self._free(await self._candidates(images, keeps_spares=False), math.inf)
 
     def _revision_images(self, pod: core_v1.Pod, *, keeps_spares: bool) -> Iterator[str]:
         """Yield the names or IDs of the images of a pod's revision, its next one and those for going back."""
@@ -236,9 +256,8 @@ class ImageGc:
             else:
                 yield from self._pulled.ids_of(pin.image, pin.digest) or (pin.image,)
 
-    async def _candidates(self, *, keeps_spares: bool) -> list[ImageInfo]:
+    async def _candidates(self, images: Sequence[ImageInfo], *, keeps_spares: bool) -> list[ImageInfo]:
         now = self._clock()
-        images = await self._images.list()
         pods = self._pods()
         if pods is None:
             return []

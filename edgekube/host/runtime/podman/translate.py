@@ -216,6 +216,7 @@ def image(item: JsonObject) -> ImageInfo:
         names=tuple(name for name in names if name not in tagged),
         digests=(*(each.exact for each in tagged.values()), *others),
         size=item["Size"],
+        memory_bytes=item.get("MemoryBytes", 0),
         architecture=item.get("Architecture") or "",
         # A longer user makes the image unsafe, and must not stay in the agent's memory.
         user=(item.get("User") or (item.get("Config") or {}).get("User") or "")[:MAX_USER_LENGTH],

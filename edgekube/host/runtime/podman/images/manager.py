@@ -23,6 +23,7 @@ from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.inventory import ImageInventory
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
+from edgekube.host.runtime.podman.private_files.image_list import is_index_full
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.translate import image as image_info
 from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, is_temporary_name, local_names, parse_reference
@@ -118,6 +119,10 @@ class PodmanImages:
             ImagePullError: The pull failed.
         """
         puller = await asyncio.to_thread(lambda: self._puller)
+        with suppress(OSError):
+            if self._keeper is not None and await asyncio.to_thread(is_index_full, self._keeper.paths):
+                # The layers of failed pulls belong to no image, so garbage collection would not find them.
+                await self.remove_partial_downloads()
         async with self._changing(ImagePullError):
             local = None
             # If podman cannot read the image, a complete pull may repair it.

@@ -17,8 +17,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 import msgspec
 
 from edgekube.api.edge.pushed_images import PUSHED_HOST
-from edgekube.host.runtime.base import ImagePullError
+from edgekube.host.runtime.base import ImagePullError, NoMemoryForImage
 from edgekube.host.runtime.podman.private_files.image_layers import ImageLayers, read_image_layers
+from edgekube.host.runtime.podman.private_files.image_list import is_index_full
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.resolution import ResolvedImage
@@ -42,6 +43,11 @@ async def store_image(
             second step still fails unless podman has the right layers.
         pull: Makes podman pull a name from `relay`, and returns the ID.
     """
+    if storage is not None and await asyncio.to_thread(is_index_full, storage):
+        raise NoMemoryForImage(
+            f"{reference.exact}: the node has too many images and layers for its memory. "
+            "It pulls again after garbage collection has removed images that no pod uses"
+        )
     staged = _staged_configuration(image.diff_ids, nonce=secrets.token_hex(16))
     staged_id = await pull(relay.offer(_manifest(staged, image.layers), staged, has_layers=True))
     if storage is not None:

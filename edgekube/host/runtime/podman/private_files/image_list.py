@@ -8,15 +8,32 @@ from edgekube.host.runtime.podman.private_files.index import Index, UnknownForma
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import parse_reference
+from edgekube.lib.process.machine_memory import machine_memory_bytes
+
+IMAGE_MEMORY_BYTES = 75_000
+LAYER_MEMORY_BYTES = 25_000
+"""The most that an entry costs in podman, the agent and the tmpfs together, as measured with podman 4.3."""
+MAX_MEMORY_SHARE = 0.2
+"""Garbage collection starts at half of this share."""
 
 
 def read_image_list(paths: StoragePaths) -> list[JsonObject]:
-    """Return the IDs, names, digests and sizes in the form of GET /images/json, or raise OSError."""
+    """Return the IDs, names, digests and sizes in the form of GET /images/json, or raise OSError.
+
+    The additional field `MemoryBytes` becomes `ImageInfo.memory_bytes`.
+    """
     index = read_index(paths)
     finished = index.finished().images
     if index.images and not finished:
         raise UnknownFormat(paths.image_index)
     return [_item(index, key) for key in finished]
+
+
+def is_index_full(paths: StoragePaths) -> bool:
+    """Return whether the entries of all images and layers cost too much memory, or raise OSError."""
+    index = read_index(paths)
+    memory_bytes = len(index.images) * IMAGE_MEMORY_BYTES + len(index.layers) * LAYER_MEMORY_BYTES
+    return memory_bytes > machine_memory_bytes() * MAX_MEMORY_SHARE
 
 
 def find_image(paths: StoragePaths, image: str) -> tuple[str, bool]:
@@ -35,7 +52,8 @@ def _item(index: Index, image: str) -> JsonObject:
     names = entry.get("names") or ()
     files = entry.get("big-data-digests") or {}
     digests = {digest for name, digest in files.items() if name.startswith("manifest")}
-    layer_bytes = sum(index.layers[key].get("diff-size", 0) for key in index.layers_of(image))
+    layers = index.layers_of(image)
+    layer_bytes = sum(index.layers[key].get("diff-size", 0) for key in layers)
     return {
         "Id": image,
         "Names": names,
@@ -44,4 +62,5 @@ def _item(index: Index, image: str) -> JsonObject:
             {f"{parse_reference(name).repository}@{digest}" for name in names for digest in digests}
         ),
         "Size": layer_bytes + sum((entry.get("big-data-sizes") or {}).values()),
+        "MemoryBytes": IMAGE_MEMORY_BYTES + len(layers) * LAYER_MEMORY_BYTES,
     }

@@ -395,3 +395,17 @@ async def test_disk_pressure_removes_the_image_of_a_pull_that_ended_before_it_wa
         clock=lambda: 1000,
     ).delete_unused()
     assert {call.args[0] for call in images.remove.mock_calls} == {"interrupted:latest", "id-interrupted"}
+
+
+@pytest.mark.looptime
+async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although_the_disk_has_room(harness):
+    harness.start()
+    await asyncio.sleep(1)
+    # The node has 4 GiB, so two of these images fit into a tenth of its memory.
+    for number, expected in enumerate(("0", "01", "12")):
+        await pull(harness, f"example.org/app:{number}")
+        for key, item in harness.machine.images.items():
+            if item.info.names[0].startswith("example.org"):
+                harness.machine.images[key] = replace(item, info=replace(item.info, memory_bytes=150 << 20))
+        await asyncio.sleep(600)
+        assert {name[-1] for name in names(harness) if name.startswith("example.org")} == set(expected)

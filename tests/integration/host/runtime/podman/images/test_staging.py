@@ -9,6 +9,8 @@ from random import Random
 import pytest
 
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError
+from edgekube.host.runtime.podman.private_files.index import Selection, locked_index, write_index
+from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from tests.support.layered_images import digest, tar
 from tests.support.runtime.hostile_registry import path_of, run_with_registries
 
@@ -157,5 +159,27 @@ def test_tar_headers_cannot_occupy_the_tmpfs(run, machine, monkeypatch):
         (folder / ".tmp-left-by-a-killed-podman").write_bytes(bytes(10_000))
         await images.pull(name)
         assert sum(file.lstat().st_size for file in folder.iterdir()) < 3000
+
+    run(test)
+
+
+@pytest.mark.attack("user", "fills a node's memory with the entries of many small layers")
+def test_pulls_stop_while_the_entries_of_images_cost_too_much_memory(run, machine, monkeypatch):
+    layers = [tar({str(number): b""}) for number in range(12)]
+    # A fifth of this is enough for one image with a few layers.
+    monkeypatch.setattr(
+        "edgekube.host.runtime.podman.private_files.image_list.machine_memory_bytes", lambda: 1 << 20
+    )
+
+    async def test(images, honest, hostile):
+        deep = await images.pull(hostile.add("deep", layers))
+        with pytest.raises(ImagePullError, match="too many images and layers"):
+            await images.pull(honest.add("app", [BASE]))
+        (listed,) = await images.list()
+        assert listed.memory_bytes > 12 * 20_000
+        # An interrupted pull also leaves layers that belong to no image.
+        with locked_index(paths := StoragePaths(machine.paths.storage, machine.paths.data)) as index:
+            write_index(paths, index.without(Selection(images=frozenset({deep}))))
+        assert await images.pull(honest.add("app", [BASE]))
 
     run(test)
