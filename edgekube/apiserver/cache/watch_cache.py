@@ -411,23 +411,24 @@ class WatchCache:
 
         No watch event can express that, so the caller lists the store again, and so do all watchers.
         """
-        async for batch in self._store.watch(self.prefix, after=after):
-            if self._changes_during_list is not None:
-                for change in batch:
-                    record = change.record
-                    self._changes_during_list[record.key] = (
-                        record.revision,
-                        None if change.deleted else record,
-                    )
-                continue
-            if not (changes := [change for change in batch if change.record.revision > self.revision]):
-                continue
-            try:
-                cache_events = filter(None, map(self._cache_event, changes))
-                self._publish(cache_events, changes[-1].record.revision)
-            except _Unreadable:
-                return
-        raise StoreUnavailable("the watch on the datastore ended unexpectedly")
+        try:
+            async for batch in self._store.watch(self.prefix, after=after):
+                self._apply(batch)
+        except (Compacted, _Unreadable) as error:
+            # `run` resumes only several event loop iterations later. Until then, reads would get old objects.
+            self.ready.clear()
+            if isinstance(error, Compacted):
+                raise
+        else:
+            raise StoreUnavailable("the watch on the datastore ended unexpectedly")
+
+    def _apply(self, batch: Sequence[StoreEvent]) -> None:
+        if self._changes_during_list is not None:
+            for change in batch:
+                record = change.record
+                self._changes_during_list[record.key] = (record.revision, None if change.deleted else record)
+        elif changes := [change for change in batch if change.record.revision > self.revision]:
+            self._publish(filter(None, map(self._cache_event, changes)), changes[-1].record.revision)
 
     def _entry(self, record: Record, *, model: type = dict) -> CacheEntry:
         """Decode a stored object. Raise _Unreadable if it is damaged or is not a valid `model`."""

@@ -18,7 +18,7 @@ from edgekube.apiserver.cache.event import WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.watch_cache import WatcherIndex
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
-from edgekube.apiserver.store.base import Compacted, Record, StoreUnavailable
+from edgekube.apiserver.store.base import Compacted, Record, RecordPage, StoreUnavailable
 from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.apiserver.store.sqlite import SqliteStore
 from tests.support.pods import pod_manifest
@@ -699,6 +699,22 @@ async def test_all_watches_expire_when_the_watch_cache_must_reload_from_the_stor
         with harness.cache.watch(last.revision) as watcher:
             later = await harness.put("new", phase="Running")
             assert await drain(watcher) == [("MODIFIED", "new", later)]
+
+
+@pytest.mark.parametrize("cause", ["missed changes", "unreadable object"])
+async def test_outdated_watch_cache_is_not_served_after_one_event_loop_iteration(cause):
+    """With several servers, a read trusts a ready cache that soon after the store has caught up."""
+    store = MemoryStore()
+    async with running(store) as harness:
+        revision = await harness.put("gone")
+        assert harness.cache.ready.is_set()
+        if cause == "missed changes":
+            store.replace(RecordPage([], revision + 1))
+        else:
+            await store.put(f"{PODS}default/gone", b"damaged", expected=revision)
+        await asyncio.sleep(0)
+        await harness.cache.ready.wait()
+        assert not harness.cache.page().entries
 
 
 @pytest.mark.looptime
