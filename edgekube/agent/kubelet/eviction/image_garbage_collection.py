@@ -34,6 +34,7 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.reference import is_temporary_name, local_names, parse_reference
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.process.machine_memory import machine_memory_bytes
 
 log = logging.getLogger(__name__)
 
@@ -209,8 +210,8 @@ class ImageGc:
             found = await self._candidates(images, keeps_spares=True)
             now = self._clock()
             old = expired_images(found, self._records, self._settings, now)
-            stats = self._board.stats(sensors=False)
-            allowed_bytes = (stats.memory_working_set + stats.memory_available) * MEMORY_SHARE
+            # The runtime stops pulls at a larger share of the same value, which respects cgroup limits.
+            allowed_bytes = machine_memory_bytes() * MEMORY_SHARE
             excess_bytes = sum(image.memory_bytes for image in images if image not in old) - allowed_bytes
             old += images_over_memory([image for image in found if image not in old], excess_bytes)
             for image in old:

@@ -398,14 +398,20 @@ async def test_disk_pressure_removes_the_image_of_a_pull_that_ended_before_it_wa
 
 
 @pytest.mark.looptime
-async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although_the_disk_has_room(harness):
+async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although_the_disk_has_room(
+    harness, monkeypatch
+):
+    # The limit of the agent's cgroup also decides when pulls stop. The board reports 4 GiB.
+    monkeypatch.setattr(
+        "edgekube.agent.kubelet.eviction.image_garbage_collection.machine_memory_bytes", lambda: 512 << 20
+    )
     harness.start()
     await asyncio.sleep(1)
-    # The node has 4 GiB, so two of these images fit into a tenth of its memory.
+    # Two of these images fit into a tenth of that limit.
     for number, expected in enumerate(("0", "01", "12")):
         await pull(harness, f"example.org/app:{number}")
         for key, item in harness.machine.images.items():
             if item.info.names[0].startswith("example.org"):
-                harness.machine.images[key] = replace(item, info=replace(item.info, memory_bytes=150 << 20))
+                harness.machine.images[key] = replace(item, info=replace(item.info, memory_bytes=20 << 20))
         await asyncio.sleep(600)
         assert {name[-1] for name in names(harness) if name.startswith("example.org")} == set(expected)
