@@ -32,7 +32,7 @@ class ImageRepositories:
         if attributes.old is not None:
             _set_repository(attributes.obj, _repository_in(attributes.old))
         elif attributes.target.resource.plural == NAMESPACES.plural:
-            self._check_namespace(attributes)
+            await self._admit_new_namespace(attributes)
         elif tree := await self._objects.find(NAMESPACES, Key("", attributes.target.namespace)):
             _set_repository(attributes.obj, namespace_repository(msgspec.convert(tree, core_v1.Namespace)))
         else:
@@ -42,7 +42,13 @@ class ImageRepositories:
         """Do the same after a webhook or a policy has changed the object."""
         await self.admit(attributes)
 
-    def _check_namespace(self, attributes: Attributes) -> None:
+    async def _admit_new_namespace(self, attributes: Attributes) -> None:
+        if attributes.replaces_quarantined and (
+            images := await self._objects.list(PUSHED_IMAGES, attributes.name)
+        ):
+            # The replacement gets a new UID, but the namespace still has its images.
+            _set_repository(attributes.obj, _repository_in(images[0]))
+            return
         if (repository := _repository_in(attributes.obj)) is None:
             return
         field = f"metadata.annotations[{REPOSITORY_ANNOTATION}]"

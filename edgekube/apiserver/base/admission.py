@@ -41,6 +41,8 @@ class Attributes(msgspec.Struct, kw_only=True):
 
     The object is then deleted, and plugins cannot reject that.
     """
+    replaces_quarantined: bool = False
+    """Whether a new object replaces a quarantined one."""
     reviewed: bool = False
     """Whether webhooks and policies have already reviewed this write as an Eviction or a Scale."""
     kind: tuple[str, str] | None = None

@@ -173,6 +173,7 @@ class Registry:
         sent = encode(obj)
         prepare_create(resource, obj)
         attributes = self._attributes("create", request, obj)
+        attributes.replaces_quarantined = bool(replaces)
         try:
             await self.admission.admit(attributes)
             request.warnings += warnings.dropped(resource, obj, {})

@@ -3,7 +3,9 @@
 import pytest
 
 from edgekube.api.edge.pushed_images import pushed_image_name
+from edgekube.api.kinds import core_v1 as core
 from edgekube.apiserver.base.user import User
+from tests.support.store.damage import damage
 
 pytestmark = pytest.mark.attack("user", "downloads the pushed images of a deleted namespace")
 NAMESPACES = "/api/v1/namespaces"
@@ -61,3 +63,14 @@ async def test_only_a_user_who_may_download_all_images_can_create_a_namespace_wi
     await api.post(NAMESPACES, with_repository(namespace, FORMER))
     await api.put(f"{NAMESPACES}/shop", namespace, user=TENANT)
     assert (await push(api))["metadata"]["annotations"] == {ANNOTATION: FORMER}
+
+
+async def test_replacement_of_a_quarantined_namespace_keeps_the_repository_of_its_images(api):
+    namespace = {"metadata": {"name": "shop"}}
+    uid = (await api.post(NAMESPACES, namespace))["metadata"]["uid"]
+    await push(api)
+    await damage(api.server, core.NAMESPACES, "shop")
+    replaced = await api.put(f"{NAMESPACES}/shop", namespace, code=201)
+    assert replaced["metadata"].get("annotations") == {ANNOTATION: f"shop.{uid}"}
+    await api.delete(f"{IMAGES}/{NAME}")
+    assert (await push(api))["metadata"]["annotations"] == {ANNOTATION: f"shop.{uid}"}
