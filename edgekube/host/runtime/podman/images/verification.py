@@ -57,6 +57,9 @@ async def verify_signatures(
     Raises:
         MalformedData: The manifest is not safe for podman to read.
     """
+    if reference.tag == f"{image.manifest_digest.replace(':', '-')}.sig":
+        # A podman that searches for attachments would request this image's layers before the policy check.
+        raise ImagePullError(f"{reference.exact}: the tag is reserved for signatures. Use another tag")
     json.loads(image.manifest.decode(errors="replace"), object_pairs_hook=_refuse_fields, parse_int=float)
     # Podman does not get the index, from which it might choose another manifest than the agent did.
     name = replace(reference, digest=reference.digest and image.manifest_digest)

@@ -190,6 +190,20 @@ def test_podman_follows_no_url_of_a_signed_image(run, signer):
     run(test, {"127.0.0.1:5001": [signer.rule]})
 
 
+def test_image_cannot_be_its_own_signature_attachment(run, gpg):
+    async def test(images, _honest, hostile):
+        name = hostile.add("app", [BASE])
+        gpg.sign(hostile, "app")
+        assert await images.pull(name)
+        manifest = manifest_of(hostile, "app")
+        tag = f"{digest(manifest).replace(':', '-')}.sig"
+        hostile.documents[f"/v2/app/manifests/{tag}"] = manifest
+        with pytest.raises(ImagePullError, match="reserved for signatures"):
+            await images.pull(f"127.0.0.1:5001/app:{tag}")
+
+    run(test, {"127.0.0.1:5001": [gpg.rule]})
+
+
 def test_scope_with_the_digest_of_an_index_applies_to_its_docker_manifest(run, gpg):
     kind = "application/vnd.docker.distribution.manifest.v2+json"
     layer_fields = {"mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip"}
