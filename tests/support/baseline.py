@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "2511cf6489bd7cd972dc11b15e3b47733bcd4303"
+BASELINE = "57f9872afb44a47b8d9d86c6f8dbb45fc11a53b8"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
