@@ -16,6 +16,12 @@ from edgekube.lib.libc import check_result, libc
 ERASING_SUFFIX = ".erasing"
 """The name suffix of a file whose content still has to be overwritten."""
 GROUP_AND_OTHER_PERMISSIONS = stat.S_IRWXG | stat.S_IRWXO
+SYNC_STEP_BYTES = 1 << 20
+"""The amount after which a large file is synced.
+
+The syncs of other programs wait for the data that is queued before them. With 20 MB on a slow card, that
+takes long enough to make etcd's requests fail.
+"""
 
 
 @contextmanager
@@ -105,10 +111,11 @@ def _replace(path: Path, data: bytes, *, mode: int, sync: bool, group: int = -1)
                 if group >= 0:
                     os.fchown(file.fileno(), -1, group)
                 os.fchmod(file.fileno(), mode)
-            file.write(data)
-            file.flush()
-            if sync:
-                os.fsync(file.fileno())
+            for start in range(0, max(len(data), 1), SYNC_STEP_BYTES):
+                file.write(data[start : start + SYNC_STEP_BYTES])
+                file.flush()
+                if sync:
+                    os.fsync(file.fileno())
         Path(name).replace(path)
     except BaseException:
         Path(name).unlink(missing_ok=True)

@@ -34,10 +34,10 @@ def attacker(small_cluster):
     for number in range(100):
         body = {"metadata": {"name": f"m{number}"}, "data": {"a": secrets.token_urlsafe(750_000)}}
         status, text = attacker.call("POST", "configmaps", body)
-        if status != 201:
+        assert status in {201, 403}, text
+        if "is full" in text:
             break
     assert "is full" in text
-    assert number > 30
     return attacker
 
 

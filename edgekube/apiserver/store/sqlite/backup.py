@@ -11,7 +11,7 @@ from edgekube.apiserver.store.checksums import check_undamaged
 from edgekube.apiserver.store.sqlite import integrity, schema
 from edgekube.apiserver.store.sqlite.database_file import WAL_SUFFIX, locked, path_of, remove_logs, sibling
 from edgekube.apiserver.store.sqlite.revision_file import RevisionFile
-from edgekube.lib.filesystem.files import sync_folder
+from edgekube.lib.filesystem.files import SYNC_STEP_BYTES, sync_folder
 
 REVISION_BUMP = 1_000_000_000
 """The amount by which revisions jump when a backup is restored.
@@ -51,7 +51,8 @@ def write_new(path: Path, records: Iterable[Record], revision: int) -> None:
     Raises:
         StoreUnavailable: The file could not be written.
     """
-    _create_atomically(path, lambda connection: schema.create(connection, records, revision))
+    paced = _with_syncs(records, _partial_of(path))
+    _create_atomically(path, lambda connection: schema.create(connection, paced, revision))
 
 
 def verify(path: Path) -> int:
@@ -257,9 +258,29 @@ def _install(new: Path, target: Path) -> None:
     _sync_and_rename(new, target)
 
 
+def _partial_of(path: Path) -> Path:
+    return sibling(path, ".partial")
+
+
+def _with_syncs(records: Iterable[Record], file: Path) -> Iterator[Record]:
+    """Yield the records, and regularly sync the file into which the caller writes them."""
+    unsynced_bytes = 0
+    for record in records:
+        yield record
+        unsynced_bytes += len(record.value)
+        if unsynced_bytes >= SYNC_STEP_BYTES:
+            _sync(file)
+            unsynced_bytes = 0
+
+
+def _sync(path: Path) -> None:
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
 def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -> None:
     """Build a database in a temporary file, and rename it to `path` when it is complete."""
-    partial = sibling(path, ".partial")
+    partial = _partial_of(path)
     try:
         remove_logs(partial)
         partial.unlink(missing_ok=True)
@@ -280,7 +301,6 @@ def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -
 
 def _sync_and_rename(partial: Path, path: Path) -> None:
     """Sync a finished file to disk and rename it to its final name."""
-    with partial.open("rb") as file:
-        os.fsync(file.fileno())
+    _sync(partial)
     partial.replace(path)
     sync_folder(path.parent)

@@ -3,6 +3,7 @@
 import os
 import sqlite3
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,16 @@ def test_damaged_database_is_not_copied_verified_or_read(tmp_path, use, damage):
             connection.execute("DELETE FROM kv")
     with pytest.raises(StoreDamaged):
         use(path)
+
+
+def test_large_file_is_synced_in_small_steps(tmp_path, monkeypatch):
+    sizes = [0]
+    monkeypatch.setattr(os, "fsync", lambda file: sizes.append(os.fstat(file).st_size))
+    records = [Record(f"/a/{number:02}", bytes(500_000), 2, 2) for number in range(24)]
+    backup.write_new(tmp_path / "state.db", records, 2)
+    assert max(sizes) > 12_000_000
+    assert max(after - before for before, after in pairwise(sizes)) < 4 << 20
+    assert backup.verify(tmp_path / "state.db") == 2
 
 
 def test_new_file_is_synced_before_its_rename_and_its_folder_afterward(tmp_path, monkeypatch):
