@@ -20,6 +20,8 @@ NODE_LOST = "NodeLost"
 STALLED = "Stalled"
 """The condition of a DaemonSet or StatefulSet after a rollback. kstatus treats it as a failure."""
 MAX_NAME_LENGTH = 253
+NO_USABLE_NODE = "NoUsableNode"
+"""The reason of a blocked rollout whose new revision no node can test."""
 CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", NODE_LOST, "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
 _VOLATILE_FOLDERS = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")

@@ -16,7 +16,7 @@ from edgekube.api.edge.pod_rollouts import (
     update_of,
 )
 from edgekube.api.edge.pushed_images import PushedImage
-from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, NODE_LOST, rollout_name
+from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, NO_USABLE_NODE, NODE_LOST, rollout_name
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
@@ -268,6 +268,9 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     status = rollout.status
     if status.reason == DOWNLOAD_BLOCKED:
         return None  # The problem of the pod has the exact cause.
+    is_scaled_to_zero = not (isinstance(workload.owner, apps_v1.DaemonSet) or workload.counts()[1])
+    if status.reason == NO_USABLE_NODE and is_scaled_to_zero:
+        return None  # The waves continue when the owner scales it up.
     is_current = status.workload_generation == workload.owner.metadata.generation
     is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
     is_blocked = status.phase == "Blocked" or (

@@ -140,6 +140,8 @@ def _has_settled(world, app):
     if _is_done(world, app):
         return True
     is_reported = evidence.is_reported(world, app)
+    if app.spec.kind != "DaemonSet" and not app.replicas and not is_reported:
+        return evidence.is_up_to_date(world, app)  # A rollout waits until the app is scaled up.
     if _is_rolled_back(world, app):
         # A node that a version has disconnected until its next boot cannot receive the rollback.
         runs = [run for run in app.working() if world.nodes[run.node].is_reachable]

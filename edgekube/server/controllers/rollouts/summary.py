@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.staged_rollouts import NO_USABLE_NODE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     Phase,
@@ -119,7 +120,7 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
         if members
         else "No node can test the new revision. It must select an online node that has a pod and no pin."
     )
-    return Halt("Blocked", "NoUsableNode", message)
+    return Halt("Blocked", NO_USABLE_NODE, message)
 
 
 def _is_awaited(node: NodeProgress) -> bool:

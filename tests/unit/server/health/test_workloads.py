@@ -444,6 +444,14 @@ def test_independent_problems_of_a_workload_are_all_reported():
     assert reasons(pods[0]) == both
 
 
+@pytest.mark.parametrize(("replicas", "expected"), [(0, set()), (1, {"RolloutBlocked"})])
+def test_rollout_needs_no_node_while_its_workload_is_scaled_to_zero(replicas, expected):
+    found = rollout("Blocked", "NoUsableNode")
+    spec = msgspec.structs.replace(found["owner"].spec, replicas=replicas)
+    found["owner"] = msgspec.structs.replace(found["owner"], spec=spec)
+    assert reasons(*[pod(ready=True)] * replicas, **found) == expected
+
+
 def test_missing_rollout_policy_is_reported_before_the_next_update():
     assert reasons(pod(ready=True), **rollout("Complete", "PolicyNotFound")) == {"RolloutBlocked"}
     assert not reasons(pod(ready=True), **rollout("Complete", "Paused"))
