@@ -73,8 +73,8 @@ async def test_etcd_watch_from_compacted_revision_raises_compacted(etcd, store):
     await store.delete("/a/1", expected=record.revision)
     for now in (0, COMPACTION_SECONDS):
         await maintenance.reconcile(now)
-    with pytest.raises(Compacted):
-        await store.list("/a/", revision=start)
+    # The connected store has received the deletion, so it can still serve the discarded revision.
+    assert list((await store.list("/a/", revision=start)).records) == [record]
     disconnected.client.endpoints = reachable
     with pytest.raises(Compacted):
         await anext(disconnected.watch("/a/", after=start))
