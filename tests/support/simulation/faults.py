@@ -61,8 +61,9 @@ async def cut_power(world, name, seconds, *, while_off=lambda: None):
     disks.revert(node.folder, contents)
     while_off()
     await asyncio.sleep(seconds)
-    while node.is_unplugged:
+    while node.is_unplugged or (node.waits_for_server and not world.server.is_up):
         await asyncio.sleep(1)
+    node.waits_for_server = False
     world.record(f"END   power on {name}")
     node.power_on()
 

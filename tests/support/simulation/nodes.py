@@ -63,6 +63,7 @@ class Node(Board):
         self.is_immune = False
         self.is_removed = False
         self.is_unplugged = False
+        self.waits_for_server = False
         self._fault_ended_at = {}
         self._broken_parts = set()
         self._blocked_at = math.inf

@@ -84,6 +84,9 @@ async def _decide(world, decide, *, claim, node):
 
 
 async def _use_data(world, claim, holding):
+    # The prompt of the command requires that an offline node stays off until it can reach the server.
+    for node in world.nodes.values():
+        node.waits_for_server |= bool(node.faults["power"])
     if claim.volume and claim.volume.metadata.name == holding.data.volume:
         await request(world, claim, action="UseData", node=holding.node)
     elif claim.volume:
