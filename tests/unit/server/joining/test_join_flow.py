@@ -178,7 +178,7 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
             put=audited.append,
             put_anonymous=audited.append,
             put_failed_authentication=lambda line, _address: audited.append(line),
-            run=lambda: asyncio.sleep(0),
+            run=asyncio.Event().wait,
         ),
     )
     api = ApiServer(api_store, schemas, replace(api_config, auditor=auditor))
@@ -195,7 +195,8 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
     context = ControllerContext(client, informers, chosen, EventBroadcaster(client, chosen.clock))
     tasks = [asyncio.create_task(api.run()), asyncio.create_task(api.serve([listener], tls))]
     await api.ready.wait()
-    tasks += [asyncio.create_task(part.run()) for part in (signer.build(context), informers)]
+    signing = asyncio.create_task(signer.build(context).run())
+    tasks += [signing, asyncio.create_task(informers.run())]
 
     def rotate():
         """Replace the CAs, as a complete rotation does. The store is not changed."""
@@ -222,6 +223,7 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         handler=handler,
         authorities=authorities,
         audited=audited,
+        signing=signing,
     )
     await cancel_and_wait(*tasks)
     listener.close()
@@ -892,6 +894,7 @@ async def test_approve_refuses_to_rename_a_board_that_is_already_approved(fleet,
 
 async def test_approve_fails_if_the_certificates_are_not_issued_in_time(fleet, monkeypatch):
     (code,) = (await fleet.board("pi", "aa").try_join()).codes
+    await cancel_and_wait(fleet.signing)
     monkeypatch.setattr("edgekube.cli.node.approve.SIGNING_TIMEOUT_SECONDS", 0)
     with pytest.raises(UsageError, match="has not issued its certificates"):
         await fleet.run_cli(f"node approve {code}")
