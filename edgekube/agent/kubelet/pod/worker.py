@@ -122,6 +122,7 @@ class PodWorker:
         self._on_status = on_status
         self._wake = asyncio.Event()
         self._terminating = asyncio.Event()
+        self._is_suspending = False
         self._timer: asyncio.TimerHandle | None = None
         self._backoff = Backoff[str](first=0.5, limit=60.0)
         self.runtime_error = ""
@@ -270,12 +271,16 @@ class PodWorker:
         if self.suspensions.pop(holder, None) is None or self.suspensions:
             return
         state.shutdown_grace = None
-        if self.running:
-            state.suspension_reason = ""
+        self._forget_unused_suspension()
         state.restarts.clear()
         if not (state.removed or state.termination or self.pod.metadata.deletion_timestamp):
             self._terminating.clear()
         self.wake()
+
+    def _forget_unused_suspension(self) -> None:
+        """Clear the reason of a withdrawn suspension, unless it has stopped the pod or is stopping it."""
+        if self.running and not (self.suspensions or self._is_suspending):
+            self.state.suspension_reason = ""
 
     @property
     def ready(self) -> bool:
@@ -401,6 +406,13 @@ class PodWorker:
         """
         spec = self.pod.spec
         perform = self._timings.measure(step, partial(self._executor.perform, self.pod, step))
+        if isinstance(step, StopContainers) and self.suspensions:
+            self._is_suspending = True
+            try:
+                return await perform
+            finally:
+                self._is_suspending = False
+                self._forget_unused_suspension()
         if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._terminating.is_set():
             return await perform
         with ExitStack() as stack:

@@ -94,6 +94,24 @@ async def test_pod_that_its_node_stops_repeatedly_is_not_in_a_crash_loop(harness
         worker.resume("fence")
 
 
+@pytest.mark.parametrize(("has_begun", "expected"), [(True, {"PodSuspended"}), (False, set())])
+async def test_stop_that_is_called_off_does_not_look_like_a_crash(harness, pod_factory, has_begun, expected):
+    start(harness, pod_factory, {"image": "fake/stubborn"})
+    await asyncio.sleep(30)
+    (worker,) = harness.kubelet.workers.values()
+    statuses = harness.reporter.statuses["uid-web"]
+    earlier = len(statuses)
+    worker.suspend(10, holder="move")
+    if has_begun:
+        await asyncio.sleep(5)
+    worker.resume("move")
+    await asyncio.sleep(30)
+    stopped = [each for each in statuses[earlier:] if each.container_statuses[0].state.terminated]
+    assert {find_condition(each.conditions, "Ready").reason for each in stopped} == expected
+    assert worker.ready
+    assert not worker.state.suspension_reason
+
+
 async def test_slow_pull_is_reported_until_the_container_runs(harness, pod_factory, monkeypatch):
     async def pull(_self, image, _credentials, **_options):
         await asyncio.sleep(100)
