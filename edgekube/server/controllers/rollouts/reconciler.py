@@ -210,6 +210,7 @@ class RolloutReconciler:
         """Make a workload's controller reconcile when a rollout, a policy or a node changes."""
         controller.watch(self._rollouts, lambda rollout: owner_keys(rollout, self._kind))
         self._contents.watch(controller)
+        controller.wait_for(self._namespaces)
         controller.wait_for(self._pushed_images)
         controller.wait_for(self._claim_templates)
         self._download_pods.watch(controller)

@@ -16,7 +16,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     Wave,
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
-from edgekube.api.types import meta_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts import reconciler
 from tests.support.controllers.offline_context import offline_context, record_writes
 from tests.support.rollout_states import announced, node, observe, owner, pod, successor, workload
@@ -32,7 +32,9 @@ async def rollout(monkeypatch):
     )
     policy = RolloutPolicy(metadata=meta_v1.ObjectMeta(name="careful", namespace="default"), spec=rules)
     clock = Mock(return_value=0.0)
-    context = offline_context({core.NODES: map(node, "abc"), ROLLOUT_POLICIES: [policy]}, tick=clock)
+    namespace = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name="default"))
+    objects = {core.NODES: map(node, "abc"), core.NAMESPACES: [namespace], ROLLOUT_POLICIES: [policy]}
+    context = offline_context(objects, tick=clock)
     writer = record_writes(monkeypatch, reconciler)
     writer.update.side_effect = lambda obj, **_: context.informers.of(STAGED_ROLLOUTS).set(obj)
     context.client.create.side_effect = lambda _resource, obj, **_: obj

@@ -50,7 +50,7 @@ def test_pushed_image_is_pulled_from_a_reachable_server(machine, tmp_path, monke
 
             # Only an error that a retry cannot fix may fail a rollout.
             with pytest.raises(RegistryUnavailable, match="has no blob"):
-                await images.pull(name.replace("/default/", "/other/"))
+                await images.pull(name.replace("/default.", "/kube-public."))
             foreign = await server.push(small_layout(tmp_path, architecture="s390x"))
             with pytest.raises(ImagePullError, match="It is built for linux/s390x") as failure:
                 await images.pull(local_reference(foreign.pushed))
