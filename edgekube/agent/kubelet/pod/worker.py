@@ -123,6 +123,7 @@ class PodWorker:
         self._wake = asyncio.Event()
         self._terminating = asyncio.Event()
         self._is_suspending = False
+        self._running_before_suspension: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._backoff = Backoff[str](first=0.5, limit=60.0)
         self.runtime_error = ""
@@ -246,8 +247,11 @@ class PodWorker:
     @property
     def running(self) -> bool:
         """Whether any of the pod's containers is running."""
+        return bool(self._running_ids())
+
+    def _running_ids(self) -> set[str]:
         infos = self._observer.containers_of(self.pod)
-        return any(info.phase is ContainerPhase.RUNNING for info in infos)
+        return {info.id for info in infos if info.phase is ContainerPhase.RUNNING}
 
     def suspend(self, grace: float, *, holder: str = "shutdown", reason: str = SUSPENDED) -> None:
         """Stop the pod's containers within `grace` seconds, and keep them stopped.
@@ -255,6 +259,8 @@ class PodWorker:
         `holder` names the requester, such as "shutdown". The containers start again when `resume` is called
         with the same `holder`, or when the agent restarts. `reason` appears in the Ready condition.
         """
+        if not self.suspensions:
+            self._running_before_suspension = self._running_ids()
         self.suspensions[holder] = grace
         if self.running:
             self.state.suspension_reason = reason
@@ -278,8 +284,10 @@ class PodWorker:
         self.wake()
 
     def _forget_unused_suspension(self) -> None:
-        """Clear the reason of a withdrawn suspension, unless it has stopped the pod or is stopping it."""
-        if self.running and not (self.suspensions or self._is_suspending):
+        """Clear the reason of a withdrawn suspension, unless it has stopped or is stopping a container."""
+        if self.suspensions or self._is_suspending:
+            return
+        if self.running and self._running_before_suspension <= self._running_ids():
             self.state.suspension_reason = ""
 
     @property

@@ -6,7 +6,8 @@ from itertools import pairwise
 import pytest
 
 from edgekube.api.helpers.conditions import find_condition
-from edgekube.testing.runtime.runtime import FakeImages
+from edgekube.host.runtime.base import ContainerRuntimeError
+from edgekube.testing.runtime.runtime import FakeContainers, FakeImages
 from tests.support.kubelet.pulled_images import runs
 
 pytestmark = pytest.mark.looptime
@@ -108,6 +109,68 @@ async def test_stop_that_is_called_off_does_not_look_like_a_crash(harness, pod_f
     await asyncio.sleep(30)
     stopped = [each for each in statuses[earlier:] if each.container_statuses[0].state.terminated]
     assert {find_condition(each.conditions, "Ready").reason for each in stopped} == expected
+    assert worker.ready
+    assert not worker.state.suspension_reason
+
+
+def fail_to_stop(monkeypatch, container_id):
+    """Make each attempt to stop one container fail after five seconds, and leave it running."""
+    original = FakeContainers.stop
+
+    async def stop(self, container, *, grace):
+        if container == container_id:
+            await asyncio.sleep(5)
+            raise ContainerRuntimeError("the container cannot be stopped")
+        await original(self, container, grace=grace)
+
+    monkeypatch.setattr(FakeContainers, "stop", stop)
+
+
+@pytest.mark.parametrize(("is_withdrawn", "expected"), [(True, ""), (False, "PodSuspended")])
+async def test_failed_stop_keeps_its_reason_unless_it_was_called_off(
+    harness, pod_factory, monkeypatch, is_withdrawn, expected
+):
+    start(harness, pod_factory)
+    await asyncio.sleep(30)
+    (worker,) = harness.kubelet.workers.values()
+    (container,) = harness.containers()
+    fail_to_stop(monkeypatch, container.id)
+    worker.suspend(10, holder="move")
+    await asyncio.sleep(2)
+    if is_withdrawn:
+        worker.resume("move")
+    await asyncio.sleep(30)
+    assert worker.ready
+    assert worker.state.suspension_reason == expected
+
+    statuses = harness.reporter.statuses["uid-web"]
+    earlier = len(statuses)
+    harness.machine.end(container.id, 1)
+    await asyncio.sleep(30)
+    reasons = {find_condition(each.conditions, "Ready").reason for each in statuses[earlier:]}
+    assert (expected or "ContainersNotReady") in reasons
+    worker.resume("move")
+    await harness.until(lambda: worker.ready)
+
+
+@pytest.mark.parametrize("resume_after_seconds", [2, 5.2], ids=["during the stop", "before its retry"])
+async def test_stop_that_is_called_off_and_fails_for_one_container_does_not_look_like_a_crash_of_another(
+    harness, pod_factory, monkeypatch, resume_after_seconds
+):
+    start(harness, pod_factory, containers=[{"name": name, "image": "app:1"} for name in ("a", "b")])
+    await asyncio.sleep(30)
+    (worker,) = harness.kubelet.workers.values()
+    fail_to_stop(monkeypatch, harness.containers()[0].id)
+    statuses = harness.reporter.statuses["uid-web"]
+    earlier = len(statuses)
+    worker.suspend(10, holder="move")
+    await asyncio.sleep(resume_after_seconds)
+    worker.resume("move")
+    await asyncio.sleep(30)
+    stopped = [
+        each for each in statuses[earlier:] if any(one.state.terminated for one in each.container_statuses)
+    ]
+    assert {find_condition(each.conditions, "Ready").reason for each in stopped} == {"PodSuspended"}
     assert worker.ready
     assert not worker.state.suspension_reason
 
