@@ -1,5 +1,8 @@
-"""Provides an aiomqtt client with workarounds for five problems in aiomqtt, paho and uvloop.
+"""Provides an aiomqtt client with workarounds for problems in aiomqtt, paho and uvloop.
 
+- When a connection attempt is canceled, aiomqtt still logs in and keeps the connection open.
+- aiomqtt ignores a disconnection that arrives together with the broker's CONNACK.
+- paho does not close a socket whose TLS handshake fails.
 - When a connection ends, aiomqtt keeps watching the closed socket.
 - When a connection ends, aiomqtt also leaves an exception unretrieved.
 - Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
@@ -10,16 +13,21 @@
   a message instead of the error.
 """
 
+import asyncio
 import socket
 import time
+from collections.abc import Iterable
 from types import TracebackType
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, cast
 
 import aiomqtt
+from aiomqtt.types import SocketOption
 from paho.mqtt.client import Client as PahoClient
 from paho.mqtt.client import MQTTv5, MQTTv311
 from paho.mqtt.enums import MessageType, MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
+
+from edgekube.lib.aio import open_in_thread
 
 MAX_PACKET_BYTES = 9 << 20
 """The largest packet that the client accepts.
@@ -39,6 +47,33 @@ _TCP_CLOSE = b"\x07"
 
 class _PropertylessClient(PahoClient):
     """A paho client that reads messages in batches and skips their unused MQTT properties."""
+
+    _opened_socket: socket.socket
+
+    def open_socket(self, options: Iterable[SocketOption]) -> socket.socket:
+        """Perform the blocking TCP and TLS handshakes. This changes no state and calls no callbacks."""
+        sock = self._create_socket_connection()
+        try:
+            if self._ssl_context is not None:
+                sock = self._ssl_context.wrap_socket(
+                    sock, server_hostname=self._host, do_handshake_on_connect=False
+                )
+                # An implicit handshake would be skipped if the connection was reset (CVE-2023-40217).
+                sock.do_handshake()
+            for option in options:
+                sock.setsockopt(*option)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    def send_connect(self, sock: socket.socket) -> None:
+        """Take ownership of a socket from `open_socket`, and queue the CONNECT packet."""
+        self._opened_socket = sock
+        self.reconnect()
+
+    def _create_socket(self) -> socket.socket:
+        return self._opened_socket
 
     def loop_read(self, max_packets: int = 1) -> MQTTErrorCode:  # noqa: ARG002 - paho ignores this argument too
         until = time.thread_time() + READ_SECONDS
@@ -120,13 +155,34 @@ class MqttClient(aiomqtt.Client):
     """
 
     async def __aenter__(self) -> Self:
-        """Connect to the broker, and close the socket if that fails."""
+        """Connect to the broker, and close the socket if that fails or is canceled."""
         self._client.__class__ = _PropertylessClient  # aiomqtt cannot be given another client class.
         try:
-            return await super().__aenter__()
-        except aiomqtt.MqttError:
+            await self._connect(cast("_PropertylessClient", self._client))
+        except BaseException:
             self._close()
             raise
+        return self
+
+    async def _connect(self, client: _PropertylessClient) -> None:
+        # aiomqtt also logs in from its thread, which cannot be canceled. Here, the thread only opens the
+        # socket. Despite its name, `connect_async` only stores its arguments.
+        client.connect_async(
+            self._hostname,
+            self._port,
+            self._keepalive,
+            clean_start=self._clean_start,
+            properties=self._properties,
+        )
+        try:
+            client.send_connect(await open_in_thread(lambda: client.open_socket(self._socket_options)))
+        except OSError as error:
+            raise aiomqtt.MqttError(str(error)) from None
+        # `wait_for` would cancel the future, which aiomqtt's callbacks do not expect.
+        await asyncio.wait([self._connected], timeout=self.timeout)
+        if not self._connected.done():
+            raise aiomqtt.MqttError("Operation timed out")
+        self._connected.result()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -145,8 +201,9 @@ class MqttClient(aiomqtt.Client):
         # After a missing or malformed response, aiomqtt would keep reading for as long as the broker sends
         # data.
         self._client._sock_close()  # noqa: SLF001 - paho has no public method for this
-        if self._disconnected.done() and not self._disconnected.cancelled():
-            self._disconnected.exception()
+        for future in (self._connected, self._disconnected):
+            if future.done() and not future.cancelled():
+                future.exception()
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
         """Send the pending MQTT packets in the next event loop iteration.

@@ -166,10 +166,7 @@ async def test_node_removal_restarts_the_mqtt_broker_if_the_broker_is_unresponsi
     informers.of(NODES).set(
         core_v1.Node(metadata=meta_v1.ObjectMeta(name="n2", annotations={KEY_ANNOTATION: TWO}))
     )
-    # Hide the CA so that no TLS handshake starts, because paho would leak its socket.
-    hidden = (lab.folder / "ca.crt").rename(lab.folder / "hidden")
     await access.reconcile("")
-    hidden.rename(lab.folder / "ca.crt")
     async with asyncio.timeout(WAIT):
         while lab.broker.pid == stopped or not lab.broker.up.is_set():
             await asyncio.sleep(0.01)
