@@ -151,7 +151,10 @@ class WatchCache:
         """The total footprint of the objects in each namespace."""
         self._store = store
         self._changes_during_list: dict[str, tuple[int, Record | None]] | None = {}
-        """The revision and result of each key's last change during a list, or None after the list."""
+        """The revision and result of each key's last change during a list.
+
+        It is None after the list, and as soon as the watch has expired.
+        """
         self._model = model
         self._on_quarantine_change = on_quarantine_change
         self._on_changes = on_changes
@@ -417,6 +420,7 @@ class WatchCache:
         except (Compacted, _Unreadable) as error:
             # `run` resumes only several event loop iterations later. Until then, reads would get old objects.
             self.ready.clear()
+            self._changes_during_list = None
             if isinstance(error, Compacted):
                 raise
         else:
@@ -480,9 +484,11 @@ class WatchCache:
         for record in page.records:
             await budget.checkpoint()
             load(record)
+        if self._changes_during_list is None:
+            return  # The watch has just expired, so the list is outdated. `run` starts another one.
         # Nothing below may yield to the event loop, because the watch would then add further changes.
         revision = page.revision
-        for key, (changed_at, latest) in (self._changes_during_list or {}).items():
+        for key, (changed_at, latest) in self._changes_during_list.items():
             if changed_at > page.revision:
                 revision = max(revision, changed_at)
                 entries.pop(key.removeprefix(self.prefix), None)

@@ -717,6 +717,25 @@ async def test_outdated_watch_cache_is_not_served_after_one_event_loop_iteration
         assert not harness.cache.page().entries
 
 
+@pytest.mark.parametrize("iterations", range(1, 6))
+async def test_list_that_ends_just_after_its_watch_has_expired_is_not_served(iterations):
+    class ExpiringStore(InterruptibleStore):
+        async def list(self, prefix, *, limit=0):
+            page = await super().list(prefix, limit=limit)
+            if self.lists == 1 and page.records and not limit:
+                self._store.replace(RecordPage([], page.revision + 1))
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+            return page
+
+    store = ExpiringStore(MemoryStore())
+    await store.put(f"{PODS}default/gone", pod("gone"), expected=0)
+    async with running(store) as harness:
+        served = [entry.name for entry in harness.cache.page().entries]
+        await harness.put("new")
+    assert served == []
+
+
 @pytest.mark.looptime
 async def test_watch_continues_after_a_temporary_store_outage():
     """The cache resumes its store watch at the last revision, so its clients notice nothing."""
