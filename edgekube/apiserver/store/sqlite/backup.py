@@ -25,6 +25,7 @@ def copy_to(source: sqlite3.Connection, path: Path, *, source_path: Path) -> Non
     """Atomically copy the database of the connection `source` to `path`, and close `source`.
 
     Args:
+        source: It needs an open read transaction, or each write to the database restarts the copy.
         source_path: The file that `source` reads, for error messages.
 
     Raises:
@@ -34,7 +35,8 @@ def copy_to(source: sqlite3.Connection, path: Path, *, source_path: Path) -> Non
 
     def fill(connection: sqlite3.Connection) -> None:
         with integrity.translating_errors(source_path):
-            source.backup(connection)
+            pages = SYNC_STEP_BYTES // schema.PAGE_SIZE
+            source.backup(connection, pages=pages, progress=lambda *_: _sync(_partial_of(path)))
             integrity.check_rows(connection, source_path)
             _check_structure_and_values(connection, source_path)
 

@@ -1,5 +1,6 @@
 """Tests that damage never enters a snapshot, and that acknowledged data reaches the disk."""
 
+import asyncio
 import os
 import sqlite3
 from contextlib import closing
@@ -42,6 +43,29 @@ def test_large_file_is_synced_in_small_steps(tmp_path, monkeypatch):
     assert max(sizes) > 12_000_000
     assert max(after - before for before, after in pairwise(sizes)) < 4 << 20
     assert backup.verify(tmp_path / "state.db") == 2
+
+
+async def test_snapshot_is_synced_in_small_steps_and_omits_writes_between_the_steps(tmp_path, monkeypatch):
+    path = tmp_path / "state.db"
+    backup.write_new(path, [Record(f"/a/{number:02}", bytes(500_000), 2, 2) for number in range(24)], 2)
+    loop = asyncio.get_running_loop()
+    sizes = [0]
+
+    def sync_and_write(file):
+        if "/copy" in str(Path(f"/proc/self/fd/{file}").readlink()):
+            sizes.append(os.fstat(file).st_size)
+            assert len(sizes) < 30, "the copy starts again after each write"
+            asyncio.run_coroutine_threadsafe(store.put(f"/b/{len(sizes)}", b"", expected=0), loop).result()
+
+    monkeypatch.setattr(os, "fsync", sync_and_write)
+    store = SqliteStore(path)
+    try:
+        await store.snapshot(tmp_path / "copy")
+    finally:
+        await store.close()
+    assert max(sizes) > 12_000_000
+    assert max(after - before for before, after in pairwise(sizes)) < 4 << 20
+    assert len(backup.read_all(tmp_path / "copy").records) == 24
 
 
 def test_new_file_is_synced_before_its_rename_and_its_folder_afterward(tmp_path, monkeypatch):
