@@ -61,6 +61,7 @@ from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.registry.strategies.leases import renew_held_leases
 from edgekube.apiserver.registry.versions import VersionRegistry
+from edgekube.apiserver.registry.write_pacing import WritePacing
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.apiserver.serving.server import HttpServer
 from edgekube.apiserver.store.base import Store, StoreError
@@ -141,6 +142,7 @@ class ApiServer:
 
     Add handlers outside the Kubernetes API to the `routes` attribute. The `middleware` argument creates a
     wrapper around every request, which a multi-server control plane needs to keep its servers consistent.
+    Such a control plane also needs `pacing`.
     """
 
     def __init__(
@@ -153,6 +155,7 @@ class ApiServer:
         summaries: SummarySource = lambda _node: None,
         scheme: Scheme | None = None,
         middleware: MiddlewareFactory | None = None,
+        pacing: WritePacing | None = None,
         monitoring: Monitoring | None = None,
     ) -> None:
         self.config = config
@@ -173,7 +176,7 @@ class ApiServer:
         self.caches = WatchCaches(
             store, [resource for resource in self.scheme if resource not in ALTERNATE_VERSIONS]
         )
-        self._storage = ObjectStorage(self.caches)
+        self._storage = ObjectStorage(self.caches, pacing)
         self._addresses = ServiceAddressAllocation(
             ClusterIpAllocator(*config.service_cidr.split(",")),
             AddressRegistry(self._storage),

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -17,6 +17,7 @@ from edgekube.apiserver.cache.footprint import footprint_of
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
+from edgekube.apiserver.registry.write_pacing import WritePacing
 from edgekube.apiserver.store.base import KeyExists, Record, RevisionMismatch
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.tasks import time_limit
@@ -49,11 +50,13 @@ T = TypeVar("T")
 class ObjectStorage:
     """Reads and writes objects by resource and key.
 
-    Reading a quarantined object raises Quarantined. Lists omit such objects.
+    Reading a quarantined object raises Quarantined. Lists omit such objects. Only a control plane
+    with several servers needs `pacing`.
     """
 
-    def __init__(self, caches: WatchCaches) -> None:
+    def __init__(self, caches: WatchCaches, pacing: WritePacing | None = None) -> None:
         self.caches = caches
+        self._pacing = pacing
         self._store = caches.store
         self._events = EventRetention()
         self._large_writes: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -131,10 +134,13 @@ class ObjectStorage:
         Raises:
             KeyExists: `expected` is 0 and the object exists.
             RevisionMismatch: The stored object has a different revision.
-            TooManyRequests: The object is large, and other large writes in its namespace take too long.
+            TooManyRequests: Earlier writes in the namespace take too long.
         """
         try:
-            async with self._alone_in(key.namespace) if len(value) > LARGE_WRITE_BYTES else nullcontext():
+            async with (
+                self._alone_in(key.namespace) if len(value) > LARGE_WRITE_BYTES else nullcontext(),
+                self._paced(resource, key, len(value)),
+            ):
                 record = await self._store.put(
                     path_of(resource, key), value, expected=expected, durability=durability
                 )
@@ -154,7 +160,12 @@ class ObjectStorage:
 
         Raises:
             RevisionMismatch: The stored object has a different revision.
+            TooManyRequests: Earlier writes in the namespace take too long.
         """
+        async with self._paced(resource, key, 0):
+            return await self._remove(resource, key, expected=expected)
+
+    async def _remove(self, resource: AnyResource, key: Key, *, expected: int) -> int:
         try:
             # Deletions are always durable. Deleting an object that was never on disk causes no disk write.
             record = await self._store.delete(path_of(resource, key), expected=expected)
@@ -174,6 +185,12 @@ class ObjectStorage:
         for entry in sorted((await self.caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision):
             if entry.key not in self._events:
                 await self._retain_event(entry.key, entry.revision, size=entry.footprint)
+
+    def _paced(self, resource: AnyResource, key: Key, size_bytes: int) -> AbstractAsyncContextManager[None]:
+        if self._pacing is None:
+            return nullcontext()
+        # etcd also sends the previous version of the object to every server.
+        return self._pacing.writing(key.namespace, size_bytes + self.caches.bytes_at(resource, key))
 
     @asynccontextmanager
     async def _alone_in(self, namespace: str) -> AsyncIterator[None]:
@@ -197,7 +214,8 @@ class ObjectStorage:
     async def _retain_event(self, key: Key, revision: int, *, size: int) -> None:
         for evicted, expected in self._events.add(key, revision, size).items():
             with suppress(RevisionMismatch):  # The Event was updated or deleted.
-                await self.remove(EVENTS, evicted, expected=expected)
+                # The Event may belong to another namespace, whose pacing must not delay this write.
+                await self._remove(EVENTS, evicted, expected=expected)
 
     def _record_conflict(self, resource: AnyResource, current: Record | None) -> None:
         """After a write conflict, make the next read wait until the competing write is visible."""

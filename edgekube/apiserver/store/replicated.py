@@ -140,6 +140,12 @@ class ReplicatedStore:
                     return revision
                 await asyncio.sleep(RETRY_SECONDS)
 
+    async def catch_up(self) -> None:
+        """Wait until this server has received all acknowledged writes to etcd and to the leader's memory."""
+        await self.durable.revision()
+        if self.has_leader:
+            await self.sync()
+
     async def leader(self) -> Term | PeerConnection:
         """Return the current `Term` if this server is the elected leader of the servers.
 

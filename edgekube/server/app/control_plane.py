@@ -25,6 +25,7 @@ from edgekube.apiserver.base.routes import (
 )
 from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap, create_or_replace
+from edgekube.apiserver.registry.write_pacing import WritePacing
 from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.upstreams import SummarySource
@@ -91,6 +92,7 @@ class ReplicaHooks:
 
     middleware: MiddlewareFactory
     """Keeps responses consistent with the other servers."""
+    pacing: WritePacing
     is_etcd_ready: Callable[[], bool]
     """Returns whether this server can reach both etcd and the leader."""
     summaries: SummarySource
@@ -157,6 +159,7 @@ class ControlPlane:
             gateway=gateway,
             summaries=replica.summaries if replica else self.local_summary,
             middleware=replica.middleware if replica else None,
+            pacing=replica.pacing if replica else None,
             monitoring=monitoring,
         )
         self.manager = component_client(self.api, "system:kube-controller-manager")

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -16,7 +17,7 @@ from edgekube.config.listeners import listening_sockets
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.net import tcp_keepalive
-from edgekube.lib.tasks import TaskGroup
+from edgekube.lib.tasks import TaskGroup, gather, time_limit
 from edgekube.server.ha.state import peer_tls
 
 T = TypeVar("T")
@@ -24,6 +25,11 @@ CALL_TIMEOUT_SECONDS = 30.0
 KEEPALIVE_TIMEOUT_SECONDS = 30
 MAX_HANDSHAKES = 128
 ACCEPT_RETRY_SECONDS = 0.1
+CATCH_UP_METHOD = "catch-up"
+CATCH_UP_SECONDS = 3.0
+"""The longest wait for another server to receive writes. A faulty server must not stop them."""
+NO_LEASE_CATCH_UP_SECONDS = 0.5
+"""The same limit for a server without a lease in etcd. It is usually off, but it may be starting."""
 
 
 class PeerService:
@@ -146,3 +152,14 @@ class KnownServers:
             if server.name == name:
                 return await self._peers.call(server, method, argument=argument, returns=returns)
         raise StoreUnavailable(f"server {name} has left the cluster")
+
+    async def wait_until_caught_up(self) -> None:
+        """Wait until each other server has received all acknowledged writes, has failed or has timed out."""
+
+        async def wait_for(server: ServerIdentity) -> None:
+            seconds = CATCH_UP_SECONDS if server in self._election.alive else NO_LEASE_CATCH_UP_SECONDS
+            with suppress(StoreUnavailable, TimeoutError, OSError):
+                async with time_limit(seconds):
+                    await self._peers.call(server, CATCH_UP_METHOD, argument=None, returns=object)
+
+        await gather(*map(wait_for, self._election.others))

@@ -19,6 +19,7 @@ from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.registry.volatile_keys import volatile_keys
+from edgekube.apiserver.registry.write_pacing import WritePacing
 from edgekube.apiserver.replication import ReplicationMiddleware, forwarding_methods
 from edgekube.apiserver.store.base import StoreUnavailable
 from edgekube.apiserver.store.etcd import EtcdStore
@@ -41,7 +42,7 @@ from edgekube.server.broker.mosquitto import limit_connections
 from edgekube.server.ha import joining
 from edgekube.server.ha.health import ServerHealth, can_any_write, problems_of
 from edgekube.server.ha.member_manager import Roster
-from edgekube.server.ha.peer_service import KnownServers, PeerService
+from edgekube.server.ha.peer_service import CATCH_UP_METHOD, KnownServers, PeerService
 from edgekube.server.ha.routes import SERVER_ANNOTATION, server_routes
 from edgekube.server.ha.server_tokens import ServerTokens
 from edgekube.server.ha.shared_keys import SharedSecretsEncryption
@@ -106,12 +107,14 @@ class Replica:
         self._peers = peers = PeerService(options)
         self._brokers = BrokerLinks(options, election)
         self._encryption = SharedSecretsEncryption(store, self._paths, election=election, peers=peers)
+        others = KnownServers(election, peers)
         hooks = ReplicaHooks(
             middleware=partial(ReplicationMiddleware, store=store, catch_up=self._catch_up),
+            pacing=WritePacing(others.wait_until_caught_up),
             is_etcd_ready=self._is_etcd_ready,
             summaries=self._summary_of,
             name=state.name,
-            others=KnownServers(election, peers),
+            others=others,
             peer_problems=lambda: problems_of(options, election.others, name=state.name),
             leader_problems=self._leader_problems,
         )
@@ -138,6 +141,7 @@ class Replica:
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             SUPERSEDE_METHOD: (int, lambda _peer, generation: self._supersede(generation)),
             "revocations": (None, lambda _peer, _nothing: asyncio.to_thread(read_records, options.data_dir)),
+            CATCH_UP_METHOD: (None, lambda _peer, _nothing: store.catch_up()),
             "health": (None, lambda _peer, _nothing: self._health()),
             "problems": (None, lambda _peer, _nothing: self._problems_as_leader()),
             "probe-store": (None, lambda _peer, _nothing: plane.health.store.probe()),
