@@ -21,6 +21,7 @@ from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.signals import image_disk
 from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
+from edgekube.agent.kubelet.images.memory_share import MEMORY_SHARE
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.api.edge.image_pins import pod_images_of
@@ -40,8 +41,6 @@ log = logging.getLogger(__name__)
 
 PERIOD_SECONDS = 300.0
 STARTUP_POLL_SECONDS = 1.0
-MEMORY_SHARE = 0.1
-"""The share of the node's memory that stored images may cost before unused ones are removed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from edgekube.agent.kubelet.env.environment import secret_data
 from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
+from edgekube.agent.kubelet.images.memory_share import require_memory_share
 from edgekube.agent.kubelet.images.pull_records import PulledImages, PullLogin
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
@@ -374,9 +375,7 @@ class NodeImages:
             report_event("Pulling", f'Pulling image "{image}"')
             public = await self._usable(image, ())
             try:
-                info = await self._pull(
-                    image, logins, public=public, on_fallback=on_fallback, is_urgent=rules.is_recovery
-                )
+                info = await self._pull(image, request, public=public, on_fallback=on_fallback)
             except ImageUnavailable as error:
                 found = (
                     await self._find_local(image)
@@ -476,12 +475,12 @@ class NodeImages:
     async def _pull(
         self,
         image: str,
-        logins: Sequence[PullLogin],
+        request: _PullRequest,
         *,
         public: ImageInfo | None,
         on_fallback: Callable[[str], None],
-        is_urgent: bool,
     ) -> ImageInfo:
+        logins, _, namespace, rules = request
         try:
             await self._pulled.begin(image, public=public)
         except OSError as error:
@@ -493,9 +492,11 @@ class NodeImages:
             if login is None and is_unavailable:
                 break  # An anonymous request would only add to the load of a busy registry.
             pull = partial(
-                self._pull_within_budget, image, login, on_fallback=on_fallback, is_urgent=is_urgent
+                self._pull_within_budget, image, login, on_fallback=on_fallback, is_urgent=rules.is_recovery
             )
             try:
+                # The pulls of a namespace run one at a time, so it exceeds its share by at most one image.
+                require_memory_share(namespace, await self._images.list(), self._pulled)
                 identity = await self._guard(image, pull)
             except (NoRoomForImage, NoMemoryForImage) as error:
                 raise ImageUnavailable(
@@ -516,7 +517,9 @@ class NodeImages:
                 is_unavailable = is_unavailable or isinstance(error, RegistryUnavailable)
             else:
                 info = await self._images.inspect(identity)
-                await self._pulled.add(image, identity, login, digests=info.digests, names=info.names)
+                await self._pulled.add(
+                    image, identity, login, digests=info.digests, names=info.names, namespace=namespace
+                )
                 self._backoff.forget(image)
                 return info
         error_type = RegistryUnavailable if is_unavailable else ImagePullError

@@ -70,6 +70,8 @@ class PulledImage(msgspec.Struct, frozen=True):
     access: dict[str, RepositoryAccess] = {}
     prepared_for: frozenset[str] = frozenset()
     """The namespaces for whose updates the image was downloaded in advance."""
+    pulled_for: frozenset[str] = frozenset()
+    """The namespaces that have pulled the image. It counts toward their shares of the node's memory."""
 
 
 class _Records(msgspec.Struct):
@@ -129,6 +131,10 @@ class PulledImages:
     def never_pulled(self) -> set[str]:
         """Return the names of the preloaded images that were also pulled, but only under other names."""
         return self._records.preloaded.keys() - self._records.names
+
+    def is_pulled_for(self, identity: str, namespace: str) -> bool:
+        """Return whether a namespace has pulled the image with this ID."""
+        return identity in self and namespace in self._records.images[identity].pulled_for
 
     def is_prepared(self, identity: str, namespace: str) -> bool:
         """Return whether an image was downloaded in advance for an update in a namespace."""
@@ -194,6 +200,7 @@ class PulledImages:
         *,
         digests: Iterable[str] = (),
         names: Iterable[str] = (),
+        namespace: str = "",
     ) -> None:
         """Record a successful pull and the credentials that it used.
 
@@ -205,6 +212,7 @@ class PulledImages:
             login: The credentials, or None for an anonymous pull.
             digests: The repository digests that the runtime reports for the image.
             names: All tags of the image. Those that the agent has never pulled stay usable for all pods.
+            namespace: The namespace for which the image was pulled.
         """
         reference = parse_reference(image)
         identity = identity.removeprefix("sha256:")
@@ -227,7 +235,11 @@ class PulledImages:
         own = dict.fromkeys(each.digest for each in found if each.repository == reference.repository)
         added = (digest for digest in own if digest and digest not in access.digests)
         access = msgspec.structs.replace(access, digests=(*added, *access.digests))
-        updated = msgspec.structs.replace(record, access=record.access | {reference.repository: access})
+        updated = msgspec.structs.replace(
+            record,
+            access=record.access | {reference.repository: access},
+            pulled_for=record.pulled_for | {namespace},
+        )
         if self._records.images.get(identity) != updated:
             self._records.images[identity] = updated
             await self._try_write()

@@ -80,7 +80,7 @@ ENTRIES = {
     "ImageMemoryLow": Entry(
         summary="has too little memory to unpack its image",
         remedy="Move other pods off the node, or build the image with gzip and fewer files. "
-        "If the node has too many layers, delete the pods whose images have the most. "
+        "If the node or the namespace has too many layers, delete the pods whose images have the most. "
         "Show the pod's events:",
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#an-image-cannot-be-pulled",

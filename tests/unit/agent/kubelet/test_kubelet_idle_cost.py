@@ -63,7 +63,8 @@ async def test_unavailable_image_is_pulled_about_twelve_times_per_hour(counted, 
     await asyncio.sleep(1800)
     missing = await count_calls_for_an_hour(harness)
     assert 11 <= missing["pull"] <= 13
-    assert sum((missing - idle).values()) <= 13 * 4
+    # Each attempt inspects the image three times, lists the images for the namespace's share, and pulls.
+    assert sum((missing - idle).values()) <= 13 * 5
 
 
 async def test_idle_node_makes_only_periodic_calls_to_the_container_runtime(counted, pod_factory):

@@ -19,9 +19,11 @@ from edgekube.agent.kubelet.eviction.image_garbage_collection import (
 )
 from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.images.handovers import Handover
+from edgekube.agent.kubelet.images.manager import ImageUnavailable
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_rollouts import encode
+from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
 from edgekube.config.kubelet import ImageGcSettings
@@ -171,9 +173,9 @@ def test_container_gc_never_removes_running_or_newest_container(rows, keep):
 # The following tests run the kubelet with in-memory fakes.
 
 
-async def pull(harness, name):
+async def pull(harness, name, namespace=""):
     container = core_v1.Container(name="x", image=name, image_pull_policy="Always")
-    await harness.assembly._images.ensure(container, (), lambda *_: None)
+    await harness.assembly._images.ensure(container, (), lambda *_: None, namespace=namespace)
 
 
 def names(harness):
@@ -415,3 +417,38 @@ async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although
                 harness.machine.images[key] = replace(item, info=replace(item.info, memory_bytes=20 << 20))
         await asyncio.sleep(600)
         assert {name[-1] for name in names(harness) if name.startswith("example.org")} == set(expected)
+
+
+@pytest.mark.looptime
+async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_are_collected(
+    harness, pod_factory, monkeypatch
+):
+    monkeypatch.setattr("edgekube.agent.kubelet.images.memory_share.machine_memory_bytes", lambda: 512 << 20)
+    monkeypatch.setattr(f"{ImageGc.__module__}.machine_memory_bytes", lambda: 512 << 20)
+
+    async def pull_layers(namespace, number, *, layers):
+        await pull(harness, name := f"example.org/{namespace}:{number}", namespace)
+        item = harness.machine.image(name)
+        info = replace(item.info, memory_bytes=75_000 + layers * 25_000)
+        harness.machine.images[info.id] = replace(item, info=info)
+
+    harness.start()
+    await asyncio.sleep(1)
+    # The images count before a pod uses them, because a pod needs no pull to start using them later.
+    for number in range(9):
+        await pull_layers("hostile", number, layers=256)
+    with pytest.raises(ImageUnavailable, match=r"namespace hostile .* Delete") as refusal:
+        await pull(harness, "example.org/more:1", "hostile")
+    assert refusal.value.__cause__.problem_reason == "ImageMemoryLow"
+    containers = [{"name": f"c{number}", "image": f"example.org/hostile:{number}"} for number in range(9)]
+    harness.put(pod := pod_factory({"containers": containers}))
+    await asyncio.sleep(600)
+    with pytest.raises(ImageUnavailable, match="namespace hostile"):
+        await pull(harness, "example.org/more:1", "hostile")
+    for number in range(30):
+        await pull_layers("owner", number, layers=20)
+    harness.delete(pod, grace=0)
+    await asyncio.sleep(60)
+    harness.cache.pods.delete(key_of(pod))
+    await asyncio.sleep(600)
+    await pull(harness, "example.org/more:1", "hostile")
