@@ -23,7 +23,7 @@ from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.images.inventory import ImageInventory
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
-from edgekube.host.runtime.podman.private_files.image_list import is_index_full
+from edgekube.host.runtime.podman.private_files.image_list import needs_cleanup
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.translate import image as image_info
 from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, is_temporary_name, local_names, parse_reference
@@ -120,7 +120,7 @@ class PodmanImages:
         """
         puller = await asyncio.to_thread(lambda: self._puller)
         with suppress(OSError):
-            if self._keeper is not None and await asyncio.to_thread(is_index_full, self._keeper.paths):
+            if self._keeper is not None and await asyncio.to_thread(needs_cleanup, self._keeper.paths):
                 # The layers of failed pulls belong to no image, so garbage collection would not find them.
                 await self.remove_partial_downloads()
         async with self._changing(ImagePullError):

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError
-from edgekube.host.runtime.podman.private_files.index import Selection, locked_index, write_index
+from edgekube.host.runtime.podman.private_files.index import Selection, locked_index, read_index, write_index
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from tests.support.layered_images import digest, tar
 from tests.support.runtime.hostile_registry import path_of, run_with_registries
@@ -181,5 +181,24 @@ def test_pulls_stop_while_the_entries_of_images_cost_too_much_memory(run, machin
         with locked_index(paths := StoragePaths(machine.paths.storage, machine.paths.data)) as index:
             write_index(paths, index.without(Selection(images=frozenset({deep}))))
         assert await images.pull(honest.add("app", [BASE]))
+
+    run(test)
+
+
+@pytest.mark.attack("user", "blocks a node's pulls with the layers of failed pulls")
+def test_layers_of_failed_pulls_are_removed_long_before_they_block_other_pulls(run, machine, monkeypatch):
+    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.image_list.MAX_LEFTOVER_LAYERS", 3)
+    paths = StoragePaths(machine.paths.storage, machine.paths.data)
+
+    async def test(images, _honest, hostile):
+        counts = []
+        for attempt in range(3):
+            layers = [tar({f"{attempt}-{number}": b""}) for number in range(2)]
+            name = hostile.add("broken", [*layers, b"This is no tar archive." * 100])
+            with pytest.raises(ImagePullError):
+                await images.pull(name)
+            counts.append(len(read_index(paths).finished().layers))
+        # A few layers stay, so that an interrupted pull can resume.
+        assert counts == [2, 4, 2]
 
     run(test)
