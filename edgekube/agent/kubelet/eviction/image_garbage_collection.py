@@ -1,6 +1,7 @@
 """Removes unused images when the disk fills up, like the kubelet's images/image_gc_manager.go.
 
 It also removes them when they cost too much memory, because thousands of small layers need little disk space.
+For the same reason, it removes the unused names of an image that has many, even while the image is in use.
 
 It removes images that were pulled from a registry, because those can be pulled again. It also removes images
 without a name, such as the previous version of an imported image. Imported images stay until `edgekube image
@@ -12,7 +13,7 @@ import fnmatch
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.common.pod_spec import image_references
@@ -24,7 +25,7 @@ from edgekube.agent.kubelet.images.imported import ImportedImages
 from edgekube.agent.kubelet.images.memory_share import MEMORY_SHARE
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
-from edgekube.api.edge.image_pins import pod_images_of
+from edgekube.api.edge.image_pins import ImagePin, pod_images_of
 from edgekube.api.edge.pod_rollouts import update_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
@@ -41,6 +42,10 @@ log = logging.getLogger(__name__)
 
 PERIOD_SECONDS = 300.0
 STARTUP_POLL_SECONDS = 1.0
+MAX_NAMES = 32
+"""The number of tags and digests that an image may have before the unused ones are removed."""
+KEPT_DIGESTS = 4
+"""The number of an image's newest digests that stay in each repository that is still needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +112,7 @@ def removable_images(
         image
         for image in images
         if image.id not in used
-        and not _pinned(image, settings.pinned)
+        and not _pinned(image.names, settings.pinned)
         and (pulled(image.id) or not (image.names or image.digests))
         and now - records.get(image.id, ImageRecord(now)).first >= settings.min_age
     ]
@@ -139,8 +144,33 @@ def images_over_memory(images: Sequence[ImageInfo], excess_bytes: float) -> list
     return selected
 
 
-def _pinned(image: ImageInfo, patterns: Sequence[str]) -> bool:
-    return any(fnmatch.fnmatchcase(name, pattern) for name in image.names for pattern in patterns)
+def surplus_names(tags: Sequence[str], digests: Mapping[str, Sequence[str]], needed: set[str]) -> list[str]:
+    """Return the tags and the `REPOSITORY@DIGEST` names to remove from one image.
+
+    Args:
+        digests: The image's digests by repository, newest first.
+        needed: The full names that must stay.
+    """
+    if len(tags) + sum(map(len, digests.values())) <= MAX_NAMES:
+        return []
+    repositories = {parse_reference(name).repository for name in needed}
+    old_digests = (
+        f"{repository}@{digest}"
+        for repository, found in digests.items()
+        for digest in (found[KEPT_DIGESTS:] if repository in repositories else found)
+    )
+    return [name for name in (*tags, *old_digests) if name not in needed]
+
+
+def _pinned(names: Iterable[str], patterns: Sequence[str]) -> bool:
+    return any(fnmatch.fnmatchcase(name, pattern) for name in names for pattern in patterns)
+
+
+def _pins(pod: core_v1.Pod, *, keeps_spares: bool) -> tuple[ImagePin, ...]:
+    images = pod_images_of(pod)
+    update = update_of(pod)
+    spares = images.spares if keeps_spares else ()
+    return (*images.pins, *images.fallbacks, *spares, *(update.pins if update else ()))
 
 
 class ImageGc:
@@ -198,12 +228,15 @@ class ImageGc:
             await asyncio.sleep(PERIOD_SECONDS)
 
     async def collect(self) -> None:
-        """Remove expired images, and then more images if they cost too much memory or disk space.
+        """Remove surplus names, expired images, and more images if they cost too much memory or disk space.
 
         Raises:
             ImageGcError: Not enough space could be freed.
             ContainerRuntimeError: A runtime request failed.
         """
+        # This can take minutes, so it does not hold the lock that `delete_unused` needs.
+        for image in await self._images.list():
+            await self._remove_surplus_names(image)
         async with self._lock:
             images = await self._images.list()
             found = await self._candidates(images, keeps_spares=True)
@@ -247,14 +280,46 @@ class ImageGc:
 
     def _revision_images(self, pod: core_v1.Pod, *, keeps_spares: bool) -> Iterator[str]:
         """Yield the names or IDs of the images of a pod's revision, its next one and those for going back."""
-        images = pod_images_of(pod)
-        update = update_of(pod)
-        spares = images.spares if keeps_spares else ()
-        for pin in (*images.pins, *images.fallbacks, *spares, *(update.pins if update else ())):
+        for pin in _pins(pod, keeps_spares=keeps_spares):
             if pin.source == "Push":
                 yield pinned_reference(pod.metadata.namespace, pin)
             else:
                 yield from self._pulled.ids_of(pin.image, pin.digest) or (pin.image,)
+
+    def _needed_names(self, pods: Iterable[core_v1.Pod]) -> set[str]:
+        """Return the full names that pods, their other revisions, pushes and imports refer to."""
+        names = {*self._pushed.references(), *self._imported.ids}
+        for handover in self._handovers:
+            names.update(handover.image_ids)
+        for pod in pods:
+            with self._errors.isolate(pod, component="image-gc"):
+                names.update(image_references(pod))
+                for pin in _pins(pod, keeps_spares=True):
+                    if pin.source == "Push":
+                        names.add(pinned_reference(pod.metadata.namespace, pin))
+                    else:
+                        names.add(pin.image)
+                        names.add(replace(parse_reference(pin.image), digest=pin.digest).exact)
+        return {full_name for name in names for full_name in local_names(name)}
+
+    async def _remove_surplus_names(self, image: ImageInfo) -> None:
+        digests = self._pulled.all_digests(image.id) if image.is_pulled else {}
+        # Most images have few names, so the names of all pods are rarely needed.
+        if not digests or not surplus_names(image.names, digests, set()) or (pods := self._pods()) is None:
+            return
+        needed = self._needed_names(pods) | {
+            name
+            for name in image.names
+            if not self._pulled.has_pulled_name(name, image.id) or _pinned((name,), self._settings.pinned)
+        }
+        removed = set()
+        try:
+            for name in surplus_names(image.names, digests, needed):
+                await self._images.untag(parse_reference(name).as_tag.exact)
+                removed.add(name)
+        except ContainerRuntimeError as error:
+            log.warning("image %s: %s", image.id, error)
+        await self._pulled.forget_digests(image.id, removed)
 
     async def _candidates(self, images: Sequence[ImageInfo], *, keeps_spares: bool) -> list[ImageInfo]:
         now = self._clock()

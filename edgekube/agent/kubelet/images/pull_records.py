@@ -14,7 +14,7 @@ import hashlib
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -127,6 +127,28 @@ class PulledImages:
     def ids_of(self, image: str, digest: str) -> list[str]:
         """Return the IDs of the images that were pulled from the repository of `image` with this digest."""
         return [each for each in self._records.images if digest in self.digests_of(image, each)]
+
+    def all_digests(self, identity: str) -> dict[str, tuple[str, ...]]:
+        """Return the digests of the image with this ID by repository, newest first."""
+        record = self._records.images.get(identity)
+        return {name: access.digests for name, access in record.access.items()} if record else {}
+
+    def has_pulled_name(self, name: str, identity: str) -> bool:
+        """Return whether the image with this ID has received a full name from a pull, and in no other way."""
+        return name in self._records.names and self._records.preloaded.get(name) != identity
+
+    async def forget_digests(self, identity: str, removed: Collection[str]) -> None:
+        """Delete an image's `REPOSITORY@DIGEST` names, and the access to repositories left without one."""
+        if (record := self._records.images.get(identity)) is None:
+            return
+        remaining = {}
+        for repository, access in record.access.items():
+            digests = tuple(each for each in access.digests if f"{repository}@{each}" not in removed)
+            if digests or not access.digests:
+                remaining[repository] = msgspec.structs.replace(access, digests=digests)
+        if remaining != record.access:
+            self._records.images[identity] = msgspec.structs.replace(record, access=remaining)
+            await self._try_write()
 
     def never_pulled(self) -> set[str]:
         """Return the names of the preloaded images that were also pulled, but only under other names."""

@@ -172,7 +172,7 @@ class ImageStore:
                 # Podman writes these files only while it holds the lock, so a killed podman has left them.
                 for file in paths.layer_index.parent.glob(".tmp-*"):
                     _remove(file)
-                trimmed = index.without_long_owner_lists()
+                trimmed = index.without_long_lists()
                 finished = trimmed.finished()
                 headers = {key: self._save_tar_headers(key) for key in finished.layers}
                 images = {key: self._saved_image(entry) for key, entry in finished.images.items()}

@@ -21,6 +21,7 @@ from edgekube.lib.json_types import JsonObject
 WRITER_ID_BYTES = 64
 """The size of the value in a lock file. Podman reloads a list when this value changes."""
 MAX_OWNERS = 64
+MAX_FORMER_NAMES = 32
 KNOWN_FILE = re.compile(r"(volatile-)?(layers|images|containers)\.(json|lock)|.*\.tar-split\.gz|\..*")
 KNOWN_FIELD = re.compile(
     "id|names|names-history|created|metadata|flags|parent|layer|mapped-layers|image|mountlabel|compression"
@@ -136,8 +137,8 @@ class Index:
             {key: image for key, image in self.images.items() if key not in selection.images},
         )
 
-    def without_long_owner_lists(self) -> "Index":
-        """Drop the long lists of a layer's users and groups, with which an image could fill the tmpfs."""
+    def without_long_lists(self) -> "Index":
+        """Drop the long lists of a layer's owners and an image's former names, which could fill the tmpfs."""
         layers = {
             key: {
                 name: value
@@ -146,7 +147,15 @@ class Index:
             }
             for key, layer in self.layers.items()
         }
-        return Index(layers, self.images)
+        images = {
+            key: {
+                name: value
+                for name, value in image.items()
+                if name != "names-history" or len(value) <= len(image.get("names") or ()) + MAX_FORMER_NAMES
+            }
+            for key, image in self.images.items()
+        }
+        return Index(layers, images)
 
     def name_of(self, image: str) -> str:
         """Return the first name of an image, or its ID if it has no name."""

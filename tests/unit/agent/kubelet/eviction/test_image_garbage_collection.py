@@ -452,3 +452,46 @@ async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_a
     harness.cache.pods.delete(key_of(pod))
     await asyncio.sleep(600)
     await pull(harness, "example.org/more:1", "hostile")
+
+
+@pytest.mark.parametrize("count", [5, 50])
+async def test_image_gc_removes_unused_names_of_a_running_image_only_if_it_has_many(tmp_path, count):
+    pulled = PulledImages(tmp_path / "pulled", lambda: 0.0)
+    tags = [f"example.org/app{number}:1" for number in range(count)]
+    # The first tag has moved often, and each of its manifests has the same configuration.
+    pulls = [(tags[0], f"sha256:{number}") for number in range(8)] + [(tag, "sha256:0") for tag in tags[1:]]
+    digests = [f"{tag.removesuffix(':1')}@{digest}" for tag, digest in pulls]
+    for (tag, _), digest in zip(pulls, digests, strict=True):
+        await pulled.begin(tag)
+        await pulled.add(tag, "a", None, digests=[digest], names=["example.org/preloaded:1"])
+        pulled.end(tag)
+    stored = ImageInfo(id="a", names=(*tags, "example.org/preloaded:1"), digests=(*digests,), is_pulled=True)
+    images = AsyncMock(list=AsyncMock(return_value=[stored]))
+    pins = PodImages(fallbacks=(ImagePin(image=tags[0], digest="sha256:0"),))
+    pod = build_pod("p", container={"image": tags[0]}, annotations={IMAGES_ANNOTATION: encode(pins)})
+    await ImageGc(
+        settings=replace(SETTINGS, pinned=(tags[1],)),
+        board=Mock(stats=lambda **_: USAGE),
+        images=images,
+        pulled=pulled,
+        imported=Mock(ids={tags[2]: "a"}),
+        pushed=Mock(references=lambda: {tags[3]}),
+        handovers=(),
+        containers=Mock(all=list),
+        pods=lambda: [pod],
+        events=Mock(),
+        errors=ObjectErrors(),
+        clock=lambda: 1000,
+    ).collect()
+    has_many = count == 50
+    expected = {
+        *tags[4:],
+        *(f"example.org/app{number}:edgekube-digest-sha256-0" for number in range(4, count)),
+        *(f"example.org/app0:edgekube-digest-sha256-{number}" for number in (1, 2, 3)),
+    }
+    assert {call.args[0] for call in images.untag.mock_calls} == (expected if has_many else set())
+    images.remove.assert_not_called()
+    assert pulled.ids_of(tags[0], "sha256:0") == ["a"]
+    assert bool(pulled.ids_of(tags[0], "sha256:1")) is not has_many
+    assert await pulled.may_use(tags[0], "a", ())
+    assert await pulled.may_use(tags[4], "a", ()) is not has_many

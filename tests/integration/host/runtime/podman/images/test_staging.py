@@ -11,6 +11,7 @@ import pytest
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError
 from edgekube.host.runtime.podman.private_files.index import Selection, locked_index, read_index, write_index
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.lib.oci.reference import parse_reference
 from tests.support.layered_images import digest, tar
 from tests.support.runtime.hostile_registry import path_of, run_with_registries
 
@@ -200,5 +201,24 @@ def test_layers_of_failed_pulls_are_removed_long_before_they_block_other_pulls(r
             counts.append(len(read_index(paths).finished().layers))
         # A few layers stay, so that an interrupted pull can resume.
         assert counts == [2, 4, 2]
+
+    run(test)
+
+
+@pytest.mark.attack("user", "fills a node's memory with many names for one image")
+def test_removed_names_do_not_accumulate_in_the_index(run, machine, monkeypatch):
+    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.index.MAX_FORMER_NAMES", 2)
+    paths = StoragePaths(machine.paths.storage, machine.paths.data)
+
+    async def test(images, honest, hostile):
+        image_id = await images.pull(kept := honest.add("app", [BASE]))
+        await images.pull(twin := hostile.add("twin", [BASE]))
+        (listed,) = await images.list()
+        for name in (twin, *(each for each in listed.digests if "twin" in each)):
+            await images.untag(parse_reference(name).as_tag.exact)
+        (listed,) = await images.list()
+        assert (listed.names, len(listed.digests)) == ((kept,), 1)
+        assert "twin" not in paths.image_index.read_text()
+        assert await images.pull(twin) == image_id
 
     run(test)
