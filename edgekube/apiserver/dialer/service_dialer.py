@@ -25,6 +25,7 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.servers import start_server
 from edgekube.lib.tasks import gather, time_limit
 from edgekube.protocol.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
@@ -82,7 +83,7 @@ class ServiceDialer:
         ):
             yield endpoint.address, endpoint.port
             return
-        bridge = await asyncio.start_server(lambda r, w: self._tunnel(endpoint, r, w), "127.0.0.1", 0)
+        bridge = await start_server(lambda r, w: self._tunnel(endpoint, r, w), "127.0.0.1", port=0)
         # Since Python 3.12, `async with bridge` would also wait until every tunneled connection has closed.
         with closing(bridge):
             host, port = bridge.sockets[0].getsockname()

@@ -17,6 +17,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.filesystem.mounts import is_shared, make_rshared
+from edgekube.lib.net.servers import start_unix_server
 from edgekube.lib.problems import retry_in
 from edgekube.lib.supervisor import Component, LoopGroup, Restart
 
@@ -87,7 +88,7 @@ class PluginManager:
         _prepare(root)
         self._followers.clear()
         async with LoopGroup() as self._group:
-            server = await asyncio.start_unix_server(self._connected, root / DEVICE_PLUGINS / "kubelet.sock")
+            server = await start_unix_server(self._connected, root / DEVICE_PLUGINS / "kubelet.sock")
             with contextlib.closing(server):
                 await self._watch(root / REGISTRY)
 

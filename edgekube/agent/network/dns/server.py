@@ -31,6 +31,7 @@ from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.net.servers import start_socket_server
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
 
@@ -154,7 +155,7 @@ class DnsServer:
             async with TaskGroup() as group:
                 self._group = group
                 for datagrams, stream in listeners:
-                    server = await asyncio.start_server(self._connected, sock=stream)
+                    server = await start_socket_server(self._connected, stream)
                     stack.callback(server.close)
                     loop.add_reader(datagrams, self._readable, datagrams)
                     stack.callback(loop.remove_reader, datagrams)

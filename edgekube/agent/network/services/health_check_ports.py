@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 
 from edgekube.agent.network.services.endpoints import Slices, is_ready
@@ -22,6 +23,7 @@ from edgekube.host.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.host.network.sysctl import has_ipv6
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
+from edgekube.lib.net.servers import start_server
 from edgekube.lib.problems import Problem
 from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import time_limit
@@ -173,10 +175,10 @@ class HealthCheckServer:
         failed = []
         for port in desired.keys() - self._servers.keys():
             try:
-                self._servers[port] = await asyncio.start_server(
-                    lambda reader, writer, port=port: self._serve(reader, writer, port),  # type: ignore[misc]  # the default binds it
+                self._servers[port] = await start_server(
+                    partial(self._serve, port=port),
                     ("127.0.0.1",) if port == self._status_port else self._hosts,
-                    port,
+                    port=port,
                     limit=_MAX_REQUEST_BYTES,
                 )
             except OSError as error:

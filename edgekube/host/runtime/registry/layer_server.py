@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from edgekube.lib.aio import Signal, abort
+from edgekube.lib.net.servers import start_server
 from edgekube.lib.net.tls import certificate_der
 from edgekube.lib.tasks import time_limit
 
@@ -120,7 +121,7 @@ class LayerServer:
             if self._server is None or self._server.sockets[0].getsockname()[0] != address:
                 self._stop()
                 try:
-                    self._server = await asyncio.start_server(self._accept, address, self._port)
+                    self._server = await start_server(self._accept, address, port=self._port)
                 except OSError as error:
                     log.warning("cannot share layers with neighboring nodes: %s", error)
         return offer

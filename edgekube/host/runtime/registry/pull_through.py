@@ -32,6 +32,7 @@ from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.formats.decoding import decode_json, has_more_values
 from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
+from edgekube.lib.net.servers import start_server
 from edgekube.lib.oci.manifests import INDEX_TYPE, MANIFEST_TYPE, Descriptor, Manifest, digest_of
 from edgekube.lib.oci.reference import TEMPORARY_REPOSITORY, ImageReference
 
@@ -96,7 +97,7 @@ class PullThroughRegistry:
     async def __aenter__(self) -> Self:
         """Delete expired image blobs from the cache, and start the local pull-through registry."""
         await asyncio.to_thread(self.blobs.expire)
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
+        self._server = await start_server(self._serve, "127.0.0.1", port=0)
         return self
 
     async def __aexit__(self, *_: object) -> None:

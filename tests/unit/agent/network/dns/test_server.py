@@ -14,6 +14,7 @@ from edgekube.agent.network.dns.server import DnsError, DnsServer
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.lib.aio import cancel_and_wait
 from tests.support.network.dns_server import PORT, loopback
 
 
@@ -563,3 +564,24 @@ async def test_node_names_resolve_but_cannot_replace_a_public_name():
         assert await resolve(server, "pi1") == ("NOERROR", ["192.168.1.9"])
         cache.nodes.delete(Key("", "pi1"))
         assert await resolve(server, "pi1") == ("NXDOMAIN", [])
+
+
+@pytest.mark.parametrize("steps", range(1, 5))
+async def test_server_that_was_canceled_while_starting_answers_after_its_restart(steps):
+    address = loopback()
+    server = DnsServer(populated_cache(), addresses=[address], port=PORT)
+    first_run = asyncio.create_task(server.run())
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    await cancel_and_wait(first_run)
+
+    # The new sockets get the descriptor numbers of the old ones.
+    second_run = asyncio.create_task(server.run())
+    try:
+        await listening(second_run, address)
+        query = dnslib.DNSRecord.question("web.a.svc.cluster.local").pack()
+        async with asyncio.timeout(10):
+            answers = [await send(address, query), *await send_stream(address, query)]
+    finally:
+        await cancel_and_wait(second_run)
+    assert [data(dnslib.DNSRecord.parse(each)) for each in answers] == [["10.96.7.1"]] * 2
