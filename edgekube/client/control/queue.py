@@ -30,7 +30,8 @@ class WorkQueue(Generic[K]):
         """The keys that are ready to be processed. `asyncio.Queue` wakes only one worker per key."""
         self._dirty: set[K] = set()
         self._working: set[K] = set()
-        self._timers: dict[K, asyncio.TimerHandle] = {}
+        self._timers: dict[K, tuple[float, asyncio.Handle]] = {}
+        """The due time and timer of each delayed key. uvloop's timers for tiny delays have no `when`."""
         self.metrics = QueueMetrics()
 
     def __len__(self) -> int:
@@ -59,11 +60,11 @@ class WorkQueue(Generic[K]):
         if key in self._dirty:
             return
         loop = asyncio.get_running_loop()
-        pending = self._timers.get(key)
-        if pending is not None and pending.when() <= loop.time() + delay:
+        due_at = loop.time() + delay
+        if key in self._timers and self._timers[key][0] <= due_at:
             return
         self._cancel_timer(key)
-        self._timers[key] = loop.call_later(delay, self.add, key)
+        self._timers[key] = due_at, loop.call_later(delay, self.add, key)
 
     async def get(self) -> K:
         """Wait for the next key in the work queue, and mark the key as being processed."""
@@ -84,5 +85,6 @@ class WorkQueue(Generic[K]):
             self._ready.put_nowait(key)
 
     def _cancel_timer(self, key: K) -> None:
-        if timer := self._timers.pop(key, None):
+        if key in self._timers:
+            _, timer = self._timers.pop(key)
             timer.cancel()

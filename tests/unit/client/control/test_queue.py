@@ -7,6 +7,7 @@ import asyncio
 from collections import Counter
 
 import pytest
+import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -89,3 +90,15 @@ def test_work_queue_never_loses_or_duplicates_a_key_in_any_call_order(script):
             working.discard(key)
             queue.done(key)
         assert len(queue) == len(pending - working)
+
+
+def test_key_with_a_tiny_delay_can_be_added_again_in_the_servers_event_loop():
+    async def add_twice():
+        queue = WorkQueue()
+        queue.add_after("key", 0.0001)
+        queue.add_after("key", 3600)
+        async with asyncio.timeout(10):
+            return await queue.get()
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        assert runner.run(add_twice()) == "key"
