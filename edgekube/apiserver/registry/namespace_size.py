@@ -16,7 +16,6 @@ from edgekube.api.kinds.core_v1 import EVENTS, NAMESPACES, NODES
 from edgekube.api.quantity import parse_size
 from edgekube.api.resource import AnyResource
 from edgekube.api.validation.cluster.namespace import MAX_STORED_BYTES
-from edgekube.apiserver.base.user import MASTERS
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.lib.json_types import JsonObject
@@ -44,12 +43,11 @@ def plan_ceiling(request: WriteRequest, meta: JsonObject, *, growth: int, is_new
     The writes that existing apps need may exceed the limit. A user can imitate or provoke most of them, so
     they have ceilings too. These differ, so that a flood of one kind leaves room for the more urgent kinds.
     """
-    is_trusted = not {MASTERS, "system:nodes"}.isdisjoint(request.user.groups)
-    if growth <= 0 or (is_trusted and request.target.subresource == "status"):
+    if growth <= 0 or (request.is_trusted and request.target.subresource == "status"):
         return None
     # Operators set an owner on their objects, and `helm rollback` creates a Secret.
     is_managed = meta.get("ownerReferences") or (meta.get("labels") or {}).get("owner") == "helm"
-    if is_new and not (is_trusted or is_managed):
+    if is_new and not (request.is_trusted or is_managed):
         return 100
     if growth > LARGE_GROWTH_BYTES:
         return 125

@@ -213,7 +213,12 @@ class Registry:
                     continue
                 try:
                     return await self.storage.write(
-                        resource, key, value, expected=0, durability=durability_of(resource, obj)
+                        resource,
+                        key,
+                        value,
+                        expected=0,
+                        durability=durability_of(resource, obj),
+                        is_trusted=request.is_trusted,
                     )
                 except KeyExists:
                     continue
@@ -230,7 +235,12 @@ class Registry:
         try:
             # With a weaker durability, the damaged value would stay on the disk.
             return await self.storage.write(
-                target.resource, target.key, value, expected=revision, durability=Durability.DURABLE
+                target.resource,
+                target.key,
+                value,
+                expected=revision,
+                durability=Durability.DURABLE,
+                is_trusted=request.is_trusted,
             )
         except RevisionMismatch as error:
             raise errors.conflict(target.resource, target.name) from error
@@ -323,7 +333,12 @@ class Registry:
                 old = stored.tree() if strategy_of(resource).durable_change else None
                 durability = durability_of(resource, tree, old)
                 await self.storage.write(
-                    resource, target.key, encode(tree), expected=stored.revision, durability=durability
+                    resource,
+                    target.key,
+                    encode(tree),
+                    expected=stored.revision,
+                    durability=durability,
+                    is_trusted=request.is_trusted,
                 )
 
         await self._retry.run(target, attempt)
@@ -395,7 +410,9 @@ class Registry:
         value = encode(new)
         check_object(value, stored=stored.body)
         if gone and not request.dry_run:
-            removed = await self.storage.remove(resource, key, expected=stored.revision)
+            removed = await self.storage.remove(
+                resource, key, expected=stored.revision, is_trusted=request.is_trusted
+            )
             return WriteResult(with_revision(value, removed), gone=True)
         durability = strategy.durability(resource, new, old)
         if may_be_deferred(request.user.name, (resource.group_resource, request.target.subresource), new=new):
@@ -407,7 +424,12 @@ class Registry:
             if request.dry_run:
                 return WriteResult(body, gone=gone)
             written = await self.storage.write(
-                resource, key, value, expected=stored.revision, durability=durability
+                resource,
+                key,
+                value,
+                expected=stored.revision,
+                durability=durability,
+                is_trusted=request.is_trusted,
             )
         return WriteResult(written.body)
 
@@ -477,7 +499,7 @@ class Registry:
         attributes.dry_run = request.dry_run or options.dry_run
         await self.admission.review(attributes)
         if not attributes.dry_run:
-            await self.storage.remove(resource, target.key, expected=revision)
+            await self.storage.remove(resource, target.key, expected=revision, is_trusted=request.is_trusted)
         return WriteResult(b"", gone=True)
 
     async def _delete(
@@ -494,14 +516,21 @@ class Registry:
             body = with_revision(encode(decision.marked), stored.revision) if decision.marked else stored.body
             return WriteResult(body, gone=decision.remove)
         if decision.remove:
-            removed = await self.storage.remove(resource, key, expected=stored.revision)
+            removed = await self.storage.remove(
+                resource, key, expected=stored.revision, is_trusted=request.is_trusted
+            )
             await attributes.run_callbacks(written=True)
             return WriteResult(with_revision(stored.body, removed), gone=True)
         if decision.marked is None:
             return WriteResult(stored.body)
         durability = durability_of(resource, decision.marked, old)
         written = await self.storage.write(
-            resource, key, encode(decision.marked), expected=stored.revision, durability=durability
+            resource,
+            key,
+            encode(decision.marked),
+            expected=stored.revision,
+            durability=durability,
+            is_trusted=request.is_trusted,
         )
         return WriteResult(written.body)
 

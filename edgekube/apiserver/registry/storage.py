@@ -17,7 +17,7 @@ from edgekube.apiserver.cache.footprint import footprint_of
 from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
-from edgekube.apiserver.registry.write_pacing import WritePacing
+from edgekube.apiserver.registry.write_pacing import WritePacing, WriteQueue
 from edgekube.apiserver.store.base import KeyExists, Record, RevisionMismatch
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.tasks import time_limit
@@ -59,7 +59,7 @@ class ObjectStorage:
         self._pacing = pacing
         self._store = caches.store
         self._events = EventRetention()
-        self._large_writes: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._large_writes: WeakValueDictionary[WriteQueue, asyncio.Lock] = WeakValueDictionary()
 
     async def read(self, resource: AnyResource, key: Key) -> StoredObject | None:
         """Return an object as JSON with its revision, or None if it does not exist."""
@@ -123,23 +123,32 @@ class ObjectStorage:
         return [StoredObject(entry.raw, entry.revision) for entry in cache.page(namespace).entries]
 
     async def write(
-        self, resource: AnyResource, key: Key, value: bytes, *, expected: int, durability: Durability
+        self,
+        resource: AnyResource,
+        key: Key,
+        value: bytes,
+        *,
+        expected: int,
+        durability: Durability,
+        is_trusted: bool = True,
     ) -> StoredObject:
         """Write an object to the store if it has not changed since it was read.
 
         Args:
             value: The object as JSON, without a resourceVersion.
             expected: The revision that the stored object must have, or 0 to create the object.
+            is_trusted: False for the request of an ordinary user. Trusted writes do not queue behind those.
 
         Raises:
             KeyExists: `expected` is 0 and the object exists.
             RevisionMismatch: The stored object has a different revision.
             TooManyRequests: Earlier writes in the namespace take too long.
         """
+        queue = WriteQueue(key.namespace, is_trusted)
         try:
             async with (
-                self._alone_in(key.namespace) if len(value) > LARGE_WRITE_BYTES else nullcontext(),
-                self._paced(resource, key, len(value)),
+                self._alone_in(queue) if len(value) > LARGE_WRITE_BYTES else nullcontext(),
+                self._paced(queue, resource, key, size_bytes=len(value)),
             ):
                 record = await self._store.put(
                     path_of(resource, key), value, expected=expected, durability=durability
@@ -152,17 +161,18 @@ class ObjectStorage:
             await self._retain_event(key, record.revision, size=footprint_of(value))
         return StoredObject(with_revision(value, record.revision), record.revision)
 
-    async def remove(self, resource: AnyResource, key: Key, *, expected: int) -> int:
+    async def remove(self, resource: AnyResource, key: Key, *, expected: int, is_trusted: bool = True) -> int:
         """Delete an object from the store, and return the revision of the deletion.
 
         Args:
             expected: The revision that the stored object must have.
+            is_trusted: The same as for `write`.
 
         Raises:
             RevisionMismatch: The stored object has a different revision.
             TooManyRequests: Earlier writes in the namespace take too long.
         """
-        async with self._paced(resource, key, 0):
+        async with self._paced(WriteQueue(key.namespace, is_trusted), resource, key, size_bytes=0):
             return await self._remove(resource, key, expected=expected)
 
     async def _remove(self, resource: AnyResource, key: Key, *, expected: int) -> int:
@@ -186,20 +196,22 @@ class ObjectStorage:
             if entry.key not in self._events:
                 await self._retain_event(entry.key, entry.revision, size=entry.footprint)
 
-    def _paced(self, resource: AnyResource, key: Key, size_bytes: int) -> AbstractAsyncContextManager[None]:
+    def _paced(
+        self, queue: WriteQueue, resource: AnyResource, key: Key, *, size_bytes: int
+    ) -> AbstractAsyncContextManager[None]:
         if self._pacing is None:
             return nullcontext()
         # etcd also sends the previous version of the object to every server.
-        return self._pacing.writing(key.namespace, size_bytes + self.caches.bytes_at(resource, key))
+        return self._pacing.writing(queue, size_bytes + self.caches.bytes_at(resource, key))
 
     @asynccontextmanager
-    async def _alone_in(self, namespace: str) -> AsyncIterator[None]:
-        """Run the large writes of a namespace one after another.
+    async def _alone_in(self, queue: WriteQueue) -> AsyncIterator[None]:
+        """Run the large writes of a queue one after another.
 
         The etcd store slows down large writes. If they queued there, one namespace could delay the others,
         and make the store appear to hang.
         """
-        lock = self._large_writes.setdefault(namespace, asyncio.Lock())
+        lock = self._large_writes.setdefault(queue, asyncio.Lock())
         async with AsyncExitStack() as stack:
             try:
                 async with time_limit(LARGE_WRITE_WAIT_SECONDS):

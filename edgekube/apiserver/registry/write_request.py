@@ -9,7 +9,7 @@ from edgekube.api.errors import Cause
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request_info import RequestTarget
-from edgekube.apiserver.base.user import User
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.lib.json_types import JsonObject
 
@@ -42,6 +42,11 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """The annotations to add to the audit event of the request."""
     offload: Offload = msgspec.field(default_factory=Offload)
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the user is a node, a component of the control plane or a cluster administrator."""
+        return not {MASTERS, "system:nodes"}.isdisjoint(self.user.groups)
 
     def validate(
         self, rules: Callable[..., Sequence[Cause]], *trees: JsonObject
