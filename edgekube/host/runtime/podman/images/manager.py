@@ -122,7 +122,9 @@ class PodmanImages:
         with suppress(OSError):
             if self._keeper is not None and await asyncio.to_thread(needs_cleanup, self._keeper.paths):
                 # The layers of failed pulls belong to no image, so garbage collection would not find them.
-                await self.remove_partial_downloads()
+                # Downloaded blobs stay, because they cost no memory and other pulls resume from them.
+                await puller.remove_staged_images()
+                await self._keeper.remove_unused_layers()
         async with self._changing(ImagePullError):
             local = None
             # If podman cannot read the image, a complete pull may repair it.

@@ -288,6 +288,10 @@ class ImagePuller:
             self._exchange.server.clear()
         if self._options.downloads is not None:
             await asyncio.to_thread(remove_older_than, self._options.downloads, 0.0)
+        await self.remove_staged_images()
+
+    async def remove_staged_images(self) -> None:
+        """Remove the temporary images of interrupted pulls, unless a pull is running."""
         with suppress(EngineApiError):
             await self._remove_temporary_names(())
 
