@@ -16,6 +16,7 @@ import secrets
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -34,6 +35,11 @@ MAX_CACHED_HASHES = 64
 
 Hashing deliberately takes 10 to 100 ms, so that a stolen file does not reveal passwords.
 """
+MAX_CREDENTIALS = 32
+"""The number of hashes, and of Secret UIDs, that each namespace may add to an image in one repository.
+
+A shared limit would let one namespace remove the records that another one needs to start pods offline.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +55,10 @@ class RepositoryAccess(msgspec.Struct, frozen=True):
 
     anyone: bool = False
     """Whether the image was pulled without pod credentials, so that every pod may use it."""
-    logins: frozenset[str] = frozenset()
-    """The hashes of the credentials that pulled the image."""
-    secrets: frozenset[str] = frozenset()
-    """The UIDs of the Secrets that held these credentials.
+    login_hashes: dict[str, tuple[str, ...]] = {}
+    """The hashes of the credentials that pulled the image, by namespace and newest first."""
+    secret_uids: dict[str, tuple[str, ...]] = {}
+    """The UIDs of the Secrets that held these credentials, by namespace and newest first.
 
     As in Kubernetes, rotating a password does not require a new pull.
     """
@@ -88,6 +94,16 @@ class _Records(msgspec.Struct):
     """The IDs of the preloaded public images that these names referred to before their first pull."""
     is_incomplete: bool = False
     """Whether earlier records were lost, so that an image without a record may be private."""
+
+
+def _with_newest(
+    values: dict[str, tuple[str, ...]], namespace: str, value: str
+) -> dict[str, tuple[str, ...]]:
+    """Add a value to those of a namespace, unless it is empty or known. Drop the oldest one at the limit."""
+    known = values.get(namespace, ())
+    if not value or value in known:
+        return values
+    return values | {namespace: (value, *known)[:MAX_CREDENTIALS]}
 
 
 class PulledImages:
@@ -187,9 +203,11 @@ class PulledImages:
         access = record.access.get(reference.repository)
         if access is None:
             return False
-        if access.anyone or any(login.secret in access.secrets for login in logins if login.secret):
+        secret_uids = set(chain.from_iterable(access.secret_uids.values()))
+        if access.anyone or any(login.secret in secret_uids for login in logins):
             return True
-        return any([await self._hash(login.credentials) in access.logins for login in logins])
+        hashes = set(chain.from_iterable(access.login_hashes.values()))
+        return any([await self._hash(login.credentials) in hashes for login in logins])
 
     async def begin(self, image: str, *, public: ImageInfo | None = None) -> None:
         """Record that a pull is about to start. Call this before any data is downloaded, and `end` afterward.
@@ -250,8 +268,10 @@ class PulledImages:
         else:
             access = msgspec.structs.replace(
                 access,
-                logins=access.logins | {await self._hash(login.credentials)},
-                secrets=access.secrets | {login.secret} - {""},
+                login_hashes=_with_newest(
+                    access.login_hashes, namespace, await self._hash(login.credentials)
+                ),
+                secret_uids=_with_newest(access.secret_uids, namespace, login.secret),
             )
         found = (reference, *map(parse_reference, digests))
         own = dict.fromkeys(each.digest for each in found if each.repository == reference.repository)

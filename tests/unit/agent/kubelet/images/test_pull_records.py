@@ -227,3 +227,16 @@ def test_unrecorded_image_stays_private_after_its_tag_has_moved(tmp_path, name):
     for tags, is_private in (([name], True), ([name, "localhost/built:1"], False), ([], False)):
         image = translate.image({"Id": "i", "Size": 1, "RepoTags": tags})
         assert load_pulled_images(tmp_path).is_unrecorded_pull(image) == is_private
+
+
+@pytest.mark.attack("user", "fills a node's memory with the records of changing pull credentials")
+async def test_changing_credentials_replace_only_the_oldest_records_of_their_own_namespace(tmp_path):
+    pulled = load_pulled_images(tmp_path)
+    await pulled.add(IMAGE, "i", ANN, namespace="a")
+    logins = [PullLogin(RegistryCredentials("bob", str(number)), f"uid-{number}") for number in range(33)]
+    for login in logins:
+        await pulled.add(IMAGE, "i", login, namespace="b")
+    pulled = load_pulled_images(tmp_path)
+    for login, allowed in ((ANN, True), (logins[0], False), (logins[1], True), (logins[-1], True)):
+        assert await pulled.may_use(IMAGE, "i", (replace(login, secret=""),)) is allowed
+        assert await pulled.may_use(IMAGE, "i", (replace(BOB, secret=login.secret),)) is allowed
