@@ -12,6 +12,7 @@ import asyncio
 import fnmatch
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -307,16 +308,24 @@ class ImageGc:
         # Most images have few names, so the names of all pods are rarely needed.
         if not digests or not surplus_names(image.names, digests, set()) or (pods := self._pods()) is None:
             return
-        needed = self._needed_names(pods) | {
+        kept = {
             name
             for name in image.names
             if not self._pulled.has_pulled_name(name, image.id) or _pinned((name,), self._settings.pinned)
         }
+        needed = self._needed_names(pods)
+        surplus = deque(surplus_names(image.names, digests, needed | kept))
         removed = set()
         try:
-            for name in surplus_names(image.names, digests, needed):
+            while surplus:
+                name = surplus.popleft()
                 await self._images.untag(parse_reference(name).as_tag.exact)
                 removed.add(name)
+                # A pod that has arrived in the meantime needs its name to start again without the registry.
+                if added := self._needed_names(self._pods() or ()) - needed:
+                    needed |= added
+                    remaining = surplus_names(image.names, digests, needed | kept)
+                    surplus = deque(each for each in remaining if each not in removed)
         except ContainerRuntimeError as error:
             log.warning("image %s: %s", image.id, error)
         await self._pulled.forget_digests(image.id, removed)

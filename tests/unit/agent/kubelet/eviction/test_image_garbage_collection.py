@@ -495,3 +495,33 @@ async def test_image_gc_removes_unused_names_of_a_running_image_only_if_it_has_m
     assert bool(pulled.ids_of(tags[0], "sha256:1")) is not has_many
     assert await pulled.may_use(tags[0], "a", ())
     assert await pulled.may_use(tags[4], "a", ()) is not has_many
+
+
+async def test_image_gc_keeps_a_name_that_a_pod_starts_to_use_during_the_removal_of_other_names(tmp_path):
+    pulled = PulledImages(tmp_path / "pulled", lambda: 0.0)
+    tags = [f"example.org/app:{number}" for number in range(40)]
+    digest = "example.org/app@sha256:0"
+    for tag in tags:
+        await pulled.begin(tag)
+        await pulled.add(tag, "a", None, digests=[digest])
+        pulled.end(tag)
+    pods = []
+    images = AsyncMock()
+    images.list.return_value = [ImageInfo(id="a", names=tuple(tags), digests=(digest,), is_pulled=True)]
+    images.untag.side_effect = lambda _name: pods.append(build_pod("p", container={"image": tags[-1]}))
+    await ImageGc(
+        settings=SETTINGS,
+        board=Mock(stats=lambda **_: USAGE),
+        images=images,
+        pulled=pulled,
+        imported=Mock(ids={}),
+        pushed=Mock(references=set),
+        handovers=(),
+        containers=Mock(all=list),
+        pods=lambda: pods,
+        events=Mock(),
+        errors=ObjectErrors(),
+        clock=lambda: 1000,
+    ).collect()
+    assert [call.args[0] for call in images.untag.mock_calls] == tags[:-1]
+    assert await pulled.may_use(tags[-1], "a", ())
