@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.signals import image_disk
 from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
-from edgekube.agent.kubelet.images.memory_share import MEMORY_SHARE
+from edgekube.agent.kubelet.images.memory_share import COLLECTED_MEMORY_SHARE
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.api.edge.image_pins import ImagePin, pod_images_of
@@ -244,7 +244,7 @@ class ImageGc:
             now = self._clock()
             old = expired_images(found, self._records, self._settings, now)
             # The runtime stops pulls at a larger share of the same value, which respects cgroup limits.
-            allowed_bytes = machine_memory_bytes() * MEMORY_SHARE
+            allowed_bytes = machine_memory_bytes() * COLLECTED_MEMORY_SHARE
             excess_bytes = sum(image.memory_bytes for image in images if image not in old) - allowed_bytes
             old += images_over_memory([image for image in found if image not in old], excess_bytes)
             for image in old:

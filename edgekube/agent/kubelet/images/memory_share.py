@@ -11,9 +11,11 @@ from edgekube.host.runtime.base import ImageInfo, NoMemoryForImage
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 
 MEMORY_SHARE = 0.1
-"""The share of the node's memory that the images of one namespace may cost.
+"""The share of the node's memory that the images of one namespace may cost."""
+COLLECTED_MEMORY_SHARE = 0.08
+"""The share to which garbage collection reduces all images.
 
-Garbage collection reduces all images to the same share, so unused images never block a namespace for long.
+Old images stay up to this share. The difference to MEMORY_SHARE leaves room for the pulls of a rollout.
 """
 
 

@@ -14,7 +14,7 @@ IMAGE_MEMORY_BYTES = 75_000
 LAYER_MEMORY_BYTES = 25_000
 """The most that an entry costs in podman, the agent and the tmpfs together, as measured with podman 4.3."""
 MAX_MEMORY_SHARE = 0.2
-"""Garbage collection starts at half of this share."""
+"""Garbage collection starts below half of this share."""
 MAX_LEFTOVER_LAYERS = 256
 """The number of layers that failed pulls may leave. It lets the pull of the largest image resume."""
 

@@ -409,7 +409,7 @@ async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although
     )
     harness.start()
     await asyncio.sleep(1)
-    # Two of these images fit into a tenth of that limit.
+    # Two of these images fit into 8% of that limit.
     for number, expected in enumerate(("0", "01", "12")):
         await pull(harness, f"example.org/app:{number}")
         for key, item in harness.machine.images.items():
@@ -419,10 +419,9 @@ async def test_image_gc_removes_unused_images_that_cost_too_much_memory_although
         assert {name[-1] for name in names(harness) if name.startswith("example.org")} == set(expected)
 
 
-@pytest.mark.looptime
-async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_are_collected(
-    harness, pod_factory, monkeypatch
-):
+@pytest.fixture
+def pull_layers(harness, monkeypatch):
+    """Give the node 512 MiB, and return a function that pulls an image with a number of layers."""
     monkeypatch.setattr("edgekube.agent.kubelet.images.memory_share.machine_memory_bytes", lambda: 512 << 20)
     monkeypatch.setattr(f"{ImageGc.__module__}.machine_memory_bytes", lambda: 512 << 20)
 
@@ -432,6 +431,27 @@ async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_a
         info = replace(item.info, memory_bytes=75_000 + layers * 25_000)
         harness.machine.images[info.id] = replace(item, info=info)
 
+    return pull_layers
+
+
+@pytest.mark.looptime
+async def test_old_images_leave_room_for_a_rollout_with_several_new_images(harness, pull_layers):
+    harness.start()
+    await asyncio.sleep(1)
+    # Earlier versions of the apps have used up the namespace's share.
+    for number in range(66):
+        await pull_layers("owner", number, layers=30)
+    with pytest.raises(ImageUnavailable, match="namespace owner"):
+        await pull_layers("owner", "more", layers=30)
+    await asyncio.sleep(600)
+    for number in range(10):
+        await pull_layers("owner", f"new{number}", layers=30)
+
+
+@pytest.mark.looptime
+async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_are_collected(
+    harness, pod_factory, pull_layers
+):
     harness.start()
     await asyncio.sleep(1)
     # The images count before a pod uses them, because a pod needs no pull to start using them later.
