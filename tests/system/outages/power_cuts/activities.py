@@ -229,6 +229,9 @@ class Join(Activity):
     def start(self):
         lab = self.cluster.lab
         self._paths = AgentPaths(lab.disk(NEW_NODE).folder / "agent")
+        # The name of a removed node would need an approval. The last of two equal options applies.
+        self._node_name = self.cluster.unique_name("new-node")
+        lab.programs[NEW_NODE] = ("sh", "-c", f'exec "$@" --node-name={self._node_name}', "sh", *PROGRAM)
         lab.power(NEW_NODE, "on")
         wait_until_none(
             lambda: "" if any(self._paths.key.parent.glob("*.key")) else "the new node has no key",
@@ -240,8 +243,11 @@ class Join(Activity):
         return self._paths.membership.exists()
 
     def after_boot(self):
-        wait_until_fine(lambda: "" if self.cluster.api.node_ready(NEW_NODE) else "the new node is not Ready")
-        self._pod = self.cluster.create_pod(self.cluster.base_image, node=NEW_NODE)
+        cluster = self.cluster
+        wait_until_fine(
+            lambda: "" if cluster.api.node_ready(self._node_name) else "the new node is not Ready"
+        )
+        self._pod = cluster.create_pod(cluster.base_image, machine=NEW_NODE, node_name=self._node_name)
 
     def clean_up(self):
         if not self._paths.key_serial.exists():
@@ -249,7 +255,7 @@ class Join(Activity):
         self.cluster.cut_power(NEW_NODE)
         self.cluster.lab.disk(NEW_NODE).delete()
         self.cluster.delete_pod(self._pod, grace_seconds=0)
-        self.cluster.api.call("DELETE", f"/api/v1/nodes/{NEW_NODE}")
+        self.cluster.api.call("DELETE", f"/api/v1/nodes/{self._node_name}")
 
 
 ACTIVITIES = (Pull, Import, PodStart, Writes, Snapshot, Restore, Join)

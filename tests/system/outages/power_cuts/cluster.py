@@ -34,7 +34,7 @@ RECENT_POD_COUNT = 2
 class Pod:
     name: str
     image: Image
-    node: str
+    machine: str
 
 
 def wait_until_fine(problems):
@@ -77,8 +77,8 @@ class Cluster:
             command = self.lab.command(machine, [*PROGRAM, *map(str, arguments)])
             return subprocess.Popen(command, stdout=log, stderr=log)
 
-    def create_pod(self, image, *, node=NODE):
-        pod = Pod(self.unique_name("pod"), image, node)
+    def create_pod(self, image, *, machine=NODE, node_name=NODE):
+        pod = Pod(self.unique_name("pod"), image, machine)
         container = {
             "name": "main",
             "image": image.name,
@@ -86,7 +86,7 @@ class Cluster:
         }
         spec = {
             "containers": [container],
-            "nodeSelector": {"kubernetes.io/hostname": node},
+            "nodeSelector": {"kubernetes.io/hostname": node_name},
             "terminationGracePeriodSeconds": 1,
             "volumes": [{"name": "s", "secret": {"secretName": "shared"}}],
         }
@@ -105,7 +105,7 @@ class Cluster:
 
     def has_started(self, pod):
         """Return whether a pod's container has started. This is cheap, because it does not use the API."""
-        logs = self.lab.disk(pod.node).folder / "machine/var-log/pods"
+        logs = self.lab.disk(pod.machine).folder / "machine/var-log/pods"
         return any(file.stat().st_size for file in logs.glob(f"default_{pod.name}_*/main/*.log"))
 
     def write(self, name, value):
@@ -156,7 +156,7 @@ class Cluster:
             started_at, *report = self.api.call("GET", f"{PODS}/{pod.name}/log").decode().split() or ["0"]
             if report != [pod.image.digest, SECRET_VALUE]:
                 return f"{pod.name} has damaged files: it printed {started_at} {' '.join(report)}"
-            if float(started_at) < self._cut_at.get(pod.node, 0):
+            if float(started_at) < self._cut_at.get(pod.machine, 0):
                 return f"{pod.name} has not started since the power cut"
         return ""
 
