@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "57f9872afb44a47b8d9d86c6f8dbb45fc11a53b8"
+BASELINE = "d93d3bddc4328e0c22066e2b99923f794b55eb73"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
