@@ -12,10 +12,11 @@ import asyncio
 import fnmatch
 import logging
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from edgekube.agent.kubelet.common.container_labels import POD_NAMESPACE
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.common.pod_spec import image_references
 from edgekube.agent.kubelet.containers.cache import ContainerCache
@@ -23,7 +24,7 @@ from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.signals import image_disk
 from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
-from edgekube.agent.kubelet.images.memory_share import COLLECTED_MEMORY_SHARE
+from edgekube.agent.kubelet.images.memory_share import COLLECTED_MEMORY_SHARE, plan_keepers
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.api.edge.image_pins import ImagePin, pod_images_of
@@ -330,27 +331,45 @@ class ImageGc:
             log.warning("image %s: %s", image.id, error)
         await self._pulled.forget_digests(image.id, removed)
 
+    def _needed_by_namespace(
+        self, images: Sequence[ImageInfo], pods: Iterable[core_v1.Pod], *, keeps_spares: bool
+    ) -> dict[str, set[str]]:
+        """Return the IDs of the images that each namespace's pods, containers and pushes refer to."""
+        ids: defaultdict[str, set[str]] = defaultdict(set)
+        names: defaultdict[str, set[str]] = defaultdict(set)
+        for info in self._containers.all():
+            ids[info.labels.get(POD_NAMESPACE, "")].add(info.image_id.removeprefix("sha256:"))
+        for handover in self._handovers:
+            ids[handover.namespace].update(handover.image_ids.values(), handover.fallback_ids)
+        for name, namespace in self._pushed.references().items():
+            names[namespace].add(name)
+        for pod in pods:
+            with self._errors.isolate(pod, component="image-gc"):
+                names[pod.metadata.namespace].update(
+                    image_references(pod), self._revision_images(pod, keeps_spares=keeps_spares)
+                )
+        return {namespace: in_use(images, ids[namespace], names[namespace]) for namespace in {*ids, *names}}
+
     async def _candidates(self, images: Sequence[ImageInfo], *, keeps_spares: bool) -> list[ImageInfo]:
         now = self._clock()
         pods = self._pods()
         if pods is None:
             return []
+        keepers = plan_keepers(
+            images,
+            self._needed_by_namespace(images, pods, keeps_spares=keeps_spares),
+            counted_for=self._pulled.counted_for(),
+            node_bytes=machine_memory_bytes(),
+        )
         ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
-        ids.update(self._imported.ids.values())
-        for handover in self._handovers:
-            ids.update(handover.image_ids.values(), handover.fallback_ids)
-        names = self._pushed.references()
-        names.update(self._pulled.never_pulled())
-        for pod in pods:
-            with self._errors.isolate(pod, component="image-gc"):
-                names.update(image_references(pod), self._revision_images(pod, keeps_spares=keeps_spares))
-        used = in_use(images, ids, names)
+        used = in_use(images, {*ids, *keepers, *self._imported.ids.values()}, self._pulled.never_pulled())
         previous_records = self._records
         self._records = {}
         for image in images:
             pulled = self._pulled.at(image.id)
             record = previous_records.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
             self._records[image.id] = ImageRecord(record.first, now if image.id in used else record.used)
+        await self._pulled.count_for(keepers)
         await self._pulled.keep(images)
         pulled_ids = {image.id for image in images if self._is_pulled(image)}
         return removable_images(

@@ -187,11 +187,11 @@ class NodeImages:
         pin = None if is_static else rules.pin
         request = _PullRequest(logins=logins, report_event=report_event, namespace=namespace, rules=rules)
         ensure_pushed = partial(self._ensure_pushed, container, request=request, before=before)
+        found: ImageInfo | None = None
         if pin is not None and pin.source == "Push":
-            return await ensure_pushed(pinned_reference(namespace, pin))
+            found = await ensure_pushed(pinned_reference(namespace, pin))
         # The first push of a name must not change a revision that takes this image from a registry.
         pushed_to = "" if is_static or pin is not None else namespace
-        found: ImageInfo | None = None
         # A new push cancels the pull, which may be waiting for a registry that the node cannot reach.
         while found is None:
             if name := self.pushed.resolve(pushed_to, image):
@@ -207,9 +207,24 @@ class NodeImages:
                     self._wait_for_import(image, report_event),
                     self.pushed.wait_for_change(pushed_to, image, resolved=""),
                 )
+        await self._count_toward_share(image, found.id, namespace=namespace, has_run=found.id in before)
         if rules.is_download and pin is None and pull_policy(container) == "Always":
             await self._pulled.mark_prepared(found.id, namespace)
         return found
+
+    async def _count_toward_share(self, image: str, identity: str, *, namespace: str, has_run: bool) -> None:
+        """Count an image that another namespace has pulled for this one too, unless it has no room."""
+        if identity not in self._pulled or namespace in self._pulled.counted_for()[identity]:
+            return
+        if not has_run and identity not in self.imported.ids.values():
+            try:
+                require_memory_share(namespace, await self._images.list(), self._pulled)
+            except NoMemoryForImage as error:
+                raise ImageUnavailable(
+                    "ErrImagePull", str(error), retry_after=self._backoff.next(image)
+                ) from error
+        namespaces = self._pulled.counted_for().get(identity, frozenset())
+        await self._pulled.count_for({identity: namespaces | {namespace}})
 
     def registry_digests(self, image_ids: Mapping[str, str], pins: tuple[ImagePin, ...]) -> dict[str, str]:
         """Return the digests of those pinned images that came from a registry. All keys are image names."""

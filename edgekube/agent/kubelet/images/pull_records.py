@@ -14,7 +14,7 @@ import hashlib
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -76,8 +76,8 @@ class PulledImage(msgspec.Struct, frozen=True):
     access: dict[str, RepositoryAccess] = {}
     prepared_for: frozenset[str] = frozenset()
     """The namespaces for whose updates the image was downloaded in advance."""
-    pulled_for: frozenset[str] = frozenset()
-    """The namespaces that have pulled the image. It counts toward their shares of the node's memory."""
+    counted_for: frozenset[str] = frozenset()
+    """The namespaces toward whose shares of the node's memory the image counts."""
 
 
 class _Records(msgspec.Struct):
@@ -170,9 +170,20 @@ class PulledImages:
         """Return the names of the preloaded images that were also pulled, but only under other names."""
         return self._records.preloaded.keys() - self._records.names
 
-    def is_pulled_for(self, identity: str, namespace: str) -> bool:
-        """Return whether a namespace has pulled the image with this ID."""
-        return identity in self and namespace in self._records.images[identity].pulled_for
+    def counted_for(self) -> dict[str, frozenset[str]]:
+        """Return the namespaces toward whose shares of memory each pulled image counts, by image ID."""
+        return {identity: record.counted_for for identity, record in self._records.images.items()}
+
+    async def count_for(self, namespaces: Mapping[str, frozenset[str]]) -> None:
+        """Replace the result of `counted_for` for some pulled images."""
+        changed = {
+            identity: msgspec.structs.replace(record, counted_for=namespaces[identity])
+            for identity, record in self._records.images.items()
+            if identity in namespaces and namespaces[identity] != record.counted_for
+        }
+        if changed:
+            self._records.images |= changed
+            await self._try_write()
 
     def is_prepared(self, identity: str, namespace: str) -> bool:
         """Return whether an image was downloaded in advance for an update in a namespace."""
@@ -280,7 +291,7 @@ class PulledImages:
         updated = msgspec.structs.replace(
             record,
             access=record.access | {reference.repository: access},
-            pulled_for=record.pulled_for | {namespace},
+            counted_for=record.counted_for | {namespace},
         )
         if self._records.images.get(identity) != updated:
             self._records.images[identity] = updated

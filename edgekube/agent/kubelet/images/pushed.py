@@ -29,9 +29,9 @@ class PushedImages:
             return ""
         return local_reference(pushed)
 
-    def references(self) -> set[str]:
-        """Return the local names of all pushed images that the node's pods use."""
-        return set(map(local_reference, self._cache))
+    def references(self) -> dict[str, str]:
+        """Return the namespaces of all pushed images that the node's pods use, by local name."""
+        return {local_reference(pushed): pushed.metadata.namespace for pushed in self._cache}
 
     async def wait_for_change(self, namespace: str, image: str, *, resolved: str) -> None:
         """Wait until `resolve` returns something other than `resolved`."""

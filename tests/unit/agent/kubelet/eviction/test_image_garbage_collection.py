@@ -314,11 +314,13 @@ async def test_image_gc_removes_only_as_many_unused_images_as_necessary(users, f
         ImageInfo(id="b", names=(), size=10 * GI),
     ]
     images = AsyncMock(list=AsyncMock(return_value=stored))
-    pulled = MagicMock(at=lambda _id: 0, keep=AsyncMock(), __contains__=lambda *_: True)
+    pulled = MagicMock(
+        at=lambda _id: 0, keep=AsyncMock(), count_for=AsyncMock(), __contains__=lambda *_: True
+    )
     usage = replace(USAGE, disk_capacity=100 * GI, disk_available=free_percent * GI)
     no_users = {
         "imported": Mock(ids={}),
-        "pushed": Mock(references=set),
+        "pushed": Mock(references=dict),
         "containers": Mock(all=list),
         "pods": list,
         "handovers": (),
@@ -355,9 +357,11 @@ async def test_disk_pressure_keeps_the_images_of_a_rollback_and_of_a_handover():
         settings=SETTINGS,
         board=Mock(),
         images=images,
-        pulled=MagicMock(at=lambda _id: 0, keep=AsyncMock(), ids_of=lambda _image, digest: [digest]),
+        pulled=MagicMock(
+            at=lambda _id: 0, keep=AsyncMock(), count_for=AsyncMock(), ids_of=lambda _image, digest: [digest]
+        ),
         imported=Mock(ids={}),
-        pushed=Mock(references=set),
+        pushed=Mock(references=dict),
         handovers=[
             Handover(namespace="default", revision="new", image_ids={"app": "next"}, fallback_ids={"last"})
         ],
@@ -388,7 +392,7 @@ async def test_disk_pressure_removes_the_image_of_a_pull_that_ended_before_it_wa
         images=images,
         pulled=pulled,
         imported=Mock(ids={}),
-        pushed=Mock(references=set),
+        pushed=Mock(references=dict),
         handovers=(),
         containers=Mock(all=list),
         pods=list,
@@ -461,7 +465,7 @@ async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_a
         await pull(harness, "example.org/more:1", "hostile")
     assert refusal.value.__cause__.problem_reason == "ImageMemoryLow"
     containers = [{"name": f"c{number}", "image": f"example.org/hostile:{number}"} for number in range(9)]
-    harness.put(pod := pod_factory({"containers": containers}))
+    harness.put(pod := pod_factory({"containers": containers}, namespace="hostile"))
     await asyncio.sleep(600)
     with pytest.raises(ImageUnavailable, match="namespace hostile"):
         await pull(harness, "example.org/more:1", "hostile")
@@ -472,6 +476,57 @@ async def test_namespace_over_its_share_of_memory_cannot_pull_until_its_images_a
     harness.cache.pods.delete(key_of(pod))
     await asyncio.sleep(600)
     await pull(harness, "example.org/more:1", "hostile")
+
+
+def pod_that_names(pod_factory, namespace, images):
+    """Return a pod whose containers have these images and wait for an init container that never starts."""
+    spec = {
+        "initContainers": [{"name": "first", "image": "example.org/missing:1", "imagePullPolicy": "Never"}],
+        "containers": [{"name": f"c{number}", "image": name} for number, name in enumerate(images)],
+    }
+    return pod_factory(spec, namespace=namespace)
+
+
+@pytest.mark.looptime
+async def test_old_images_that_another_namespace_keeps_count_only_for_that_namespace(
+    harness, pod_factory, pull_layers
+):
+    harness.start()
+    await asyncio.sleep(1)
+    for number in range(9):
+        await pull_layers("owner", number, layers=256)
+    with pytest.raises(ImageUnavailable, match="namespace owner"):
+        await pull(harness, "example.org/more:1", "owner")
+    old_images = {f"example.org/owner:{number}" for number in range(9)}
+    harness.put(pod_that_names(pod_factory, "hostile", old_images))
+    await asyncio.sleep(600)
+    assert old_images <= names(harness)
+    await pull(harness, "example.org/more:1", "owner")
+    with pytest.raises(ImageUnavailable, match="namespace hostile"):
+        await pull(harness, "example.org/other:1", "hostile")
+
+
+@pytest.mark.looptime
+async def test_namespace_over_its_share_can_neither_run_nor_keep_the_images_of_another(
+    harness, pod_factory, pull_layers
+):
+    async def use(name, namespace):
+        container = core_v1.Container(name="x", image=name, image_pull_policy="Never")
+        await harness.assembly._images.ensure(container, (), lambda *_: None, namespace=namespace)
+
+    harness.start()
+    await asyncio.sleep(1)
+    await pull_layers("owner", "old", layers=256)
+    for number in range(9):
+        await pull_layers("hostile", number, layers=256)
+    with pytest.raises(ImageUnavailable, match="namespace hostile"):
+        await use("example.org/owner:old", "hostile")
+    await use("example.org/owner:old", "modest")
+    await use("example.org/hostile:0", "hostile")
+    own_images = {f"example.org/hostile:{number}" for number in range(9)}
+    harness.put(pod_that_names(pod_factory, "hostile", {"example.org/owner:old", *own_images}))
+    await asyncio.sleep(600)
+    assert {name for name in names(harness) if name.startswith("example.org")} == own_images
 
 
 @pytest.mark.parametrize("count", [5, 50])
@@ -495,7 +550,7 @@ async def test_image_gc_removes_unused_names_of_a_running_image_only_if_it_has_m
         images=images,
         pulled=pulled,
         imported=Mock(ids={tags[2]: "a"}),
-        pushed=Mock(references=lambda: {tags[3]}),
+        pushed=Mock(references=lambda: {tags[3]: "default"}),
         handovers=(),
         containers=Mock(all=list),
         pods=lambda: [pod],
@@ -535,7 +590,7 @@ async def test_image_gc_keeps_a_name_that_a_pod_starts_to_use_during_the_removal
         images=images,
         pulled=pulled,
         imported=Mock(ids={}),
-        pushed=Mock(references=set),
+        pushed=Mock(references=dict),
         handovers=(),
         containers=Mock(all=list),
         pods=lambda: pods,
