@@ -44,9 +44,10 @@ class WritePacing:
 
     Args:
         wait_for_servers: Waits for a limited time until the other servers have received all finished writes.
+            It takes the namespace that waits.
     """
 
-    def __init__(self, wait_for_servers: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, wait_for_servers: Callable[[str], Awaitable[None]]) -> None:
         self._wait_for_servers = wait_for_servers
         self._window_bytes: Counter[WriteQueue] = Counter()
         self._running: Counter[WriteQueue] = Counter()
@@ -82,7 +83,7 @@ class WritePacing:
         async with self._locks.setdefault(queue, asyncio.Lock()):
             if self._window_bytes[queue] >= WINDOW_BYTES:
                 await self._finished.until(lambda: queue not in self._running)
-                await self._wait_for_servers()
+                await self._wait_for_servers(queue.namespace)
                 del self._window_bytes[queue]
             if len(self._window_bytes) > MAX_WINDOWS:
                 self._window_bytes.clear()

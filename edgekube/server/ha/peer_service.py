@@ -1,10 +1,10 @@
 """Serve the peer port on which servers call each other, and make calls to other servers."""
 
 import asyncio
+import math
 import socket
 import ssl
 import time
-from contextlib import suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from edgekube.config.listeners import listening_sockets
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.net import tcp_keepalive
+from edgekube.lib.problems import Problem
 from edgekube.lib.tasks import TaskGroup, gather, time_limit
 from edgekube.server.ha.state import peer_tls
 
@@ -28,8 +29,12 @@ ACCEPT_RETRY_SECONDS = 0.1
 CATCH_UP_METHOD = "catch-up"
 CATCH_UP_SECONDS = 3.0
 """The longest wait for another server to receive writes. A faulty server must not stop them."""
-NO_LEASE_CATCH_UP_SECONDS = 0.5
-"""The same limit for a server without a lease in etcd. It is usually off, but it may be starting."""
+SLOW_SECONDS = 30.0
+"""The time for which a server counts as slow after such a wait has timed out."""
+PROBE_SECONDS = 0.5
+"""The time after which a server that has not accepted a TCP connection counts as off."""
+OFF_SECONDS = 5.0
+"""The time for which no write waits for a server that is off."""
 
 
 class PeerService:
@@ -71,6 +76,16 @@ class PeerService:
             returns=returns,
             seconds=CALL_TIMEOUT_SECONDS,
         )
+
+    async def is_listening(self, server: ServerIdentity) -> bool:
+        """Return whether a server's peer port is open. Its kernel responds even if its process is busy."""
+        try:
+            async with time_limit(PROBE_SECONDS):
+                _, writer = await asyncio.open_connection(server.address, self._options.peer_port)
+        except OSError:
+            return False
+        writer.close()
+        return True
 
     def listen(self) -> socket.socket:
         """Open the peer port. Raise OSError if it is already in use."""
@@ -141,6 +156,10 @@ class KnownServers:
     def __init__(self, election: Election, peers: PeerService) -> None:
         self._election = election
         self._peers = peers
+        self._off_until: dict[str, float] = {}
+        """The time on the loop's clock until which each server counts as off, by name."""
+        self._timeouts: dict[str, tuple[float, str]] = {}
+        """When a wait for each server last timed out, and a namespace that had to wait, by name."""
 
     def names(self) -> list[str]:
         """Return the names of all other servers, including those that are offline."""
@@ -153,13 +172,46 @@ class KnownServers:
                 return await self._peers.call(server, method, argument=argument, returns=returns)
         raise StoreUnavailable(f"server {name} has left the cluster")
 
-    async def wait_until_caught_up(self) -> None:
-        """Wait until each other server has received all acknowledged writes, has failed or has timed out."""
+    async def wait_until_caught_up(self, namespace: str) -> None:
+        """Wait until each other server has received all acknowledged writes, has failed or has timed out.
 
-        async def wait_for(server: ServerIdentity) -> None:
-            seconds = CATCH_UP_SECONDS if server in self._election.alive else NO_LEASE_CATCH_UP_SECONDS
-            with suppress(StoreUnavailable, TimeoutError, OSError):
-                async with time_limit(seconds):
-                    await self._peers.call(server, CATCH_UP_METHOD, argument=None, returns=object)
+        Args:
+            namespace: The namespace whose writes are waiting.
+        """
+        await gather(*(self._wait_for(server, namespace) for server in self._election.others))
 
-        await gather(*map(wait_for, self._election.others))
+    def find_slow_servers(self) -> list[Problem]:
+        """Return a problem if writes have recently waited for a server that did not catch up in time."""
+        oldest = asyncio.get_running_loop().time() - SLOW_SECONDS
+        names = sorted(name for name, (at, _) in self._timeouts.items() if at >= oldest)
+        if not names:
+            return []
+        namespaces = sorted({self._timeouts[name][1] for name in names})
+        message = f"Writes in the namespace {' and '.join(namespaces)} wait for {' and '.join(names)}."
+        return [Problem(reason="WritesWaitForServer", message=message)]
+
+    async def _wait_for(self, server: ServerIdentity, namespace: str) -> None:
+        if not await self._is_running(server):
+            return
+        now = asyncio.get_running_loop().time
+        try:
+            async with time_limit(CATCH_UP_SECONDS):
+                await self._peers.call(server, CATCH_UP_METHOD, argument=None, returns=object)
+        except TimeoutError:
+            # Keeping the first namespace keeps the problem's message from changing.
+            at, earlier = self._timeouts.get(server.name, (-math.inf, ""))
+            self._timeouts[server.name] = (now(), earlier if now() - at < SLOW_SECONDS else namespace)
+        except (StoreUnavailable, OSError):
+            return  # The health checks report a server that fails.
+
+    async def _is_running(self, server: ServerIdentity) -> bool:
+        """Return whether a server holds its lease in etcd or is starting."""
+        if server in self._election.alive:
+            return True
+        now = asyncio.get_running_loop().time
+        if now() < self._off_until.get(server.name, -math.inf):
+            return False
+        is_listening = await self._peers.is_listening(server)
+        if not is_listening:
+            self._off_until[server.name] = now() + OFF_SECONDS
+        return is_listening

@@ -72,6 +72,16 @@ ENTRIES = {
         command="timedatectl",
         docs="nodes.md#the-clock-is-wrong",
     ),
+    "WritesWaitForServer": Entry(
+        severity="Warning",
+        summary="delays writes because another server is too slow",
+        remedy=(
+            "Check the load, the disk and the network of that server, or stop the program that writes so "
+            "much in that namespace. List the states of all servers:"
+        ),
+        command="sudo edgekube admin etcd list",
+        docs="server.md#one-of-several-servers-fails",
+    ),
     "ControllersStuck": Entry(
         summary="has controllers that make no progress",
         remedy=READ_LOG,

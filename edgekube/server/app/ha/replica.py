@@ -107,7 +107,7 @@ class Replica:
         self._peers = peers = PeerService(options)
         self._brokers = BrokerLinks(options, election)
         self._encryption = SharedSecretsEncryption(store, self._paths, election=election, peers=peers)
-        others = KnownServers(election, peers)
+        self._others = others = KnownServers(election, peers)
         hooks = ReplicaHooks(
             middleware=partial(ReplicationMiddleware, store=store, catch_up=self._catch_up),
             pacing=WritePacing(others.wait_until_caught_up),
@@ -182,6 +182,7 @@ class Replica:
                 Component("server-tokens", self._tokens.run),
                 Component("streams", self._brokers.run_gateway),
                 Component("stale-watches", self._end_stale_watches),
+                Component("slow-servers", partial(keep_reporting, self._others.find_slow_servers)),
                 Component("broker", self._run_broker_while_connected),
             )
             # If this were awaited here, a stopping leader would resign only after its last request had ended.

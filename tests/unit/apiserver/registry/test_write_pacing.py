@@ -28,7 +28,7 @@ async def test_concurrent_writes_wait_for_the_servers_after_each_finished_window
     finished = []
     waits = []
 
-    async def wait_for_servers():
+    async def wait_for_servers(_namespace):
         waits.append(len(finished))
 
     async def write_slowly():
@@ -43,7 +43,7 @@ async def test_concurrent_writes_wait_for_the_servers_after_each_finished_window
 
 async def test_full_window_delays_only_its_namespace_until_the_servers_have_caught_up():
     caught_up = asyncio.Event()
-    pacing = WritePacing(caught_up.wait)
+    pacing = WritePacing(lambda _namespace: caught_up.wait())
     await write(pacing, "shop", 2 << 20)
     with pytest.raises(TooManyRequests, match="earlier writes of this namespace"):
         await write(pacing, "shop")
@@ -59,7 +59,9 @@ async def test_deletion_counts_the_old_object_but_eviction_of_an_event_never_wai
     )
     store = AsyncMock()
     store.put.return_value = store.delete.return_value = Record("", b"", 1, 1)
-    storage = ObjectStorage(Mock(store=store, bytes_at=lambda *_: 2 << 20), WritePacing(asyncio.Event().wait))
+    storage = ObjectStorage(
+        Mock(store=store, bytes_at=lambda *_: 2 << 20), WritePacing(lambda _namespace: asyncio.Event().wait())
+    )
     await storage.remove(CONFIG_MAPS, Key("shop", "a"), expected=1)
     with pytest.raises(TooManyRequests, match="earlier writes of this namespace"):
         await storage.remove(CONFIG_MAPS, Key("shop", "b"), expected=1)
@@ -75,7 +77,7 @@ async def test_nodes_and_controllers_do_not_queue_behind_the_writes_of_users(sto
     is_waiting = asyncio.Event()
     caught_up = asyncio.Event()
 
-    async def wait_for_servers():
+    async def wait_for_servers(_namespace):
         is_waiting.set()
         await caught_up.wait()
 
