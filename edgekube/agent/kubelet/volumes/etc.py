@@ -105,10 +105,13 @@ def resolv_conf(
     elif policy == "Default" or not config.cluster_dns:
         resolver = node
         if not pod.spec.host_network:
-            # A pod cannot reach the node's loopback address. The last resort is the cluster DNS server, which
-            # runs on the node and can forward queries there.
+            # A pod cannot reach the node's loopback address or a link-local address on the node's LAN.
             candidates = (_reachable(text) for text in (node_file, *upstream_files))
-            resolver.nameservers = next(filter(None, candidates), list(config.cluster_dns))
+            resolver.nameservers = next(filter(None, candidates), [])
+        if not resolver.nameservers:
+            # The cluster DNS server forwards to whichever servers the node has or gets later. That also works
+            # for a program that reads this file only once, before the node has a DHCP lease.
+            resolver.nameservers = list(config.cluster_dns)
     else:
         domain = config.cluster_domain
         cluster_searches = [f"{pod.metadata.namespace}.svc.{domain}", f"svc.{domain}", domain]

@@ -260,7 +260,7 @@ class VolumeManager:
             path.parent.mkdir(parents=True, exist_ok=True)
             # Write in place, because containers have a bind mount of this inode. Limit the read, because a
             # container may have written gigabytes to the file.
-            if _read(path, limit=len(text.encode()) + 1) != text:
+            if not path.exists() or _read(path, limit=len(text.encode()) + 1) != text:
                 path.write_text(text)
 
     async def mounts(
