@@ -63,6 +63,8 @@ class KubeletConfig:
         Path("/run/dnsmasq/resolv.conf"),
     )
     """The files in which local stub resolvers list their upstream DNS servers."""
+    hosts_file: Path = Path("/etc/hosts")
+    """The node's hosts file, which hostNetwork pods inherit."""
     max_pods: int = 110
     pod_max_pids: int = -1
     """The maximum number of processes and threads in each pod. Zero or less means no limit."""

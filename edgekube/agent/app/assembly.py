@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from edgekube.agent.app import health, host_conflicts, nameservers
+from edgekube.agent.app import health, host_conflicts
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList, joined_brokers
 from edgekube.agent.app.components import Agent
@@ -213,7 +213,6 @@ async def build_agent(
         link.cache,
         addresses=(facts.cluster_dns,),
         domain=facts.cluster_domain,
-        upstreams=nameservers.read((facts.cluster_dns,), settings=config.resolv_conf),
         port=DNS_LISTEN_PORT,
         usage=usage,
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from edgekube.agent.app import health, nameservers
+from edgekube.agent.app import health, host_files
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.kubelet_api.activation import KubeletPort
 from edgekube.agent.app.listeners import report_closed_ports
@@ -26,6 +26,7 @@ from edgekube.agent.kubelet.offline.autonomy import Autonomy
 from edgekube.agent.kubelet.static_pods.system_pods import DNS
 from edgekube.agent.kubelet.status.hardware import HardwareMonitor
 from edgekube.agent.kubelet.status.node_status import MAX_RUNTIME_OUTAGE_SECONDS
+from edgekube.agent.kubelet.volumes.etc_files import HostFiles
 from edgekube.agent.link.link import NodeLink
 from edgekube.agent.link.time_sync import TimeSync
 from edgekube.agent.network.dns.server import DnsServer
@@ -137,6 +138,7 @@ class Agent:
 
         # The network.
         yield until_done("address", partial(network.follow_address, kubelet, self.transport))
+        yield Component("host-files", partial(host_files.follow, self.config, self._host_files_changed))
         yield until_done("pod-network", network.wait_until_open)
         yield after_network("routes", self._follow_nodes)
         yield after_network("proxy", self.proxy.run)
@@ -147,7 +149,6 @@ class Agent:
         yield after_network("policies", self.policies.run)
         yield after_network("dns", partial(kubelet.system_pods.run, DNS, self.dns.run))
         yield after_network("dns-upstreams", partial(keep_reporting, self.dns.upstreams.find_problems))
-        yield after_network("nameservers", self._follow_nameservers)
         yield after_network("localhost-ports", self.localhost_ports.run)
         yield after_network("listeners", partial(report_closed_ports, kubelet.workers, link.cache.services))
         yield after_network("announcer", self.service_addresses.send_packets)
@@ -175,6 +176,7 @@ class Agent:
         parts = AgentParts(link=self.link, transport=self.transport, proxy=self.proxy)
         await self.network.follow_nodes(self.kubelet, parts)
 
-    async def _follow_nameservers(self) -> None:
-        config = self.config
-        await nameservers.follow(config.cluster_dns, self.dns.set_upstreams, settings=config.resolv_conf)
+    def _host_files_changed(self, files: HostFiles) -> None:
+        if servers := host_files.upstream_servers(files, self.config.cluster_dns):
+            self.dns.set_upstreams(servers)
+        self.kubelet.set_host_files(files)

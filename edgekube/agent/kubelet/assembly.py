@@ -142,6 +142,7 @@ class KubeletAssembly:
             admission=self._admission,
             status_checkpoint=self._status_checkpoint,
             network=self._network,
+            etc_files=self._volumes.etc_files,
             hardware=self._hardware,
             conditions=self._conditions,
             status_changed=self._status_changed,

@@ -24,6 +24,7 @@ from edgekube.agent.kubelet.status.budget import BudgetMeter, BytesBeyondLan
 from edgekube.agent.kubelet.status.hardware import HardwareState, HardwareStatus
 from edgekube.agent.kubelet.status.network_state import NetworkState
 from edgekube.agent.kubelet.status.node_status import NodeConditions
+from edgekube.agent.kubelet.volumes.etc_files import EtcFiles, HostFiles
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerInfo
 from edgekube.lib.problems import Problem, Problems
@@ -89,6 +90,7 @@ class Kubelet:
         admission: PodAdmission,
         status_checkpoint: StatusCheckpoint,
         network: NetworkState,
+        etc_files: EtcFiles,
         hardware: HardwareState,
         conditions: NodeConditions,
         status_changed: asyncio.Event,
@@ -105,6 +107,7 @@ class Kubelet:
         self._admission = admission
         self._status_checkpoint = status_checkpoint
         self._network = network
+        self._etc_files = etc_files
         self._hardware = hardware
         self._conditions = conditions
         self._status_changed = status_changed
@@ -129,6 +132,13 @@ class Kubelet:
         self._status_changed.set()
         for worker in self.workers.values():
             worker.wake()
+
+    def set_host_files(self, files: HostFiles) -> None:
+        """Pass a change of the node's resolv.conf or hosts file on to its running pods."""
+        pods = [worker.pod for worker in self.workers.values() if not worker.settled]
+        for pod in self._etc_files.set_host_files(files, pods):
+            # The worker writes the files again, and reports the error if it lasts.
+            self.workers[pod.metadata.uid].sources_changed()
 
     def set_problems(self, problems: Sequence[Problem]) -> None:
         """Report the agent's current problems as node conditions."""

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import logging
 import math
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -20,6 +19,7 @@ from edgekube.agent.kubelet.log.pod_logs import remove_pod_logs
 from edgekube.agent.kubelet.volumes import claim, etc, host_path, kubelet_layout
 from edgekube.agent.kubelet.volumes.atomic import make_mount_point
 from edgekube.agent.kubelet.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
+from edgekube.agent.kubelet.volumes.etc_files import EtcFiles
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.kubelet.volumes.pod_namespaces import create_pod_namespaces, shared_memory
 from edgekube.agent.kubelet.volumes.sub_path import SubPath, SubPathMounts
@@ -98,6 +98,7 @@ class VolumeManager:
         self._removals = asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
         self._disks = DaemonThreads(limit=MAX_HUNG_DISK_OPERATIONS)
         self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
+        self.etc_files = EtcFiles(config)
 
     async def make(
         self,
@@ -152,7 +153,7 @@ class VolumeManager:
             except (VolumeError, NotLoaded) as error:
                 raise _setup_error(volume.name, str(error)) from error
             refresh_at = min(refresh_at, mounted.refresh_at)
-        self._write_etc(pod, folder, placement.pod_ips or placement.pod_ip)
+        self.etc_files.write(pod, placement.pod_ips or placement.pod_ip)
         await self._add_to_kubelet_layout(pod)
         if self._tmpfs:
             # A hostname that is too long is reported when the container is created.
@@ -242,26 +243,6 @@ class VolumeManager:
         loaded = self._network or await asyncio.to_thread(self._load_network)
         self._network = self._network or loaded
         return self._network
-
-    def _write_etc(self, pod: core_v1.Pod, folder: PodFolder, address: str) -> None:
-        node_hosts = _read(Path("/etc/hosts")) if pod.spec.host_network else ""
-        texts = {
-            "hosts": etc.hosts(pod, address, self._config, node_hosts=node_hosts),
-            "hostname": etc.kernel_hostname(pod, self._config) + "\n",
-            "resolv.conf": etc.resolv_conf(
-                pod,
-                self._config,
-                _read(self._config.resolv_conf),
-                upstream_files=map(_read, self._config.upstream_resolv_confs),
-            ),
-        }
-        for name, text in texts.items():
-            path = folder.etc(name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            # Write in place, because containers have a bind mount of this inode. Limit the read, because a
-            # container may have written gigabytes to the file.
-            if not path.exists() or _read(path, limit=len(text.encode()) + 1) != text:
-                path.write_text(text)
 
     async def mounts(
         self, pod: core_v1.Pod, container: core_v1.Container, env: Mapping[str, str], *, attempt: int
@@ -506,23 +487,3 @@ def _remove_with_retries(remove: Callable[[], None], target: Path) -> None:
         except OSError:
             if not retries_left:
                 raise
-
-
-def _read(path: Path, *, limit: int = -1) -> str:
-    try:
-        with open(path, "rb", opener=_open_without_atime) as file:
-            return file.read(limit).decode()
-    except (OSError, UnicodeDecodeError):
-        return ""
-
-
-def _open_without_atime(path: str, flags: int) -> int:
-    """Open a file without updating its access time.
-
-    Each rotation of a ServiceAccount token reads the files in the pod's volume. Updating their access times
-    would cause a write to the SD card.
-    """
-    try:
-        return os.open(path, flags | os.O_NOATIME)
-    except PermissionError:  # Only the file's owner and root may use O_NOATIME.
-        return os.open(path, flags)

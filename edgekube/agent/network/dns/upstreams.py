@@ -9,6 +9,7 @@ with the same keys as kube-dns:
 A server is written as `address`, `address:port` or `[IPv6 address]:port`.
 """
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -22,6 +23,8 @@ from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.problems import Problem
+
+log = logging.getLogger(__name__)
 
 STUBS = "stubDomains"
 UPSTREAMS = "upstreamNameservers"
@@ -129,6 +132,9 @@ class Upstreams:
 
     def set_defaults(self, servers: Sequence[ServerAddress]) -> None:
         """Replace the default upstream DNS servers, which apply if the DNS ConfigMap lists none."""
+        if tuple(servers) == self._defaults:
+            return  # A new forwarder would lose the cached responses.
+        log.info("the name servers are %s", ", ".join(address for address, _port in servers))
         self._defaults = tuple(servers)
         if not self._desired.servers:
             self._default_forwarder = self._forwarder(self._defaults)
