@@ -46,8 +46,8 @@ async def follow(config: KubeletConfig, on_change: Callable[[HostFiles], None]) 
 
 def _is_address(text: str) -> bool:
     try:
-        ip_address(text)
+        address = ip_address(text)
     except ValueError:
         return False
-    # Skip link-local addresses such as `fe80::1%eth0`, because they also need an interface.
-    return "%" not in text
+    # A link-local IPv6 address is usable only with an interface, as in `fe80::1%eth0`.
+    return address.version == 4 or not address.is_link_local or "%" in text

@@ -15,7 +15,6 @@ from edgekube.agent.network.dns.message import (
     read_name,
     read_records,
 )
-from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.tasks import time_limit
 
 ServerAddress = tuple[str, int]
@@ -258,9 +257,10 @@ async def _query_udp(query: bytes, server: ServerAddress) -> bytes | None:
     Return None if the response may be spoofed, in which case the query must be repeated over TCP.
     """
     loop = asyncio.get_running_loop()
-    family = socket_family(server[0])
+    # Only getaddrinfo keeps the interface of a link-local address. With this flag, it sends no query.
+    family, *_, address = socket.getaddrinfo(*server, flags=socket.AI_NUMERICHOST)[0]
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-        sock.connect(server)
+        sock.connect(address)
         sock.send(query)
         for _ in range(_MAX_DATAGRAMS_PER_QUERY):
             answer = await loop.sock_recv(sock, 65535)

@@ -21,7 +21,8 @@ LEASE = "search lan\nnameserver 192.168.1.1\n"
     ("text", "servers"),
     [
         ("search lan\nnameserver 192.168.1.1\nnameserver fd00::1\n", ("192.168.1.1", "fd00::1")),
-        ("nameserver 10.96.0.10\nnameserver fe80::1%eth0\nnameserver router\nnameserver\n", ()),
+        ("nameserver 10.96.0.10\nnameserver fe80::1\nnameserver router\nnameserver\n", ()),
+        ("nameserver fe80::1%eth0\n", ("fe80::1%eth0",)),
         ("", ()),
     ],
 )
