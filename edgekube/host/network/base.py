@@ -229,6 +229,8 @@ class NodeAddress(NamedTuple):
     address: str
     default: bool = False
     """Whether a default route uses this interface."""
+    may_be_virtual: bool = False
+    """Whether this is a static /32 or /128 address on a LAN interface, as keepalived and kube-vip add."""
 
 
 class HostAddresses(Protocol):

@@ -1,7 +1,7 @@
 """Selects the node's InternalIP address, and follows address changes such as those made by DHCP.
 
-An address that the user configured never changes. An address that disappears is kept until another one is
-available, so that unplugging a cable does not change the node's address.
+An address that the user configured never changes. An address that disappears is kept until the LAN provides
+another one, so that unplugging a cable or restarting the router does not change the node's address.
 """
 
 import asyncio
@@ -53,7 +53,8 @@ def choose_address(
     """Select the node's primary IP address.
 
     The interface with the default route is preferred, followed by other LAN interfaces and then VPNs. The
-    current address is kept if no other ranks higher.
+    current address is kept if no other ranks higher. If it has disappeared, it is not replaced by a virtual
+    address or by that of a VPN or a container bridge, because those exist without the LAN.
 
     Args:
         addresses: All addresses on the node's interfaces.
@@ -65,6 +66,13 @@ def choose_address(
     ranked = sorted((item for item in addresses if (":" in item.address) == ipv6), key=_rank)
     if preference.interface:
         ranked = [item for item in ranked if item.interface == preference.interface]
+    if current not in {"", FALLBACK_IPV4, FALLBACK_IPV6, *(item.address for item in ranked)}:
+        ranked = [
+            item for item in ranked if not item.may_be_virtual and (preference.interface or _is_lan(item))
+        ]
+    elif not (preference.interface or ipv6):
+        # Some hosting providers assign a static /32 address, but it comes with a default route.
+        ranked = [item for item in ranked if item.default or not item.may_be_virtual]
     if not ranked:
         return current or (FALLBACK_IPV6 if ipv6 else FALLBACK_IPV4)
     best = [item.address for item in ranked if _rank(item) == _rank(ranked[0])]
@@ -81,11 +89,17 @@ def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, 
     """
     interfaces = {item.interface for item in addresses if item.address == address}
     found = [
-        item.address
+        item
         for item in addresses
         if item.interface in interfaces and (":" in item.address) != (":" in address)
     ]
-    return current if current in found else next(iter(found), "")
+    best = min(found, key=lambda item: (item.may_be_virtual, item.address != current), default=None)
+    return best.address if best else ""
+
+
+def _is_lan(item: NodeAddress) -> bool:
+    is_local = item.interface.startswith(_LOCAL_INTERFACE_PREFIXES) and not item.default
+    return not (is_local or item.interface.startswith(_VPN_INTERFACE_PREFIXES))
 
 
 def _rank(item: NodeAddress) -> tuple[bool, ...]:
@@ -99,6 +113,7 @@ def _rank(item: NodeAddress) -> tuple[bool, ...]:
         not item.default or is_vpn,
         item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
         is_vpn,
+        item.may_be_virtual,
     )
 
 

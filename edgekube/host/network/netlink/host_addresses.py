@@ -11,7 +11,7 @@ from typing import Self
 from pyroute2.netlink import rtnl
 
 from edgekube.host.network.base import NodeAddress
-from edgekube.host.network.netlink.rtnetlink import PROTOCOL, RULE_PRIORITY, Rtnetlink
+from edgekube.host.network.netlink.rtnetlink import PROTOCOL, RULE_PRIORITY, Rtnetlink, address_bits
 from edgekube.host.network.netlink.rtnetlink_socket import Message, RtnetlinkEvents
 
 _GROUPS = (
@@ -63,18 +63,28 @@ class LinuxHostAddresses:
     async def addresses(self) -> list[NodeAddress]:
         """Return this node's IP addresses with IPv4 first, excluding those of the pod network."""
         kernel = self._kernel
-        names = {
-            link.index: link.name
+        links = {
+            link.index: link
             for link in await kernel.links()
             if link.up and not link.loopback and not _is_ours(link.name)
         }
         gateways = {index: number for number, index in enumerate(await kernel.default_interfaces())}
-        found = [item for item in await kernel.addresses() if item.index in names]
+        found = [item for item in await kernel.addresses() if item.index in links]
         # sorted() is stable, so addresses of equal rank keep the kernel's order.
         ranked = sorted(
             found, key=lambda item: (":" in item.address, gateways.get(item.index, len(gateways)))
         )
-        return [NodeAddress(names[item.index], item.address, item.index in gateways) for item in ranked]
+        return [
+            NodeAddress(
+                links[item.index].name,
+                item.address,
+                default=item.index in gateways,
+                may_be_virtual=links[item.index].is_broadcast
+                and item.is_permanent
+                and item.prefix == address_bits(item.address),
+            )
+            for item in ranked
+        ]
 
 
 def _is_relevant(message: Message) -> bool:

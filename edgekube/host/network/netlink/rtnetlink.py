@@ -25,6 +25,7 @@ RULE_PRIORITY = 90
 """The priority of edgekube's routing rules. It precedes those of VPNs, such as Tailscale's 5210 to 5270."""
 
 _UP = 1
+_BROADCAST = 2
 _LOOPBACK = 8
 _ONLINK = 4
 """RTNH_F_ONLINK, which treats the gateway as directly reachable even if it is outside the interface's
@@ -32,6 +33,7 @@ subnets.
 """
 _CLONED = 0x200
 _NODAD = 0x02
+_PERMANENT = 0x80
 _UNSTABLE_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """The flags of temporary (RFC 8981), duplicate, deprecated and tentative IPv6 addresses."""
 _SCOPE_GLOBAL = 0
@@ -52,6 +54,8 @@ class Link:
     loopback: bool = False
     qdisc: str = ""
     """The kind of the interface's root queueing discipline (tc(8))."""
+    is_broadcast: bool = False
+    """Whether the interface connects to a shared network such as Ethernet, and not to a tunnel or modem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +74,8 @@ class Address:
     index: int
     address: str
     prefix: int
+    is_permanent: bool = True
+    """Whether the address has no lifetime, unlike one from a DHCP lease."""
 
 
 class Rtnetlink:
@@ -252,7 +258,8 @@ class Rtnetlink:
                     and address
                     and not unstable
                 ):
-                    found.append(Address(message["index"], address, message["prefixlen"]))
+                    is_permanent = bool(message["flags"] & _PERMANENT)
+                    found.append(Address(message["index"], address, message["prefixlen"], is_permanent))
         return found
 
     async def add_route(
@@ -351,6 +358,7 @@ def _link(message: Message) -> Link:
         mtu=message.get_attr("IFLA_MTU") or 0,
         loopback=bool(flags & _LOOPBACK),
         qdisc=message.get_attr("IFLA_QDISC") or "",
+        is_broadcast=bool(flags & _BROADCAST),
     )
 
 

@@ -49,6 +49,10 @@ ANY = AddressPreference()
         ([ETH._replace(default=True), WLAN], AddressPreference(interface="wlan0"), "", "192.168.1.20"),
         ([ETH], AddressPreference(interface="wlan0"), "192.168.1.20", "192.168.1.20"),
         ([ETH, WLAN], AddressPreference(address="10.0.0.1"), "192.168.1.20", "10.0.0.1"),
+        # The lease is lost while the router restarts.
+        ([DOCKER, NodeAddress("tailscale0", "100.64.0.7")], ANY, "192.168.1.10", "192.168.1.10"),
+        ([DOCKER], ANY, "192.168.1.10", "192.168.1.10"),
+        ([NodeAddress("wg0", "10.8.0.3")], AddressPreference(interface="wg0"), "10.8.0.2", "10.8.0.3"),
         ([DOCKER], ANY, "", "172.17.0.1"),
         ([DOCKER, ETH6], ANY, "", "172.17.0.1"),
     ],

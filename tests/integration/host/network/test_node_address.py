@@ -1,0 +1,58 @@
+"""Tests the selection of the node's address with the real kernel, in a separate network namespace."""
+
+import subprocess
+
+import pytest
+
+from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.host.network.node_address import AddressPreference, choose_address, choose_secondary_address
+
+VIRTUAL = "address add 192.168.1.250/32 dev eth0"
+LEASE = "address add 192.168.1.10/24 dev eth0 valid_lft 600 preferred_lft 600"
+GATEWAY = "route add default via 192.168.1.1 dev eth0 onlink"
+
+
+def ip(*commands):
+    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True, timeout=10)
+
+
+@pytest.fixture
+def lan(namespace):
+    ip("link set lo up", "link add eth0 type veth peer name lan1", "link set eth0 up", "link set lan1 up")
+
+
+async def addresses():
+    async with LinuxHostAddresses() as host:
+        return await host.addresses()
+
+
+async def chosen(current, *, interface=""):
+    return choose_address(await addresses(), AddressPreference(interface=interface), current=current)
+
+
+@pytest.mark.parametrize("interface", ["", "eth0"])
+async def test_virtual_address_is_not_adopted_while_the_lease_is_lost(lan, interface):
+    ip(LEASE, GATEWAY, VIRTUAL, "address del 192.168.1.10/24 dev eth0")
+    assert await chosen("192.168.1.10", interface=interface) == "192.168.1.10"
+    # The kernel now lists the virtual address first.
+    ip("address add 10.0.0.7/24 dev eth0")
+    for current in ("192.168.1.10", "192.168.1.250", ""):
+        assert await chosen(current, interface=interface) == "10.0.0.7"
+
+
+async def test_single_host_address_is_adopted_at_boot_only_with_a_default_route(lan):
+    ip(VIRTUAL)
+    assert await chosen("") == "127.0.0.1"
+    ip(GATEWAY)
+    assert await chosen("127.0.0.1") == "192.168.1.250"
+
+
+async def test_leased_single_host_address_replaces_the_previous_one(lan):
+    ip("address add 10.0.0.7/32 dev eth0 valid_lft 600 preferred_lft 600", GATEWAY)
+    assert await chosen("10.0.0.6") == "10.0.0.7"
+
+
+async def test_virtual_ipv6_address_is_not_the_secondary_address(lan):
+    ip(LEASE, "address add fd00::10/64 dev eth0 nodad", "address add fd00::250/128 dev eth0 nodad")
+    for current in ("", "fd00::250"):
+        assert choose_secondary_address(await addresses(), "192.168.1.10", current=current) == "fd00::10"
