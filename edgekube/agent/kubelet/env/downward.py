@@ -51,6 +51,16 @@ _FIELDS: dict[str, Callable[[core_v1.Pod, PodPlacement], str]] = {
 }
 
 
+def uses_node_ip(pod: core_v1.Pod, container: core_v1.Container) -> bool:
+    """Return whether a variable of a container gets the node's IP address."""
+    prefixes = ("status.hostIP", "status.podIP") if pod.spec.host_network else ("status.hostIP",)
+    return any(
+        source.field_ref is not None and source.field_ref.field_path.startswith(prefixes)
+        for item in container.env
+        if (source := item.value_from) is not None
+    )
+
+
 def field_value(pod: core_v1.Pod, path: str, placement: PodPlacement) -> str:
     """Return the value of a fieldRef.
 

@@ -6,13 +6,14 @@ from functools import partial
 
 from edgekube.agent.kubelet.common.container_labels import (
     IMAGE_ID,
+    NODE_IP,
     VOLUME_EPOCHS,
     container_labels,
     runtime_name,
 )
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.common.pod_spec import qos_class
-from edgekube.agent.kubelet.env.downward import UnknownField
+from edgekube.agent.kubelet.env.downward import UnknownField, uses_node_ip
 from edgekube.agent.kubelet.env.environment import ConfigError, Sources, environment
 from edgekube.agent.kubelet.env.expand import TooLong, expand_all
 from edgekube.agent.kubelet.env.services import service_environment
@@ -100,7 +101,8 @@ class ContainerSpecBuilder:
         config = self.config
         try:
             files = await self.volumes.env_files(pod, container)
-            env = environment(pod, container, self._sources(pod, worker_state, files=files))
+            sources = self._sources(pod, worker_state, files=files)
+            env = environment(pod, container, sources)
             command = expand_all(container.command, env)
             args = expand_all(container.args, env)
             mounts = await self.volumes.mounts(pod, container, env, attempt=attempt)
@@ -129,6 +131,7 @@ class ContainerSpecBuilder:
             )
             | resources_label(effective_resources(container.resources, spec.resources))
             | {IMAGE_ID: image_identity(container.image, image)}
+            | ({NODE_IP: sources.placement.node_ip} if uses_node_ip(pod, container) else {})
             | ({VOLUME_EPOCHS: epochs} if (epochs := volume_epochs(self.cache, pod)) else {}),
             mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
             devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),

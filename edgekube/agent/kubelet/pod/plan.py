@@ -41,6 +41,7 @@ from edgekube.agent.kubelet.pod.state import (
 from edgekube.agent.kubelet.pod.status import SHOW_FAILURE_SECONDS, PodOutcome, pod_status
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
+from edgekube.host.network.node_address import FALLBACK_IPV4, FALLBACK_IPV6
 from edgekube.host.runtime.base import ContainerPhase
 
 CONFLICT_RETRY_SECONDS = 1.0
@@ -219,11 +220,29 @@ def _stop_for_restart(view: ContainerView, snapshot: PodSnapshot) -> ContainerTo
         )
     if view.current.labels.get(container_labels.IMAGE, view.container.image) != view.container.image:
         message = f"Container {view.name} definition changed, will be restarted"
-        return ContainerToStop(view.name, view.current.id, grace, message, replace=True)
-    if view in resize.containers_to_resize(snapshot) and resize.needs_restart(view, snapshot):
+    elif view in resize.containers_to_resize(snapshot) and resize.needs_restart(view, snapshot):
         message = f"Container {view.name} resize requires restart"
-        return ContainerToStop(view.name, view.current.id, grace, message, replace=True)
-    return None
+    elif _has_previous_node_ip(view, snapshot):
+        message = f"Container {view.name} has the node's previous IP address in a variable, will be restarted"
+    else:
+        return None
+    return ContainerToStop(view.name, view.current.id, grace, message, replace=True)
+
+
+def _has_previous_node_ip(view: ContainerView, snapshot: PodSnapshot) -> bool:
+    """Return whether a long-running container must restart to get the node's new address.
+
+    A container that runs to completion is left alone, because it would lose its work.
+    """
+    node_ip = snapshot.observed.node_ip
+    if view.current is None or node_ip in {FALLBACK_IPV4, FALLBACK_IPV6}:
+        return False
+    return (
+        view.current.labels.get(container_labels.NODE_IP, node_ip) != node_ip
+        and view.role in {ContainerRole.MAIN, ContainerRole.SIDECAR}
+        and (view.container.restart_policy or snapshot.policy) == "Always"
+        and not view.container.restart_policy_rules
+    )
 
 
 def _plan_resize(draft: _Draft) -> None:

@@ -14,6 +14,7 @@ from edgekube.host.network.node_address import (
     choose_address,
     choose_secondary_address,
 )
+from edgekube.host.runtime.base import ContainerPhase
 from edgekube.testing.network import MemoryHostAddresses, MemoryPodNetwork
 
 ETH = NodeAddress("eth0", "192.168.1.10")
@@ -215,3 +216,38 @@ async def test_dual_stack_pod_has_both_ips_in_status_env_and_hosts_file(harness,
     assert {line.split("\t")[0] for line in hosts.read_text().splitlines() if line.endswith("\tweb")} == {
         *addresses
     }
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("field", "spec", "restarts"),
+    [
+        ("status.hostIP", {}, True),
+        ("status.podIP", {"hostNetwork": True}, True),
+        ("status.podIP", {}, False),
+        ("status.hostIP", {"restartPolicy": "Never"}, False),
+    ],
+)
+async def test_container_restarts_if_its_environment_has_the_previous_node_ip(
+    harness, pod_factory, field, spec, restarts
+):
+    def running():
+        containers = harness.machine.containers.values()
+        return {
+            each.info.id: each.spec.env for each in containers if each.info.phase is ContainerPhase.RUNNING
+        }
+
+    harness.start()
+    harness.kubelet.set_node_ip("192.168.1.10", "")
+    env = [{"name": "IP", "valueFrom": {"fieldRef": {"fieldPath": field}}}]
+    harness.put(pod_factory({"containers": [{"name": "main", "env": env}, {"name": "other"}], **spec}))
+    await harness.until(lambda: len(running()) == 2)
+    before = running()
+    harness.kubelet.set_node_ip(FALLBACK_IPV4, "")
+    await asyncio.sleep(20)
+    assert running() == before
+    harness.kubelet.set_node_ip("10.0.0.7", "")
+    await asyncio.sleep(60)
+    assert len(running()) == 2
+    assert [running()[each]["IP"] for each in running().keys() - before] == ["10.0.0.7"] * restarts
+    assert len(harness.containers()) == 2 + restarts
