@@ -25,6 +25,8 @@ RETRY_SCHEDULE = ((5.0, 0.2), (30.0, 1.0), (600.0, 5.0), (3600.0, 15.0), (float(
 
 Each pair is (time waited so far is below this, delay before the next attempt), in seconds.
 """
+OVERDUE_SECONDS = 20.0
+"""The time after which a server that does not respond at its configured address may have moved."""
 
 
 def enroll(options: argparse.Namespace) -> bool:
@@ -53,7 +55,8 @@ def enroll(options: argparse.Namespace) -> bool:
     while True:
         try:
             # Read the token on every attempt, so that a new token takes effect without a restart.
-            waiting = enrollment.attempt(_read_token(options.token_file))
+            token = _read_token(options.token_file)
+            waiting = enrollment.attempt(token, is_overdue=time.monotonic() - started_at > OVERDUE_SECONDS)
         except (InvalidToken, OSError) as error:
             waiting = WaitingStatus(str(error))
         if waiting is None:

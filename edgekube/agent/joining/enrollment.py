@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -32,6 +33,7 @@ from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.net.hosts import is_loopback
 
 MAX_SERVERS = 16
 """The maximum number of discovered servers to contact in one attempt.
@@ -104,8 +106,13 @@ class Enrollment:
         self._search_count = 0
         self._verified: dict[Candidate, bytes] = {}
 
-    def attempt(self, token: JoinToken | None) -> WaitingStatus | None:
+    def attempt(self, token: JoinToken | None, *, is_overdue: bool = False) -> WaitingStatus | None:
         """Send one join request to every candidate server.
+
+        Args:
+            token: The node's join token, if it has one.
+            is_overdue: Whether the configured servers have had enough time to start. If none of them
+                responded to the last attempt, a node that knows its cluster's CA then also searches the LAN.
 
         Returns:
             None if the node has joined and saved the result. Otherwise, the reason why the node is still
@@ -117,7 +124,7 @@ class Enrollment:
         """
         pinned = trust.pinned_authority(token, self._applicant.paths)
         servers = [Candidate(url, pinned) for url in self._urls]
-        if self._searches:
+        if self._searches or (is_overdue and pinned and self._may_have_moved()):
             servers += [each for each in self._search(pinned) if each.url not in self._urls]
         request = self._request(token, needs_pin=not pinned and len(self._clusters) > 1)
         with ThreadPoolExecutor(MAX_SERVERS) as pool:
@@ -138,6 +145,11 @@ class Enrollment:
                 self._applicant.save(reply.answer, server=reply.server.url)
                 return None
         return self._status(replies, request)
+
+    def _may_have_moved(self) -> bool:
+        """Return whether no configured server has responded, and none of them is on this machine."""
+        responded = {server.url for server in self._verified}
+        return not any(url in responded or is_loopback(urlsplit(url).hostname or "") for url in self._urls)
 
     def _record_cluster(self, authority: str) -> None:
         if len(self._clusters) < 2:

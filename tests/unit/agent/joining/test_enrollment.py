@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.agent.joining import enrollment
 from edgekube.api.edge.join_codes import pin_of, pin_proof, short_code
+from edgekube.config.joining.client import ServerUnavailable
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer, JoinPending
 from edgekube.config.paths import AgentPaths
@@ -93,3 +94,36 @@ def test_approval_over_coap_is_ignored(monkeypatch):
         enrollment, "decode_response", Mock(side_effect=[pending, JoinAnswer("pi", "", "", None, ())])
     )
     assert [enrollment._request_over_coap("host", None) for _ in range(2)] == [pending, None]
+
+
+@pytest.mark.parametrize(
+    ("url", "has_token", "joins"),
+    [
+        ("https://192.0.2.1:6443", True, True),
+        ("https://192.0.2.1:6443", False, False),
+        ("https://127.0.0.1:6443", True, False),
+    ],
+)
+def test_board_that_knows_its_ca_searches_for_a_server_that_has_moved(lan, url, has_token, joins):
+    def fetch(address, _expected):
+        if address == url:
+            raise ServerUnavailable("no route to host")
+        return AUTHORITIES[address]
+
+    lan.fetch.side_effect = fetch
+    lan.offered = ["home", "neighbor"]
+    token = JoinToken.new(HASHES["home"]) if has_token else None
+    joining = enrollment.Enrollment(lan.board, [url], searches=False)
+    assert "no route to host" in joining.attempt(token).text
+    assert (joining.attempt(token, is_overdue=True) is None) == joins
+    assert {call.args[0] for call in lan.fetch.call_args_list} == ({url, "home"} if joins else {url})
+
+
+def test_board_does_not_search_while_its_configured_server_responds(lan):
+    lan.offered = ["neighbor"]
+    token = JoinToken.new(HASHES["neighbor"])
+    lan.fetch.side_effect = lambda _url, _expected: AUTHORITIES["neighbor"]
+    joining = enrollment.Enrollment(lan.board, ["https://192.0.2.1:6443"], searches=False)
+    for is_overdue in (False, True):
+        assert joining.attempt(token, is_overdue=is_overdue).codes
+    lan.fetch.assert_called_once()
