@@ -277,11 +277,6 @@ class UpOptions:
     node_name: str = "edge1"
     node_address: str = "10.50.0.2"
     """The node's IPv4 address inside the sandbox."""
-    address: str = "127.0.0.1"
-    """The machine's IP address when no sandbox is used.
-
-    Pods and additional nodes reach the server at this address.
-    """
     node_address6: str = "fd00:50::2"
     """The node's IPv6 address inside the sandbox, if the cluster uses IPv6."""
     settings: Mapping[str, Any] = field(default_factory=dict)

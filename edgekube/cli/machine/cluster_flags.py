@@ -1,7 +1,6 @@
 """Define the flags with which `up`, `down` and `status` select a cluster on this machine."""
 
 import argparse
-from dataclasses import replace
 from pathlib import Path
 
 from edgekube.cli.machine.host import add_network
@@ -10,7 +9,6 @@ from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.values import dns_label, ip_address_text, node_name, port_number
-from edgekube.host.network.own_address import own_address
 from edgekube.install import settings, systemd
 
 BOARD_MODEL_FILE = Path("/proc/device-tree/model")
@@ -115,13 +113,6 @@ def up_options(options: argparse.Namespace) -> UpOptions:
     return UpOptions(
         data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, settings=saved.settings, **merged
     )
-
-
-def with_address(cluster: UpOptions) -> UpOptions:
-    """Add this machine's present address to the options of a cluster that has no sandbox."""
-    if cluster.sandbox:
-        return cluster
-    return replace(cluster, address=own_address(ipv6=cluster.families.startswith("IPv6")))
 
 
 def local_installation(data_dir: str | None) -> tuple[UpOptions, settings.Settings]:

@@ -13,7 +13,7 @@ from typing import Any
 
 from edgekube.cli.commands import LINUX, Command
 from edgekube.cli.machine import apply_steps, install, service_flags, up_services
-from edgekube.cli.machine.cluster_flags import local_installation, with_address
+from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, add_cluster_dir, describe
@@ -175,7 +175,7 @@ def _plan_restart(cluster: UpOptions, options: argparse.Namespace) -> Sequence[S
         steps.append(systemd.RestartUnit(units.unit_name(SANDBOX)))
     else:
         steps.append(Action("stop the cluster and its pods", partial(up.down, cluster, lambda _: None)))
-        steps.append(Action("start the cluster", partial(up.start_supervisor, with_address(cluster))))
+        steps.append(Action("start the cluster", partial(up.start_supervisor, cluster)))
     if options.wait:
         wait = partial(up.wait_ready, replace(cluster, timeout_seconds=options.wait), lambda _: None)
         steps.append(Action("wait until the node is Ready", wait))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from edgekube.cli.hints import pasteable, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import up_services
-from edgekube.cli.machine.cluster_flags import add_cluster, up_options, with_address
+from edgekube.cli.machine.cluster_flags import add_cluster, up_options
 from edgekube.cli.machine.host import add_setting, need_root
 from edgekube.cli.parsing import add_duration, describe
 from edgekube.cli.progress import Progress
@@ -61,7 +61,7 @@ def run(options: argparse.Namespace) -> None:
     """Start the cluster, point the user's kubectl at it, and print what to do next."""
     need_root("up")
     given = {"disable": options.disable} if options.disable else {}
-    cluster = with_address(up_options(options))
+    cluster = up_options(options)
     cluster = replace(cluster, timeout_seconds=options.timeout, settings={**cluster.settings, **given})
     up.check_settings(cluster, ())
     check(print)

@@ -6,7 +6,6 @@ This applies only to the cluster in the default data directory.
 import socket
 from dataclasses import replace
 
-from edgekube.cli.machine.cluster_flags import with_address
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.progress import Progress
 from edgekube.config import saved_options
@@ -46,7 +45,7 @@ def start(cluster: UpOptions) -> UpOptions:
     if previous.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
         # The cluster was created by `edgekube install`, so its settings take precedence.
         name = str(previous.values.get("node-name") or socket.gethostname().lower())
-        cluster = with_address(replace(cluster, sandbox=False, node_name=name))
+        cluster = replace(cluster, sandbox=False, node_name=name)
         new_settings = Settings(BOTH, {**previous.values, **cluster.settings})
     else:
         new_settings = _settings_for(cluster, previous)

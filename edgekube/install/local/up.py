@@ -160,7 +160,7 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
     The server inherits the listening socket `listen_fd`.
     """
     program = [sys.executable, "-m", "edgekube.cli.main"]
-    addresses = options.node_addresses if options.sandbox else (options.address,)
+    addresses = options.node_addresses
     token = ServerPaths(options.data_dir / "server").node_token
     is_online = options.sandbox and not options.offline
     is_published = options.sandbox and bool(options.publish_address)
@@ -173,8 +173,8 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         options.name,
         "--listen-fd",
         str(listen_fd),
-        "--advertise",
-        addresses[0],
+        # Without a sandbox, the server follows the machine's address.
+        *(["--advertise", addresses[0]] if options.sandbox else []),
         "--external-port",
         str(options.port),
         *(["--bind", "127.0.0.1", "--bind", addresses[0]] if options.sandbox else []),

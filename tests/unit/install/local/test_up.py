@@ -7,7 +7,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from edgekube.client.kubeconfig import ClientConfig
-from edgekube.install.local.up import Api, NotFoundError, UpError
+from edgekube.config.options import UpOptions
+from edgekube.install.local.up import Api, NotFoundError, UpError, machine_of
 
 
 async def test_blocking_api_client_sends_requests_and_translates_errors():
@@ -31,3 +32,9 @@ async def test_blocking_api_client_sends_requests_and_translates_errors():
             await asyncio.to_thread(api.call, "GET", "/missing")
     with pytest.raises(UpError, match="was refused"):
         api.call("GET", "/readyz")
+
+
+@pytest.mark.parametrize("sandbox", [True, False])
+def test_server_address_is_fixed_only_in_a_sandbox(tmp_path, sandbox):
+    machine = machine_of(UpOptions(data_dir=tmp_path, sandbox=sandbox), 3)
+    assert ("--advertise" in dict(machine.children)["server"]) == sandbox
