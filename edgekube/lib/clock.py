@@ -6,6 +6,7 @@ the empty string in an API object. Formatting 0 therefore gives "", and `parse_t
 
 from collections.abc import Callable
 from datetime import UTC, datetime
+from time import localtime, struct_time, tzset
 
 Clock = Callable[[], float]
 """A function that returns the current time in seconds, such as `time.time`. Tests pass a virtual clock."""
@@ -16,6 +17,12 @@ ParseTime = Callable[[str], float]
 def utcnow() -> datetime:
     """Return the current time in UTC."""
     return datetime.now(UTC)
+
+
+def local_time(seconds: float) -> struct_time:
+    """Convert Unix seconds to the machine's current time zone, even if that has changed since startup."""
+    tzset()  # localtime_r(3) reads the zone only once.
+    return localtime(seconds)
 
 
 def format_time(time: float | datetime) -> str:

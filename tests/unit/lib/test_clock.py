@@ -1,10 +1,11 @@
 """Tests for formatting and parsing RFC 3339 timestamps."""
 
+import time
 from datetime import datetime, timedelta, timezone
 
 import pytest
 
-from edgekube.lib.clock import format_micro_time, format_time, parse_datetime, parse_time
+from edgekube.lib.clock import format_micro_time, format_time, local_time, parse_datetime, parse_time
 
 
 @pytest.mark.parametrize(
@@ -29,3 +30,13 @@ def test_invalid_timestamp_makes_parse_time_return_zero_and_parse_datetime_raise
     assert parse_time(text) == 0
     with pytest.raises(ValueError, match=f"'{text}'"):
         parse_datetime(text)
+
+
+def test_local_time_follows_a_change_of_the_time_zone(monkeypatch):
+    hours = []
+    with monkeypatch.context() as patch:
+        for zone in ("UTC0", "CET-1"):
+            patch.setenv("TZ", zone)
+            hours.append(local_time(0).tm_hour)
+    time.tzset()
+    assert hours == [0, 1]

@@ -7,7 +7,6 @@ new pod worker runs, so the wrong version of a pod never starts, not even direct
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -73,7 +72,7 @@ from edgekube.api.edge.pod_rollouts import (
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import wait_for_event
-from edgekube.lib.clock import Clock
+from edgekube.lib.clock import Clock, local_time
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.protocol.wire import MAX_MESSAGE_LENGTH
 
@@ -348,7 +347,7 @@ class PodRollouts:
         demands.check_within(IDLE_CHECK_SECONDS)
         if not self._is_clock_trusted():
             return "The maintenance window stays closed until the node's clock is synchronized."
-        if update.window.is_open(time.localtime(self._clock())):
+        if update.window.is_open(local_time(self._clock())):
             return ""
         days = f" on {', '.join(update.window.days)}" if update.window.days else ""
         return f"The node waits for the maintenance window {update.window.hours}{days}."

@@ -5,7 +5,6 @@ The measurements come from the kernel's byte counters.
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import date
@@ -27,7 +26,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardStats
-from edgekube.lib.clock import Clock
+from edgekube.lib.clock import Clock, local_time
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import retry_in
 
@@ -186,7 +185,7 @@ class BudgetMeter:
             and (counters := await self._beyond_lan(stats.uplinks[0]))
         ):
             stats = replace(stats, link_bytes={**stats.link_bytes, **counters}, uplinks=tuple(counters))
-        local = time.localtime(self._clock())
+        local = local_time(self._clock())
         node = self._nodes.get(Key("", self._config.node_name))
         annotations = node.metadata.annotations if node else {}
         budgets = read_budgets(annotations)
