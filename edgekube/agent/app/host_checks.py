@@ -23,19 +23,24 @@ async def check_host(data_dir: Path, checks: Sequence[preflight.CheckFunction]) 
 
 
 async def keep_checking(
-    problems: Problems, check: Callable[[Sequence[preflight.CheckFunction]], Awaitable[list[Problem]]]
+    problems: Problems,
+    check: Callable[[Sequence[preflight.CheckFunction]], Awaitable[list[Problem]]],
+    *,
+    is_routed: Callable[[], bool],
 ) -> None:
     """Report each problem that two consecutive runs find, and clear it when it has ended.
 
     A single run may fall into a package upgrade or lose a packet. Only the check of the name servers sends
-    traffic, so it stops once it has passed.
+    traffic, so it stops once it has passed. It proves nothing until `is_routed` reports a default route.
     """
     needs_dns = True
 
     async def find() -> list[Problem]:
         nonlocal needs_dns
+        was_routed = is_routed()
         found = merged(await check((*preflight.BY_AGENT, network.dns) if needs_dns else preflight.BY_AGENT))
-        needs_dns = any(each.reason == "UpstreamDnsFailing" for each in found)
+        is_failing = any(each.reason == "UpstreamDnsFailing" for each in found)
+        needs_dns = needs_dns and (is_failing or not was_routed)
         return found
 
     await asyncio.sleep(PERIOD_SECONDS)

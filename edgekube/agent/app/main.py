@@ -25,6 +25,8 @@ from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
 from edgekube.config.membership import Membership, forget_command
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
+from edgekube.host.board.checks.network import has_default_route
+from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier
@@ -114,7 +116,8 @@ async def _run_until_signal(
         async with RulesetMonitor(agent.rules_changed):
             problems.mark_started(member.node_name, *health_checks(agent))
             check = partial(check_host, options.data_dir.resolve())
-            host = Component("host-checks", partial(keep_checking, problems, check))
+            is_routed = partial(has_default_route, SystemFiles(Path("/")))
+            host = Component("host-checks", partial(keep_checking, problems, check, is_routed=is_routed))
             await race(supervise(*agent.components(), host), _wait_for_shutdown(agent, stop_requested))
 
     task = asyncio.create_task(serve(), name="agent")

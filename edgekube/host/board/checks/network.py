@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.listeners import listening_process
-from edgekube.host.board.system_files import read
+from edgekube.host.board.system_files import SystemFiles, read
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import Problem
 
@@ -34,9 +34,14 @@ def packet_filters(inputs: CheckInputs) -> Iterator[Problem]:
         yield Problem(reason="LegacyIptables", message=message)
 
 
+def has_default_route(files: SystemFiles) -> bool:
+    """Return whether the machine has an IPv4 default route."""
+    return bool(re.search(r"(?m)^\S+\t00000000\t", files.text("/proc/net/route")))
+
+
 def dns(inputs: CheckInputs) -> Iterator[Problem]:
     """Check that at least one name server responds, unless the network has no default route."""
-    if inputs.is_container or not re.search(r"(?m)^\S+\t00000000\t", inputs.files.text("/proc/net/route")):
+    if inputs.is_container or not has_default_route(inputs.files):
         return
     rows = [line.split() for line in inputs.files.text(RESOLV_CONF).splitlines()]
     servers = [row[1] for row in rows if len(row) > 1 and row[0] == "nameserver"][:MAX_NAMESERVERS]

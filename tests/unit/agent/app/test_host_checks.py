@@ -18,5 +18,19 @@ async def test_only_lasting_problems_are_reported_and_dns_queries_stop_after_a_r
         return [Problem(reason=reason, message="m") for reason in results.pop(0)]
 
     with pytest.raises(IndexError):
-        await keep_checking(problems, check)
+        await keep_checking(problems, check, is_routed=lambda: True)
     assert seen == [([], True), ([], True), (["UpstreamDnsFailing"], True), ([], False)]
+
+
+@pytest.mark.looptime
+async def test_name_servers_are_checked_once_a_late_router_has_started():
+    routed = [False, False, True, True]
+    asked = []
+
+    async def check(checks):
+        asked.append(network.dns in checks)
+        return []
+
+    with pytest.raises(IndexError):
+        await keep_checking(Problems(), check, is_routed=lambda: routed.pop(0))
+    assert asked == [True, True, True, False]
