@@ -65,6 +65,20 @@ ENTRIES = {
         command="edgekube admin etcd list",
         docs="server.md#one-of-several-servers-fails",
     ),
+    "ServerAddressMissing": Entry(
+        is_external=True,
+        summary="does not have its configured address",
+        remedy="Restore the address, or let the server follow the address of its machine:",
+        command="sudo edgekube config unset {key}",
+        variants={
+            "Member": Fix(
+                "Restore the address, for example with a reservation in your router. If all servers have "
+                "moved to a new subnet, correct the settings advertise and virtual-ip, run one server once "
+                "with --cluster-reset, and join the others to it again."
+            )
+        },
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
     "ServerClockDiffers": Entry(
         severity="Warning",
         summary="has another time than the other servers",
