@@ -57,3 +57,9 @@ def test_names_of_usb_serial_devices_do_not_depend_on_the_order_in_which_they_we
     second = devices_by_name(tmp_path / "b")
     assert [int(first[name][-1]) + int(second[name][-1]) for name in first] == [3] * 4
     assert max(map(len, first)) == 63
+
+
+def test_link_to_a_gpio_controller_is_not_offered_as_a_second_controller(tmp_path):
+    file_trees.write(tmp_path, {"dev/gpiochip0": "", "dev/gpiochip10": ""})
+    (tmp_path / "dev/gpiochip4").symlink_to("gpiochip0")
+    assert devices_by_name(tmp_path) == {"gpio": "gpiochip0 gpiochip10"}
