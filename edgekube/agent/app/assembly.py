@@ -180,7 +180,7 @@ async def build_agent(
         usage=usage,
     )
     config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
-    board_devices = BoardDevices(SystemFiles(Path("/")))
+    board_devices = BoardDevices(SystemFiles(Path("/")), options.run_dir / "firmware")
     renewal = node_certificates.RenewalStatus()
     time_sync = TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER))
     board = LinuxBoard(disk=options.data_dir, images=images)

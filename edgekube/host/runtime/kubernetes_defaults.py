@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from edgekube.host.runtime.cgroups import Cgroups
-from edgekube.host.runtime.spec import ContainerSecurityContext
+from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec
 
 MASKED_PATHS = (
     "/proc/acpi",
@@ -43,6 +43,13 @@ class NodeDefaults:
     def cgroup_namespace(self, security: ContainerSecurityContext) -> str:
         """Return "private" if a container gets its own cgroup namespace, and otherwise "host"."""
         return "private" if self.cgroup_version == 2 and not security.privileged else "host"
+
+    def masks(self, spec: ContainerSpec) -> tuple[str, ...]:
+        """Return the paths that the runtime must hide from a container."""
+        if spec.security.privileged or not spec.security.mask_proc:
+            return ()
+        replaced = {mount.target for mount in spec.mounts if mount.replaces_mask}
+        return tuple(path for path in self.masked_paths if path not in replaced)
 
 
 def read_node_defaults(cgroups: Cgroups) -> NodeDefaults:

@@ -19,6 +19,8 @@ class Mount:
     """If true, `source` is an image reference, and the image's files are mounted read-only (KEP-4639)."""
     sub_path: str = ""
     """The directory or file within the image to mount, or "" for the whole image."""
+    replaces_mask: bool = False
+    """If true, the mount hides the masked path `target`, and the runtime does not cover it with a mask."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

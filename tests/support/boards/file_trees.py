@@ -1,6 +1,8 @@
 """Builds directory trees that imitate the /proc, /sys and /boot files of Raspberry Pi boards."""
 
 import gzip
+import os
+import struct
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -114,6 +116,47 @@ def pi5(root: Path) -> Path:
         },
     )
     return root
+
+
+def device_tree(root: Path) -> None:
+    """Add the device tree of a Raspberry Pi 4 with a camera. Each private property contains "CANARY"."""
+
+    def cells(*values: int) -> bytes:
+        return struct.pack(f">{len(values)}I", *values)
+
+    gpio = "soc/gpio@7e200000"
+    sensor = "soc/i2c0mux/i2c@1/imx708@1a"
+    private = ("serial-number", "chosen/bootargs", "chosen/rpi-duid", "hat/uuid", f"{gpio}/key", "wifi/reg")
+    properties = {
+        "model": b"Raspberry Pi 4 Model B Rev 1.5\0",
+        "compatible": b"raspberrypi,4-model-b\0brcm,bcm2711\0",
+        "#address-cells": cells(2),
+        "#size-cells": cells(1),
+        "system/linux,revision": cells(0xC03115),
+        "aliases/gpio": f"/{gpio}\0".encode(),
+        "soc/#address-cells": cells(1),
+        "soc/#size-cells": cells(1),
+        "soc/ranges": cells(0x7E000000, 0, 0xFE000000, 0x1800000),
+        f"{gpio}/compatible": b"raspberrypi,bcm2711-gpio\0",
+        f"{gpio}/reg": cells(0x7E200000, 0xB4),
+        f"{sensor}/compatible": b"sony,imx708\0",
+        "../../fdt": b"CANARY",
+        **dict.fromkeys(private, b"CANARY"),
+    }
+    base = root / "sys/firmware/devicetree/base"
+    for name, content in properties.items():
+        (base / name).parent.mkdir(parents=True, exist_ok=True)
+        (base / name).write_bytes(content)
+    subdevice = root / "sys/devices/10-001a/video4linux/v4l-subdev0"
+    subdevice.mkdir(parents=True)
+    links = {
+        "sys/bus/gpio/devices/gpiochip2/of_node": base / gpio,
+        "sys/devices/10-001a/of_node": base / sensor,
+        "sys/class/video4linux/v4l-subdev0": subdevice,
+    }
+    for name, target in links.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).symlink_to(os.path.relpath(target, (root / name).parent))
 
 
 def pi_without_memory(root: Path) -> Path:

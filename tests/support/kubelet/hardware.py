@@ -5,8 +5,11 @@ from pathlib import Path
 import pytest
 
 from edgekube.agent.kubelet.devices.board_devices import BoardDevices
+from edgekube.agent.kubelet.devices.manager import DeviceManager
 from edgekube.agent.kubelet.kubelet import KubeletHooks
 from edgekube.agent.kubelet.status.hardware import HardwareMonitor
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.board.peripherals import find_peripherals
 from edgekube.host.board.system_files import SystemFiles
 from tests.support.boards import file_trees
 
@@ -21,8 +24,18 @@ def pi(tmp_path):
     return tmp_path / "pi"
 
 
+def board_devices_of(pi):
+    """Return the BoardDevices of a file tree, after one scan."""
+    board_devices = BoardDevices(SystemFiles(pi), pi / "run/firmware")
+    manager = DeviceManager(
+        KubeletConfig(node_name="pi", node_ip="192.0.2.1", data_dir=pi / "data"), lambda: None
+    )
+    board_devices.offer(find_peripherals(SystemFiles(pi)), manager)
+    return board_devices
+
+
 def start(harness, pi):
-    board_devices = BoardDevices(SystemFiles(pi))
+    board_devices = BoardDevices(SystemFiles(pi), pi / "run/firmware")
     harness.hooks = KubeletHooks(prepare_claimed=board_devices.prepare)
     harness.start()
     return HardwareMonitor(

@@ -1,14 +1,17 @@
 """Make the board's peripherals available to containers.
 
 A container gets the device files, a stable path under /dev/edgekube, and the groups that may open the files.
+It also gets the descriptions of the hardware that the libraries for these devices read.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
 from edgekube.agent.kubelet.devices.manager import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
 from edgekube.api.edge.devices import SHARED_KINDS, resource_name
-from edgekube.host.board.peripherals import CSI_CAMERA, Peripheral
+from edgekube.host.board.device_tree import FIRMWARE, copy_device_tree
+from edgekube.host.board.peripherals import Peripheral
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.runtime.spec import Device, Mount
 
@@ -16,20 +19,25 @@ SHARES = 100
 """The number of containers that can use one shared device. The device IDs are `<name>/<number>`."""
 STABLE_FOLDER = "/dev/edgekube"
 UDEV_DATA = "/run/udev/data"
-"""The udev database, which libcamera uses to find cameras.
-
-Its parent directory is not mounted because it contains udev's control socket.
-"""
+"""The udev database. Its parent directory is not mounted because it contains udev's control socket."""
+UDEV_KINDS = frozenset({"camera"})
+"""libcamera ignores a device that is not in the udev database."""
+DEVICE_TREE_KINDS = frozenset({"gpio", "i2c", "spi", "serial", "camera"})
+"""Blinka identifies the board before it opens any of its buses, and libcamera identifies each camera."""
 
 
 class BoardDevices:
     """Advertises the board's hardware peripherals as extended resources.
 
     It also prepares the peripherals that pods request through ResourceClaims.
+
+    Args:
+        firmware: A directory in memory, for the containers' copy of the device tree.
     """
 
-    def __init__(self, files: SystemFiles) -> None:
+    def __init__(self, files: SystemFiles, firmware: Path) -> None:
         self._files = files
+        self._firmware = firmware
         self._present: Mapping[str, Peripheral] = {}
 
     def offer(self, peripherals: Sequence[Peripheral], manager: DeviceManager) -> None:
@@ -52,7 +60,7 @@ class BoardDevices:
                 peripheral.
 
         Raises:
-            DeviceError: A peripheral is not connected.
+            DeviceError: A peripheral is not connected, or the device tree cannot be copied.
         """
         devices = []
         groups = set()
@@ -69,10 +77,21 @@ class BoardDevices:
                 Device(source=str(self._files.path(node)), target=target, permissions="rw")
                 for target, node in targets.items()
             ]
-        needs_udev = CSI_CAMERA in names.values() and self._files.exists(UDEV_DATA)
-        mounts = (Mount(source=UDEV_DATA, target=UDEV_DATA, read_only=True),) if needs_udev else ()
+        mounts = tuple(self._descriptions({self._present[name].kind for name in names.values()}))
         # Leave out the root group, which would grant access to much more than the device.
         return DeviceAllocation(devices=tuple(devices), mounts=mounts, groups=tuple(sorted(groups - {0})))
+
+    def _descriptions(self, kinds: Collection[str]) -> Iterator[Mount]:
+        if not UDEV_KINDS.isdisjoint(kinds) and self._files.exists(UDEV_DATA):
+            yield Mount(source=str(self._files.path(UDEV_DATA)), target=UDEV_DATA, read_only=True)
+        try:
+            has_tree = not DEVICE_TREE_KINDS.isdisjoint(kinds) and copy_device_tree(
+                self._files, self._firmware
+            )
+        except OSError as error:
+            raise DeviceError(f"cannot copy the device tree: {error}") from error
+        if has_tree:
+            yield Mount(source=str(self._firmware), target=FIRMWARE, read_only=True, replaces_mask=True)
 
     async def _allocate(self, kind: str, ids: Sequence[str]) -> DeviceAllocation:
         names = dict.fromkeys(each.partition("/")[0] for each in ids)

@@ -114,6 +114,9 @@ class ContainerSpecBuilder:
         security = security_of(
             pod, container, image, profiles=config.seccomp_dir, seccomp_default=config.seccomp_default
         )
+        # A container without masks sees the original, which is more complete than its replacement.
+        is_masked = security.mask_proc and not security.privileged
+        mounts = (*(each for each in allocated.mounts if is_masked or not each.replaces_mask), *mounts)
         folder = PodFolder.of(config.pods_dir, pod)
         log_path = folder.log(container.name, attempt)
         make_log_folder(config.pod_logs_dir, folder, container.name)
@@ -133,7 +136,7 @@ class ContainerSpecBuilder:
             | {IMAGE_ID: image_identity(container.image, image)}
             | ({NODE_IP: sources.placement.node_ip} if uses_node_ip(pod, container) else {})
             | ({VOLUME_EPOCHS: epochs} if (epochs := volume_epochs(self.cache, pod)) else {}),
-            mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
+            mounts=tuple({mount.target: mount for mount in mounts}.values()),
             devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
             limits=limits_of(pod, container, node_memory=self.facts.memory),
             security=replace(security, groups=tuple(dict.fromkeys((*security.groups, *allocated.groups)))),

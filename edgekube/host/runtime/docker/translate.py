@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo, InvalidContainerSpec
 from edgekube.host.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
-from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
+from edgekube.host.runtime.spec import ContainerSpec, Mount, ResourceLimits
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import parse_reference
@@ -89,7 +89,7 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str, defaults: Node
         "Tty": spec.tty,
         "StopSignal": spec.stop_signal,
         "Healthcheck": {"Test": ["NONE"]},
-        "HostConfig": host | resources(spec.limits) | _security(spec.security, seccomp, defaults),
+        "HostConfig": host | resources(spec.limits) | _security(spec, seccomp, defaults),
     }
 
 
@@ -185,7 +185,8 @@ def image_info(item: JsonObject) -> ImageInfo:
     )
 
 
-def _security(security: ContainerSecurityContext, seccomp: str, defaults: NodeDefaults) -> JsonObject:
+def _security(spec: ContainerSpec, seccomp: str, defaults: NodeDefaults) -> JsonObject:
+    security = spec.security
     options = {
         # This is the default SELinux type. Without a label, Docker would copy the label of the helper
         # container that provides the IPC namespace, which does not exist yet.
@@ -203,7 +204,7 @@ def _security(security: ContainerSecurityContext, seccomp: str, defaults: NodeDe
         "Sysctls": dict(security.sysctls),
         "SecurityOpt": [f"{name}={value}" for name, value in options.items() if value],
         **(
-            {"MaskedPaths": defaults.masked_paths}
+            {"MaskedPaths": defaults.masks(spec)}
             if security.mask_proc and not security.privileged
             else {"MaskedPaths": [], "ReadonlyPaths": []}
         ),

@@ -14,7 +14,7 @@ from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.host.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
 from edgekube.host.runtime.podman.private_files.conmon import LEAVE_STDIN_OPEN
 from edgekube.host.runtime.podman.private_files.event_log import PodmanEvent
-from edgekube.host.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
+from edgekube.host.runtime.spec import ContainerSpec, Mount, ResourceLimits
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import DIGEST_TAG_PREFIX, is_temporary_name, parse_reference
@@ -106,7 +106,7 @@ def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
             **({"unified": dict(defaults.cgroup_files)} if defaults.cgroup_files else {}),
         },
         **_process(spec),
-        **_security(spec.security, defaults),
+        **_security(spec, defaults),
     }
     optional: JsonObject = {
         "work_dir": spec.working_dir,
@@ -267,7 +267,8 @@ def _process(spec: ContainerSpec) -> JsonObject:
     return entrypoint | ({"command": list(spec.args)} if spec.args else {})
 
 
-def _security(security: ContainerSecurityContext, defaults: NodeDefaults) -> JsonObject:
+def _security(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
+    security = spec.security
     desired: JsonObject = {
         "user": security.user,
         "groups": [str(group) for group in security.groups],
@@ -280,10 +281,11 @@ def _security(security: ContainerSecurityContext, defaults: NodeDefaults) -> Jso
         "seccomp_profile_path": security.seccomp or ("unconfined" if security.privileged else ""),
         "apparmor_profile": security.apparmor,
         "sysctl": dict(security.sysctls),
-        "mask": list(defaults.masked_paths) if security.mask_proc and not security.privileged else [],
+        "mask": list(defaults.masks(spec)),
         # Unmasking "ALL" would also make the cgroup file system writable.
         "unmask": [
             *PODMAN_MASKED_PATHS,
+            *(mount.target for mount in spec.mounts if mount.replaces_mask),
             *(() if security.mask_proc else ("/proc/*", *defaults.masked_paths)),
         ],
     }

@@ -83,3 +83,20 @@ async def test_pods_that_request_devices_by_limit_or_claim_get_exclusive_devices
     assert given("owner") == {"/dev/video6": "video6", "/dev/edgekube/door": "video6"}
     assert spec_of(harness, "owner").security.groups == ()
     assert not spec_of(harness, "thief")
+
+
+@pytest.mark.parametrize("is_privileged", [False, True])
+async def test_copy_of_device_tree_does_not_hide_the_original_from_a_privileged_container(
+    harness, pi, pod_factory, is_privileged
+):
+    file_trees.device_tree(pi)
+    file_trees.write(pi, {"dev/gpiochip0": ""})
+    await start(harness, pi).check_devices()
+    container = {
+        "name": "pins",
+        "resources": {"limits": {"edgekube.io/gpio": "1"}},
+        "securityContext": {"privileged": is_privileged},
+    }
+    harness.put(pod_factory({"containers": [container]}))
+    await harness.until(lambda: spec_of(harness, "pins"))
+    assert ("/sys/firmware" in {each.target for each in spec_of(harness, "pins").mounts}) != is_privileged

@@ -1,0 +1,79 @@
+"""Tests simulated board devices in real containers, with the libraries that apps use."""
+
+import json
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from edgekube.host.runtime.spec import ContainerSecurityContext, Mount
+from tests.support.boards import file_trees
+from tests.support.kubelet.hardware import board_devices_of, pi
+from tests.support.runtime.podman_node import node
+from tools.downloads import GPIO_LIBRARIES, library_folder
+
+__all__ = ["node", "pi"]
+
+pytestmark = pytest.mark.root
+
+GROUP = 997
+IDENTIFY_BOARD = """
+import builtins, io, json, sys, types
+
+# Only a kernel with a device tree has the link /proc/device-tree, and this one has the wrong /proc/cpuinfo.
+def open_on_board(name, *arguments, real_open=io.open, **options):
+    name = str(name).replace("/proc/device-tree", "/sys/firmware/devicetree/base")
+    return real_open(name.replace("/proc/cpuinfo", "/dev/null"), *arguments, **options)
+builtins.open = io.open = open_on_board
+
+# This compiled library drives the pins.
+lgpio = sys.modules["lgpio"] = types.ModuleType("lgpio")
+lgpio.__getattr__ = lambda name: 0
+lgpio.gpiochip_open = lambda number: number
+
+from RPi import GPIO
+GPIO.setmode(GPIO.BCM)
+from adafruit_blinka.agnostic import board_id, chip_id
+from adafruit_blinka.microcontroller.generic_linux.lgpio_pin import CHIP
+print(json.dumps([GPIO.RPI_INFO["TYPE"], GPIO._chip, board_id, chip_id, CHIP]))
+"""
+
+
+def plug(pi, name, major, minor):
+    path = pi / "dev" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    os.mknod(path, stat.S_IFCHR, os.makedev(major, minor))
+    os.chown(path, 0, GROUP)
+    path.chmod(0o660)
+
+
+def restricted(allocation, *mounts):
+    """Return the settings of an ordinary user's container that has an allocation."""
+    security = ContainerSecurityContext(
+        user="1000:1000", groups=allocation.groups, cap_drop=("ALL",), no_new_privileges=True
+    )
+    return {"devices": allocation.devices, "mounts": (*allocation.mounts, *mounts), "security": security}
+
+
+async def test_gpio_libraries_identify_the_board_and_its_gpio_controller(node, pi):
+    file_trees.device_tree(pi)
+    plug(pi, "gpiochip2", 1, 3)
+    allocation = board_devices_of(pi).prepare({"gpio0": "gpio"})
+    folders = {name: name for name in ("/usr", "/lib", "/lib64") if Path(name).exists()}
+    libraries = {f"/opt/{name}": library_folder(name) for name in GPIO_LIBRARIES}
+    folders |= libraries | {"/sys/bus": pi / "sys/bus"}
+    mounts = (Mount(source=str(source), target=target, read_only=True) for target, source in folders.items())
+    _, output = await node.run_to_exit(
+        *("/usr/bin/python3", "-c", IDENTIFY_BOARD),
+        env={"PYTHONPATH": ":".join(libraries)},
+        **restricted(allocation, *mounts),
+    )
+    assert output == json.dumps(["Pi 4 Model B", 2, "RASPBERRY_PI_4B", "BCM2XXX", 2]) + "\n", output
+
+
+async def test_ordinary_mount_does_not_remove_the_mask_of_the_firmware_directory(node, pi):
+    file_trees.device_tree(pi)
+    mount = Mount(source=str(pi / "sys/firmware"), target="/sys/firmware")
+    info, output = await node.run_to_exit("ls", "/sys/firmware", mounts=(mount,))
+    assert (info.exit_code, output) == (0, "")
