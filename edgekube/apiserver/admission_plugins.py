@@ -9,6 +9,7 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
 from edgekube.apiserver.admission.confined_services import ConfinedServices
+from edgekube.apiserver.admission.console_devices import ConsoleDevices
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
 from edgekube.apiserver.admission.image_repositories import ImageRepositories
@@ -117,6 +118,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             pod_security,
             NamespaceAccess(storage, pod_security, rbac=rbac, authorization=authorization),
             CriticalPods(storage, pod_security),
+            ConsoleDevices(storage, pod_security),
             ProtectedFinalizers(authorization),
             ImageRepositories(storage, authorization),
             ServiceAddressAnnouncer(),

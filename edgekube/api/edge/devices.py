@@ -23,7 +23,11 @@ SHARED_KINDS = ("gpio", "i2c", "spi", "gpu", "sound", "video-codec")
 All hardware of such a kind on a board counts as one device. The kernel arbitrates access to lines, addresses
 and processing time.
 """
-EXCLUSIVE_KINDS = ("camera", "serial", "coral", "hailo")
+CONSOLE_KINDS = ("display", "input")
+"""The device kinds that form a node's console. Each has at most one device, which is named after it."""
+CONSOLE_ANNOTATION = "edgekube.io/console-devices"
+"""The Namespace annotation that lists the CONSOLE_KINDS which its pods may use despite Pod Security."""
+EXCLUSIVE_KINDS = ("camera", "serial", "coral", "hailo", *CONSOLE_KINDS)
 """The device kinds for which each device is allocated to only one pod."""
 KINDS = (*SHARED_KINDS, *EXCLUSIVE_KINDS)
 MAX_DEVICES = 64

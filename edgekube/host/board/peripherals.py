@@ -47,7 +47,7 @@ def change_marker(files: SystemFiles) -> object:
 
 def find_peripherals(files: SystemFiles) -> list[Peripheral]:
     """Return the connected peripherals, sorted by name."""
-    found = [*_video(files), *_serial_ports(files), *_usb_corals(files)]
+    found = [*_console(files), *_video(files), *_serial_ports(files), *_usb_corals(files)]
     for kind, patterns in SHARED_NODES.items():
         # Raspberry Pi OS links gpiochip4 to gpiochip0. In a container, the link would become a second device
         # file, and Blinka refuses to choose between two controllers for the same pins.
@@ -86,6 +86,16 @@ def feature_labels(files: SystemFiles, peripherals: Sequence[Peripheral]) -> dic
     if files.glob("/sys/class/bluetooth/hci*"):
         labels["bluetooth"] = "true"
     return {resource_name(name): value for name, value in labels.items()}
+
+
+def _console(files: SystemFiles) -> Iterator[Peripheral]:
+    # A card without connectors, such as a Raspberry Pi's 3D core, cannot drive a screen.
+    cards = (f"dri/{each.name.partition('-')[0]}" for each in files.glob("/sys/class/drm/card*-*"))
+    if screens := _nodes(files, (*cards, "fb[0-9]*")):
+        yield Peripheral("display", "display", (*screens, *_nodes(files, SHARED_NODES["gpu"])), {})
+    # `mice` exists while nothing is connected, so a pod can start before its keyboard is plugged in.
+    if nodes := _nodes(files, ("input/event*", "input/mice")):
+        yield Peripheral("input", "input", nodes, {})
 
 
 def _video(files: SystemFiles) -> Iterator[Peripheral]:

@@ -21,6 +21,11 @@ class Mount:
     """The directory or file within the image to mount, or "" for the whole image."""
     replaces_mask: bool = False
     """If true, the mount hides the masked path `target`, and the runtime does not cover it with a mask."""
+    device_major: int | None = None
+    """The major number of the character devices in `source` that the container may read and write.
+
+    Unlike a `Device`, this includes the devices that appear after the container has started.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,10 +18,12 @@ from edgekube.host.runtime.spec import Device, Mount
 SHARES = 100
 """The number of containers that can use one shared device. The device IDs are `<name>/<number>`."""
 STABLE_FOLDER = "/dev/edgekube"
+INPUT_FOLDER = "/dev/input"
+INPUT_MAJOR = 13
 UDEV_DATA = "/run/udev/data"
 """The udev database. Its parent directory is not mounted because it contains udev's control socket."""
-UDEV_KINDS = frozenset({"camera"})
-"""libcamera ignores a device that is not in the udev database."""
+UDEV_KINDS = frozenset({"camera", "display", "input", "sound"})
+"""libcamera, libinput, compositors and sound servers ignore a device that is not in the udev database."""
 DEVICE_TREE_KINDS = frozenset({"gpio", "i2c", "spi", "serial", "camera"})
 """Blinka identifies the board before it opens any of its buses, and libcamera identifies each camera."""
 
@@ -63,6 +65,7 @@ class BoardDevices:
             DeviceError: A peripheral is not connected, or the device tree cannot be copied.
         """
         devices = []
+        mounts = list[Mount]()
         groups = set()
         for stable, name in names.items():
             try:
@@ -71,15 +74,26 @@ class BoardDevices:
             except (KeyError, OSError) as error:
                 message = f"device {name} is not connected; waiting for it"
                 raise DeviceError(message, problem_reason="DeviceDisconnected") from error
+            if name == "input":
+                # Mount the directory, so that a keyboard can be connected later. A read-only mount still
+                # permits writing to the devices, but not changing their owners or modes.
+                source = str(self._files.path(INPUT_FOLDER))
+                mounts += [
+                    Mount(source=source, target=target, read_only=True, device_major=INPUT_MAJOR)
+                    for target in (INPUT_FOLDER, f"{STABLE_FOLDER}/{stable}")
+                ]
+                continue
             # Also expose each device under its host path, because libraries find that name in /sys.
             targets = {**{node: node for node in nodes}, f"{STABLE_FOLDER}/{stable}": nodes[0]}
             devices += [
                 Device(source=str(self._files.path(node)), target=target, permissions="rw")
                 for target, node in targets.items()
             ]
-        mounts = tuple(self._descriptions({self._present[name].kind for name in names.values()}))
+        mounts += self._descriptions({self._present[name].kind for name in names.values()})
         # Leave out the root group, which would grant access to much more than the device.
-        return DeviceAllocation(devices=tuple(devices), mounts=mounts, groups=tuple(sorted(groups - {0})))
+        return DeviceAllocation(
+            devices=tuple(devices), mounts=tuple(mounts), groups=tuple(sorted(groups - {0}))
+        )
 
     def _descriptions(self, kinds: Collection[str]) -> Iterator[Mount]:
         if not UDEV_KINDS.isdisjoint(kinds) and self._files.exists(UDEV_DATA):

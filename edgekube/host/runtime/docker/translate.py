@@ -67,7 +67,10 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str, defaults: Node
         "IpcMode": f"container:{helper_name(spec.name)}" if ipcns else spec.ipcns or "private",
         "UTSMode": "" if spec.hostname else "host",
         "CgroupnsMode": defaults.cgroup_namespace(spec.security),
-        "DeviceCgroupRules": [f"c {TUN_MAJOR}:{TUN_MINOR} rwm"],
+        "DeviceCgroupRules": [
+            f"c {TUN_MAJOR}:{TUN_MINOR} rwm",
+            *(f"c {each.device_major}:* rw" for each in spec.mounts if each.device_major is not None),
+        ],
         "CgroupParent": spec.cgroup_parent,
         "OomScoreAdj": spec.limits.oom_score_adj,
         "Runtime": spec.handler,

@@ -82,7 +82,12 @@ def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
             if d not in bound
         ],
         "device_cgroup_rule": [
-            {"allow": True, "type": "c", "major": TUN_MAJOR, "minor": TUN_MINOR, "access": "rwm"}
+            {"allow": True, "type": "c", "major": TUN_MAJOR, "minor": TUN_MINOR, "access": "rwm"},
+            *(
+                {"allow": True, "type": "c", "major": mount.device_major, "access": "rw"}
+                for mount in spec.mounts
+                if mount.device_major is not None
+            ),
         ],
         "stdin": spec.stdin,
         "terminal": spec.tty,

@@ -63,3 +63,16 @@ def test_link_to_a_gpio_controller_is_not_offered_as_a_second_controller(tmp_pat
     file_trees.write(tmp_path, {"dev/gpiochip0": "", "dev/gpiochip10": ""})
     (tmp_path / "dev/gpiochip4").symlink_to("gpiochip0")
     assert devices_by_name(tmp_path) == {"gpio": "gpiochip0 gpiochip10"}
+
+
+def test_display_has_the_cards_with_connectors_and_the_gpu_but_no_terminal(tmp_path):
+    file_trees.write(tmp_path, {f"dev/{node}": "" for node in ("dri/card0", "dri/card1", "dri/renderD128")})
+    assert devices_by_name(tmp_path) == {"gpu": "dri/renderD128"}
+    connectors = {f"sys/class/drm/card1-HDMI-A-{number}/status": "disconnected" for number in (1, 2)}
+    others = {f"dev/{node}": "" for node in ("fb0", "tty1", "uinput", "input/event0", "input/mice")}
+    file_trees.write(tmp_path, connectors | others)
+    assert devices_by_name(tmp_path) == {
+        "display": "dri/card1 fb0 dri/renderD128",
+        "gpu": "dri/renderD128",
+        "input": "input/event0 input/mice",
+    }

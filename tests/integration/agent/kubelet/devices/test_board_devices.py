@@ -10,7 +10,7 @@ import pytest
 from edgekube.host.runtime.spec import ContainerSecurityContext, Mount
 from tests.support.boards import file_trees
 from tests.support.kubelet.hardware import board_devices_of, pi
-from tests.support.runtime.podman_node import node
+from tests.support.runtime.podman_node import node, text, wait_for_exit
 from tools.downloads import GPIO_LIBRARIES, library_folder
 
 __all__ = ["node", "pi"]
@@ -77,3 +77,22 @@ async def test_ordinary_mount_does_not_remove_the_mask_of_the_firmware_directory
     mount = Mount(source=str(pi / "sys/firmware"), target="/sys/firmware")
     info, output = await node.run_to_exit("ls", "/sys/firmware", mounts=(mount,))
     assert (info.exit_code, output) == (0, "")
+
+
+async def test_container_can_open_an_input_device_that_is_connected_later_but_no_other_device(node, pi):
+    # No driver has this input device, so an open that the cgroup permits fails with another error.
+    script = """
+    until [ -e /dev/input/ready ]; do sleep 0.02; done
+    for name in event9 fuse; do (true <> /dev/input/$name); done
+    touch /dev/input/new
+    """
+    plug(pi, "input/mice", 13, 63)
+    allocation = board_devices_of(pi).prepare({"input0": "input"})
+    container, spec = await node.run("sh", "-c", script, **restricted(allocation))
+    plug(pi, "input/event9", 13, 999)
+    plug(pi, "input/fuse", 10, 229)
+    (pi / "dev/input/ready").touch()
+    await wait_for_exit(node.runtime, container)
+    keyboard, other, write = (line.rpartition(": ")[2] for line in text(spec.log_path).splitlines())
+    assert keyboard.startswith("No such device")
+    assert (other, write) == ("Operation not permitted", "Read-only file system")

@@ -15,7 +15,9 @@ DEVICES = {
     "spi": ("spi", {"/sys/firmware"}),
     "serial": ("serial-046d-0825-1-1-if0", {"/sys/firmware"}),
     "camera": ("camera-csi", {"/sys/firmware", "/run/udev/data"}),
-    "sound": ("sound", set()),
+    "sound": ("sound", {"/run/udev/data"}),
+    "display": ("display", {"/run/udev/data"}),
+    "input": ("input", {"/run/udev/data", "/dev/input", "/dev/edgekube/mine"}),
     "gpu": ("gpu", set()),
     "video-codec": ("video-codec", set()),
     "coral": ("coral-apex-0", set()),
@@ -25,7 +27,9 @@ DEVICES = {
 
 @pytest.fixture(autouse=True)
 def _hardware(pi):
-    nodes = "gpiochip0 i2c-1 spidev0.0 video0 video10 snd/controlC0 dri/renderD128 apex_0 hailo0"
+    nodes = (
+        "gpiochip0 i2c-1 spidev0.0 video0 video10 snd/controlC0 dri/renderD128 apex_0 hailo0 fb0 input/mice"
+    )
     file_trees.write(pi, {f"dev/{node}": "" for node in nodes.split()} | {"run/udev/data/c81:0": ""})
     file_trees.plug(pi, "1-1", "ttyUSB0")
 
