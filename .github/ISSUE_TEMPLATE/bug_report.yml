@@ -37,8 +37,8 @@ body:
   - type: textarea
     id: logs
     attributes:
-      label: Status and logs
+      label: Support bundle
       description: >-
-        Paste the output of `edgekube status` and the relevant lines of
-        `sudo journalctl -u edgekube-agent -u edgekube-server`.
-      render: text
+        Run `sudo edgekube status --support-bundle support.txt` on the affected machine, or without `sudo` on your
+        laptop. Read the file, and drag it into this field. For a problem with a board, also attach the file that
+        `make hw-test` writes.

@@ -2,7 +2,8 @@
 
 Read the `report` module first. Its StatusReport collects the results of the other modules. The `cluster`
 module queries the API server and works on any operating system. The `connection` module explains a failed API
-request. The `machine` module checks this machine's services, which requires Linux and root.
+request. The `machine` module checks this machine's services, which requires Linux and root. The `support`
+package writes the report and other details to a file.
 """
 
 import argparse
@@ -54,6 +55,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
         # Print the result for a script
         edgekube status -o json
+
+        # Collect the details for a bug report
+        sudo edgekube status --support-bundle support.txt
         """,
     )
     parser.add_argument(
@@ -73,6 +77,14 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--online",
         action="store_true",
         help="with --local, also fail if this machine's agent cannot reach the server",
+    )
+    parser.add_argument(
+        "--support-bundle",
+        metavar="FILE",
+        help=(
+            "write the status, versions, settings, logs and summaries of objects to this file, without "
+            "Secrets. With `-`, print them. The exit code is 0 if the file was written"
+        ),
     )
     add_cluster_dir(parser)
     add_json_output(parser)
@@ -97,12 +109,40 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError("--online requires --local")
     if options.gate and options.output:
         raise UsageError("--gate cannot be combined with --output")
+    if options.support_bundle:
+        if is_fixing or options.gate or options.output:
+            raise UsageError("--support-bundle cannot be combined with --fix, --undo, --gate or --output")
+        _write_support_bundle(options)
+        return 0
     report = StatusReport()
     has_fixed = False
-    if _checks_machine(options):
-        from edgekube.cli.status.machine import check_machine, fix_machine  # noqa: PLC0415 - Linux only
+    if is_fixing:
+        from edgekube.cli.status.machine import fix_machine  # noqa: PLC0415 - Linux only
 
-        has_fixed = is_fixing and fix_machine(report, options)
+        has_fixed = fix_machine(report, options)
+    _check(report, options)
+    if options.gate:
+        print(report.failures_as_text(), end="")
+    else:
+        print(report.as_json() if options.output else report.as_text())
+    return 0 if has_fixed else report.exit_code
+
+
+def _write_support_bundle(options: argparse.Namespace) -> None:
+    from edgekube.cli.status.support.command import write_bundle  # noqa: PLC0415 - rarely needed
+
+    if has_machine := _checks_machine(options):
+        from edgekube.cli.machine.host import need_root  # noqa: PLC0415 - Linux only
+
+        need_root("status")
+    write_bundle(options, lambda: _check(StatusReport(), options), has_machine=has_machine)
+
+
+def _check(report: StatusReport, options: argparse.Namespace) -> StatusReport:
+    """Add the state of this machine, of the cluster or of both to a report, and return it."""
+    if _checks_machine(options):
+        from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - Linux only
+
         connection = check_machine(report, options)
         report.problems = [
             replace(
@@ -117,11 +157,7 @@ def run(options: argparse.Namespace) -> int:
             _check_cluster(report, local, sudo="SUDO_USER" in os.environ)
     else:
         _check_cluster(report, options, sudo=False)
-    if options.gate:
-        print(report.failures_as_text(), end="")
-    else:
-        print(report.as_json() if options.output else report.as_text())
-    return 0 if has_fixed else report.exit_code
+    return report
 
 
 def _checks_machine(options: argparse.Namespace) -> bool:
