@@ -21,7 +21,7 @@ TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps mount lz4
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help up down test coverage system-test bench lint format generate docs lock dist release clean
+.PHONY: help up down test coverage system-test hw-test bench lint format generate docs lock dist release clean
 
 ## List the targets.
 help:
@@ -88,6 +88,16 @@ coverage: $(VENV)/test.stamp
 ## Run the long suite SUITE, or all of them with SUITE=all. Without SUITE, list the suites.
 system-test: $(VENV)/test.stamp
 	@DEB_PACKAGES='$(DEB_PACKAGES)' tools/system-test $(SUITE)
+
+HW_VENV := build/hw-venv
+BOARD   ?= local
+
+## Run the hardware tests on this board, and write build/hardware-report.md. BOARD="USER@HOST ..." tests other boards over SSH.
+## ALLOW=write,load,pods adds tests that do more than read. FLAGS are passed to pytest. See hw_tests/README.md.
+hw-test: $(HW_VENV)/stamp
+	$(if $(filter-out local,$(BOARD)),@command -v ssh >/dev/null || tools/install-packages openssh-client)
+	$(HW_VENV)/bin/python -m pytest hw_tests $(BOARD:%=--board=%) --allow='$(ALLOW)' --report=build/hardware-report.md \
+		$$([ -t 0 ] && echo --ask-sudo-password) $(FLAGS)
 
 # The benchmark `boot` needs an emulated board, so it runs only on request.
 BENCH ?= $(filter-out boot,$(basename $(notdir $(shell grep -l __main__ tests/benchmarks/*.py))))
@@ -194,6 +204,12 @@ $(BUILD_VENV)/stamp: $(BUILD_LOCKS)
 	tools/install-packages python3-venv ca-certificates
 	$(PYTHON) -m venv --clear $(BUILD_VENV)
 	$(BUILD_PYTHON) -m pip install --quiet --require-hashes --no-deps $(BUILD_LOCKS:%=-r %)
+	touch $@
+
+$(HW_VENV)/stamp: requirements/hardware.txt
+	tools/install-packages python3-venv ca-certificates
+	$(PYTHON) -m venv --clear $(HW_VENV)
+	$(HW_VENV)/bin/python -m pip install --quiet --require-hashes --no-deps -r $<
 	touch $@
 
 $(DOCS_VENV)/stamp: requirements/docs.txt

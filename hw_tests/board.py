@@ -1,4 +1,4 @@
-"""Run shell scripts on a board over SSH.
+"""Run shell scripts on a board, over SSH or directly if the tests run on that board.
 
 The board needs a shell and coreutils. Some tests also need sudo.
 """
@@ -15,6 +15,8 @@ from typing import TypeVar
 import pytest
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
+LOCAL = "local"
+"""The destination that stands for the machine on which the tests run."""
 # The connect timeout matches sshd's LoginGraceTime. Logins that are abandoned sooner pile up on a busy board
 # and keep it busy.
 SSH = ("ssh", "-oBatchMode=yes", "-oCompression=no", "-oConnectTimeout=120", "-oServerAliveInterval=10")
@@ -39,12 +41,17 @@ def eventually(check: Callable[[], Result], what: str, *, seconds: float, pause:
     return result
 
 
+def power_command(template: str, host: str) -> str:
+    """Return the shell command of --power-off or --power-on for one board."""
+    return template.replace("{host}", shlex.quote(host))
+
+
 @dataclass(frozen=True)
 class Board:
     """An SSH connection to a board under test.
 
     Attributes:
-        destination: The SSH destination, such as `pi@192.168.1.21`.
+        destination: The SSH destination, such as `pi@192.168.1.21`, or LOCAL.
         timeout: The time limit for any single operation, in seconds.
     """
 
@@ -53,8 +60,14 @@ class Board:
     timeout: float
     sudo_password: str = field(default="", repr=False)
 
+    @property
+    def is_local(self) -> bool:
+        return self.destination == LOCAL
+
     def command(self, script: str) -> list[str]:
         line = f"env LC_ALL=C sh -ec {shlex.quote(script)}"
+        if self.is_local:
+            return shlex.split(line)
         return [*SSH, *self.ssh_options, "--", self.destination, line]
 
     def attempt(
@@ -134,9 +147,21 @@ class Board:
 
     def disconnect(self) -> None:
         """Close the shared SSH connection, which would hang for a long time after a reboot."""
+        if self.is_local:
+            return
         subprocess.run(
             [*SSH, *self.ssh_options, "-O", "exit", self.destination], capture_output=True, check=False
         )
+
+    def support_bundle(self) -> str:
+        """Return the board's support bundle, or the reason why there is none."""
+        try:
+            if not self.has_root:
+                return "Not collected, because that needs root."
+            result = self.attempt("edgekube status --local --support-bundle=-", root=True)
+        except (subprocess.TimeoutExpired, pytest.fail.Exception):
+            return "Not collected, because the board does not respond."
+        return result.stdout or f"Not collected. The command's exit code was {result.returncode}."
 
     def await_boot_after(self, boot_id: str) -> str:
         """Wait until the board accepts SSH logins after a reboot, and return the new boot ID."""

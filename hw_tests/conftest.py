@@ -6,6 +6,9 @@ A test that does more than read from the board must declare that with `@pytest.m
 import getpass
 import json
 import secrets
+import shutil
+import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -13,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from .board import BOOT_ID, Board, eventually
+from .board import BOOT_ID, LOCAL, Board, eventually, power_command
 from .node import Cluster, Node
 from .report import Report
 
@@ -27,12 +30,19 @@ PERMISSIONS = {
 # Measure the idle board first, and run the tests that could make it unreachable last.
 ORDER = ("test_system", "test_footprint", "test_storage", "test_load", "test_pods", "test_restarts")
 SUDO_PASSWORD = pytest.StashKey[str]()
+REPORT = pytest.StashKey[Report]()
 
 
 def pytest_addoption(parser):
     add = parser.getgroup("boards").addoption
     allowed = "; ".join(f"{name}: {text}" for name, text in PERMISSIONS.items())
-    add("--board", action="append", default=[], metavar="USER@HOST", help="a board to test (can be repeated)")
+    add(
+        "--board",
+        action="append",
+        default=[],
+        metavar="USER@HOST",
+        help=f"a board to test, or '{LOCAL}' for this machine (can be repeated)",
+    )
     add(
         "--allow",
         default="",
@@ -91,7 +101,11 @@ def read_sudo_password(config):
             return file.read_text().rstrip("\r\n")
         except OSError as error:
             raise pytest.UsageError(f"--sudo-password-file {file}: {error.strerror}") from error
-    return getpass.getpass("sudo password: ") if config.option.ask_sudo_password else ""
+    return (
+        getpass.getpass("Press Enter if sudo needs no password.\nsudo password: ")
+        if config.option.ask_sudo_password
+        else ""
+    )
 
 
 def pytest_configure(config):
@@ -105,7 +119,41 @@ def pytest_configure(config):
     config.addinivalue_line(
         "markers", "needs(*permissions): run the test only if --allow grants these permissions"
     )
-    config.pluginmanager.register(Report(config.option.report))
+    config.stash[REPORT] = Report(
+        config.option.report, heading=describe_run(config), private=private_texts(config)
+    )
+    config.pluginmanager.register(config.stash[REPORT])
+    # Delete the test pods and finish the report if the terminal closes, as after Ctrl-C.
+    for name in {"SIGTERM", "SIGHUP"}.intersection(dir(signal)):
+        if signal.getsignal(getattr(signal, name)) == signal.SIG_DFL:
+            signal.signal(getattr(signal, name), signal.default_int_handler)
+
+
+def describe_run(config):
+    command = ["git", "-C", config.rootpath, "describe", "--always", "--dirty"]
+    commit = (
+        shutil.which("git") and subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    )
+    place = "on the board itself" if LOCAL in config.option.board else "over SSH"
+    date = time.strftime("%Y-%m-%d")
+    return (
+        f"Hardware tests of commit {(commit or 'unknown').strip()}, run {place} on {date} "
+        f"with --allow={config.option.allow or '(nothing)'}."
+    )
+
+
+def private_texts(config):
+    """Return the option values that identify the owner or may contain a password."""
+    options = config.option
+    boards = [each for each in options.board if each != LOCAL]
+    hosts = [each.rpartition("@")[2] for each in boards]
+    commands = [
+        power_command(each, host)
+        for each in (options.power_off, options.power_on)
+        if each
+        for host in (*hosts, LOCAL)
+    ]
+    return [*commands, *boards, *hosts, str(Path.home()).rstrip("/")]
 
 
 def pytest_generate_tests(metafunc):
@@ -147,6 +195,9 @@ def board(request, options):
         connection.run("true")
         connection.check_sudo_password()
         yield connection
+        request.config.stash[REPORT].results_of(request.param).details["Support bundle"] = (
+            connection.support_bundle()
+        )
         connection.disconnect()
 
 

@@ -15,6 +15,7 @@ DEVICES = {
     "I2C": "/dev/i2c-*",
     "Camera": "/dev/video[0-9]",
     "GPU": "/dev/dri/renderD*",
+    "Input": "/dev/input/event*",
 }
 
 
@@ -56,3 +57,16 @@ def test_pod_can_open_board_device(board, pods, kind, note):
     log = pods.run_pod(kind.lower(), script, **fields)
     note(f"{access}: {log}")
     assert "opened /dev/" in log, "the pod cannot open the device"
+
+
+def test_pod_with_gpio_can_identify_the_board(board, pods, note):
+    """Device tree in a pod."""
+    model = board.read("/proc/device-tree/model")
+    if not model or pods.status()["allocatable"].get("edgekube.io/gpio", "0") == "0":
+        pytest.skip("the board has no device tree or no GPIO pins")
+    script = (
+        "tr -d '\\0' < /proc/device-tree/model; test ! -e /proc/device-tree/serial-number || echo ' and more'"
+    )
+    log = pods.run_pod("device-tree", script, resources={"limits": {"edgekube.io/gpio": "1"}})
+    note(log)
+    assert log == model, "the pod must see the board's model, but not its serial number"

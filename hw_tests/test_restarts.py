@@ -1,6 +1,5 @@
 """Test that the board recovers by itself from a power cut, a reboot and a kernel hang."""
 
-import shlex
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from .board import BOOT_ID, eventually
+from .board import BOOT_ID, eventually, power_command
 
 # This is long enough for the capacitors of a power supply to drain.
 OFF_SECONDS = 5
@@ -52,9 +51,7 @@ def take_down(board, options):
     if not options.power_off:
         board.attempt("systemctl reboot", root=True)
         return "the reboot command (no --power-off)"
-    off, on = (
-        each.replace("{host}", shlex.quote(board.host)) for each in (options.power_off, options.power_on)
-    )
+    off, on = (power_command(each, board.host) for each in (options.power_off, options.power_on))
     try:
         subprocess.run(off, shell=True, check=True)
         time.sleep(OFF_SECONDS)
@@ -65,7 +62,7 @@ def take_down(board, options):
 
 @pytest.fixture(scope="session")
 def restart(board, pods, web, options):
-    old = board.read(BOOT_ID) if options.power_off else expendable_boot(board)
+    old = board.read(BOOT_ID) if options.power_off and not board.is_local else expendable_boot(board)
     cause = take_down(board, options)
     start = time.monotonic()
 
@@ -92,8 +89,7 @@ def test_node_and_pod_recover_after_board_restart(board, restart, note):
         f"response {restart.answer:.0f} s"
     )
     restarts = board.run("systemctl show --value -p NRestarts edgekube-agent")
-    journal = "journalctl --boot --unit edgekube-agent --output short-monotonic --lines 200"
-    assert restarts == "0", f"the agent was restarted {restarts} times:\n{board.run(journal, root=True)}"
+    assert restarts == "0", f"the agent was restarted {restarts} times. The support bundle has its log"
 
 
 @pytest.mark.needs("pods", "reboot")

@@ -39,7 +39,7 @@ def test_local_status_finds_no_fatal_problems(board, note):
         pytest.skip("edgekube is not installed")
     done = board.attempt("edgekube status --local -o json", root=True)
     assert done.stdout, done.stderr
-    note("; ".join(each["message"] for each in json.loads(done.stdout)["problems"]) or "no problems")
+    note("; ".join(each["summary"] for each in json.loads(done.stdout)["problems"]) or "no problems")
     assert "MemoryCgroupMissing" not in done.stdout
     assert done.returncode == 0, "run `sudo edgekube status --local` on the board to see the fixes"
 
@@ -61,6 +61,8 @@ def test_idle_board_has_no_undervoltage_or_throttling(board, note):
 
 def test_board_clock_is_accurate_to_one_minute(board, note):
     """Clock."""
+    if board.is_local:
+        pytest.skip("the tests run on the board itself, so there is no clock to compare with")
     error = board.clock_error()
     note(f"{error:+.1f} s against this computer; RTC: {board.read('/sys/class/rtc/rtc0/name') or 'none'}")
     assert abs(error) < 60, "the board's clock is off by more than a minute"
@@ -75,6 +77,8 @@ def test_hardware_watchdog_is_active(board, note):
 
 def test_board_transfers_data_over_ssh_in_both_directions(board, note):
     """Network throughput through ssh."""
+    if board.is_local:
+        pytest.skip("the tests run on the board itself")
     data = bytes(16 << 20)
     for direction, script, sent in [("from", f"head -c {len(data)} /dev/zero", b""), ("to", "wc -c", data)]:
         start = time.monotonic()
