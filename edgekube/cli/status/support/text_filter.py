@@ -30,7 +30,7 @@ PRIVATE_PARTS = (
     r"(?<=://)\S+(?=@)",
     r"(?P<kept>://[^\s/?#]+[/?#])[^\s\"']+",
     # The rest of a line that announces a credential or the output of an app.
-    r"(?P<kept>(?:pass(?:word|wd|phrase)?|pwd|psk|secret|token|key|auth(?:orization)?)[\"']?(?:=|:\s*)).+",
+    r"(?P<kept>(?:pass(?:word|wd|phrase)?|pwd|psk|secret|token|key|auth(?:orization)?)[\"']?\s*[=:]\s*).+",
     r"(?P<kept>--(?:password|token|secret) |bearer ).+",
     rf"(?P<kept>{PROBE_FAILED}|probe warning|(?:poststart|prestop) ?hook).+",
 )
@@ -45,7 +45,7 @@ def read_vocabulary() -> frozenset[str]:
         module = ".".join(file.relative_to(package.parent).with_suffix("").parts)
         words.update(file.read_text(encoding="utf-8").split(), (file.name, module))
     tokens = set(re.findall(TOKEN, " ".join(words).lower()))
-    return frozenset(tokens.union(*(token.split(".") for token in tokens)))
+    return frozenset(tokens.union(".".join(tokens).split(".")))
 
 
 def without_public_addresses(text: str) -> str:

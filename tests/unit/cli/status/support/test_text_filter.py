@@ -20,6 +20,7 @@ def text_filter():
         ("login failed with пароль", "login failed with ***"),
         ("MIIEvQIBADANBgkqhkiG9w0BAQEFAASC/a+b==", "***"),
         ("psk=open the door", "psk=***"),
+        ("token = open the door", "token = ***"),
         ('{"password": "open the door"}', '{"password": ***'),
         ("Authorization: Basic open", "Authorization: ***"),
         ("cannot reach http://user:open/door@10.0.0.1:3128 now", "cannot reach http://***@10.0.0.1:3128 now"),
