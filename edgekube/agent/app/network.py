@@ -231,7 +231,8 @@ class NodeNetwork:
             if self._sites is not None:
                 group.start(Component("sites", self._sites.run))
             group.start(Component("nodes", self._routes.run))
-            group.start(Component("host-addresses", partial(self._routes.watch_addresses, host)))
+            group.start(Component("host-addresses", partial(self._routes.watch, host.changed)))
+            group.start(Component("pod-interfaces", partial(self._routes.watch, network.changed)))
             group.start(Component("pod-cidr", partial(self._follow_cidr, network)))
 
     def _resync(self) -> None:

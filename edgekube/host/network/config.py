@@ -45,6 +45,12 @@ class NodeNetworkConfig:
         return self.pod_cidr or _NUMBERING_CIDR
 
     @property
+    def cidrs(self) -> tuple[str, ...]:
+        """The CIDRs of the cluster's pods and Services, in all IP families that the cluster uses."""
+        cidrs = (self.cluster_cidr, self.service_cidr, self.cluster_cidr6, self.service_cidr6)
+        return tuple(filter(None, cidrs))
+
+    @property
     def gateways(self) -> tuple[str, ...]:
         """The node's own addresses in its pod CIDRs, with the IPv4 address first."""
         return tuple(gateway_of(cidr) for cidr in (self.pod_cidr, self.pod_cidr6) if cidr)

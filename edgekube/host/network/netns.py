@@ -6,6 +6,7 @@ The system calls are in `edgekube.lib.process.namespaces`.
 import asyncio
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,7 @@ from edgekube.lib.process.namespaces import (
     enter_namespace,
     in_thread,
     is_namespace,
+    mount_namespace,
 )
 
 T = TypeVar("T")
@@ -38,6 +40,25 @@ def create(path: Path) -> None:
         create_namespace(path, Namespace.NET)
     except OSError as error:
         raise NetworkError(f"cannot create the network namespace {path}: {error}") from error
+
+
+def mount_of_process(path: Path, pid: int) -> None:
+    """Mount the network namespace of a running process at `path`.
+
+    Raises:
+        OSError: The process has exited, or the namespace cannot be mounted.
+    """
+    make_rshared(path.parent)
+    mount_namespace(Path(f"/proc/{pid}/ns/net"), path)
+
+
+def one_process_of_each() -> list[int]:
+    """Return the ID of one process in each network namespace that has processes."""
+    found = {}
+    for link in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            found[(link / "ns/net").readlink()] = int(link.name)
+    return list(found.values())
 
 
 def remove(path: Path) -> None:

@@ -39,16 +39,20 @@ def create_namespace(path: Path, kind: Namespace, *, hostname: str = "") -> None
     """
     if is_namespace(path):
         return
-    path.touch(mode=0o444)
 
     def unshare_and_mount() -> None:
         unshare(kind)
         if kind is Namespace.UTS:
             socket.sethostname(hostname)
-        source = f"/proc/thread-self/ns/{kind.name.lower()}"
-        _call("mount", source.encode(), bytes(path), b"none", ctypes.c_ulong(MS_BIND), None)
+        mount_namespace(Path(f"/proc/thread-self/ns/{kind.name.lower()}"), path)
 
     in_thread(unshare_and_mount)
+
+
+def mount_namespace(source: Path, path: Path) -> None:
+    """Mount a namespace file from /proc at `path`. Raise OSError if that fails."""
+    path.touch(mode=0o444)
+    _call("mount", bytes(source), bytes(path), b"none", ctypes.c_ulong(MS_BIND), None)
 
 
 def unshare(kind: Namespace) -> None:

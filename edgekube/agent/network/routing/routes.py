@@ -2,12 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from edgekube.agent.network.routing.peers import CidrConflict, PeerTable, plan_peers
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.network.base import HostAddresses, NetworkError, PeerRoutes
+from edgekube.host.network.base import NetworkError, PeerRoutes
 from edgekube.lib.problems import EXPECTED
 
 log = logging.getLogger(__name__)
@@ -18,7 +18,7 @@ _RETRY_SECONDS = 10.0
 _LOG_SECONDS = 60.0
 """The interval at which a lasting failure is logged again, so that it becomes a RepeatedError problem."""
 _RESYNC_SECONDS = 300.0
-"""The interval of a full comparison with the kernel's routes, which also restores lost neighbor entries."""
+"""The interval of a full comparison with the kernel, which also covers changes without a notification."""
 _DEBOUNCE_SECONDS = 0.2
 """The time to wait for related address changes.
 
@@ -74,10 +74,10 @@ class NodeRoutes:
         self._programmed = None
         self._controller.queue.add(_KEY)
 
-    async def watch_addresses(self, host: HostAddresses) -> None:
-        """Rewrite the routes whenever the kernel reports a change, until canceled."""
+    async def watch(self, changed: Callable[[], Awaitable[None]]) -> None:
+        """Compare the pod network with the kernel's state whenever `changed` returns, until canceled."""
         while True:
-            await host.changed()
+            await changed()
             try:
                 await asyncio.sleep(_DEBOUNCE_SECONDS)
             finally:

@@ -103,7 +103,6 @@ def _is_relevant(message: Message) -> bool:
         # Ignore /128 routes. The kernel reports a pod's IPv6 route as removed when its interface is deleted.
         removed = kind == rtnl.RTM_DELROUTE and message["proto"] == PROTOCOL and length < 128
         return bool(length == _DEFAULT_ROUTE_PREFIX_LENGTH or removed)
-    # systemd-networkd deletes the routing rules of other programs when it reconfigures an interface.
     return bool(kind == rtnl.RTM_DELRULE and message.get_attr("FRA_PRIORITY") == RULE_PRIORITY)
 
 

@@ -20,6 +20,8 @@ from edgekube.lib.net.hosts import socket_family
 
 PROTOCOL = 69
 """The rtm_protocol value that marks edgekube's routes. It is unassigned in /etc/iproute2/rt_protos."""
+KERNEL_PROTOCOL = 2
+"""RTPROT_KERNEL, which marks the routes that the kernel derives from addresses."""
 MAIN_TABLE = 254
 RULE_PRIORITY = 90
 """The priority of edgekube's routing rules. It precedes those of VPNs, such as Tailscale's 5210 to 5270."""
@@ -56,15 +58,20 @@ class Link:
     """The kind of the interface's root queueing discipline (tc(8))."""
     is_broadcast: bool = False
     """Whether the interface connects to a shared network such as Ethernet, and not to a tunnel or modem."""
+    master: int = 0
+    """The index of the bridge or bond of which the interface is a port, or 0."""
+    peer_namespace: int | None = None
+    """The ID of the network namespace that contains the other end of a veth pair."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A route that edgekube created. If `gateway` is empty, it leads directly to interface `index`."""
+    """A route in the main table. If `gateway` is empty, it leads directly to interface `index`."""
 
     target: str
     gateway: str
     index: int
+    protocol: int = PROTOCOL
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,20 +201,28 @@ class Rtnetlink:
             name, "veth", peer={"ifname": peer, "net_ns_fd": namespace, **size}, **size
         )
 
-    async def set_link(self, index: int, *, up: bool = True, alias: str = "", mtu: int = 0) -> None:
-        """Bring an interface up or down, and optionally set its alias and MTU.
-
-        Args:
-            index: The interface index.
-            alias: The new description of the interface, or "" to keep the current one.
-            mtu: The new MTU in bytes, or 0 to keep the current one.
-        """
-        values: dict[str, object] = {"ifalias": alias[:255]} if alias else {}
-        if mtu:
-            values["mtu"] = mtu
+    async def set_link(self, index: int, *, up: bool = True, mtu: int = 0) -> None:
+        """Bring an interface up or down, and set its MTU in bytes unless `mtu` is 0."""
+        values = {"mtu": mtu} if mtu else {}
         await self.request(
             f"set link {index}", "link", "set", index=index, state="up" if up else "down", **values
         )
+
+    async def claim_link(self, index: int, *, alias: str = "") -> None:
+        """Bring an interface up, remove it from any bridge or bond, and set its alias unless that is ""."""
+        values = {"ifalias": alias} if alias else {}
+        await self.request(
+            f"set link {index}", "link", "set", index=index, flags=_UP, change=_UP, master=0, **values
+        )
+
+    async def namespace_id(self, pid: int) -> int | None:
+        """Return the ID of a process's network namespace, or None if the process does not exist."""
+        connection = await self._connected()
+        try:
+            found: int | None = (await connection.get_netnsid(pid=pid))["nsid"]
+        except Refused:
+            return None
+        return found
 
     async def remove_link(self, name: str) -> None:
         """Remove an interface and its veth peer, if the interface exists."""
@@ -299,16 +314,20 @@ class Rtnetlink:
 
     async def routes(self) -> list[Route]:
         """Return edgekube's IPv4 and IPv6 routes in the main routing table."""
-        found = []
-        for family in (socket.AF_INET, socket.AF_INET6):
-            async for message in self._routes(family):
-                if message["proto"] == PROTOCOL:
-                    target = message.get_attr("RTA_DST") or ("::" if family == socket.AF_INET6 else "0.0.0.0")
-                    gateway = message.get_attr("RTA_GATEWAY") or ""
-                    found.append(
-                        Route(f"{target}/{message['dst_len']}", gateway, message.get_attr("RTA_OIF") or 0)
-                    )
-        return found
+        return [route for route in await self.all_routes() if route.protocol == PROTOCOL]
+
+    async def all_routes(self) -> list[Route]:
+        """Return the IPv4 and IPv6 routes of all programs in the main routing table."""
+        return [
+            Route(
+                target=f"{message.get_attr('RTA_DST') or unspecified}/{message['dst_len']}",
+                gateway=message.get_attr("RTA_GATEWAY") or "",
+                index=message.get_attr("RTA_OIF") or 0,
+                protocol=message["proto"],
+            )
+            for family, unspecified in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::"))
+            async for message in self._routes(family)
+        ]
 
     async def default_interfaces(self) -> Sequence[int]:
         """Return the interface indexes of the IPv4 default routes, with the lowest metric first."""
@@ -359,6 +378,8 @@ def _link(message: Message) -> Link:
         loopback=bool(flags & _LOOPBACK),
         qdisc=message.get_attr("IFLA_QDISC") or "",
         is_broadcast=bool(flags & _BROADCAST),
+        master=message.get_attr("IFLA_MASTER") or 0,
+        peer_namespace=message.get_attr("IFLA_LINK_NETNSID"),
     )
 
 

@@ -10,6 +10,7 @@ from edgekube.host.network import sysctl
 from edgekube.host.network.base import NetworkError
 from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
+from edgekube.host.network.pods.repair import HostInterface
 from edgekube.host.network.pods.shaping import limit_rate
 
 GATEWAY_INTERFACE = "ek0"
@@ -17,8 +18,8 @@ LOOPBACK_INDEX = 1
 """The interface index that the kernel always gives to `lo` (LOOPBACK_IFINDEX)."""
 
 
-async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
-    """Create the interface for the node's gateway addresses if needed, and return its index."""
+async def ensure_gateway_interface(kernel: Rtnetlink) -> Link:
+    """Create the interface for the node's gateway addresses if needed, and return it."""
     for kind in ("dummy", "bridge"):
         # If the kernel lacks the dummy driver, a bridge without ports works as well.
         with ignoring(errno.EOPNOTSUPP):
@@ -30,7 +31,17 @@ async def ensure_gateway_interface(kernel: Rtnetlink) -> int:
             f"cannot create interface {GATEWAY_INTERFACE}: the kernel has neither the dummy nor "
             "the bridge driver"
         )
-    return link.index
+    return link
+
+
+async def configure_host_interface(kernel: Rtnetlink, link: Link, desired: HostInterface) -> None:
+    """Bring an interface of the host up, and give it its bandwidth limit, addresses and routes."""
+    await limit_rate(kernel, link, desired.rate)
+    await kernel.claim_link(link.index, alias=desired.alias)
+    for address in desired.addresses:
+        await kernel.add_address(link.index, address)
+    for target, source in desired.routes.items():
+        await kernel.add_route(target, index=link.index, source=source)
 
 
 async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Path, mtu: int) -> Link:
@@ -44,6 +55,10 @@ async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Pa
         mtu: The MTU in bytes, or 0 for the kernel's default.
     """
     inner = await pod.find("eth0")
+    if inner is not None and await kernel.find(name) is None:
+        # Another program has renamed the host's end or moved it to another namespace.
+        await pod.remove_link("eth0")
+        inner = None
     if inner is None:
         with netns.open("rb") as file:
             if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu):

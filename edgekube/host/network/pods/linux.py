@@ -4,15 +4,19 @@ Each pod has a network namespace at `/run/netns/ek-<uid>` with an `eth0` interfa
 pair is named after the pod's address (`ek0af40105` is 10.244.1.5), so names cannot collide. Its alias
 contains the pod's UID, so the address file can be rebuilt from the kernel. The pods' gateway is an address of
 the node on the interface `ek0`.
+
+Other programs can change any of this. `changed` returns when the kernel reports such a change, and
+`set_peers` repairs all differences. Pods keep running, even if they need a new veth pair.
 """
 
 import asyncio
 import contextlib
+import logging
 import re
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -22,24 +26,40 @@ from edgekube.host.network import netns
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.messages import NetlinkError
-from edgekube.host.network.netlink.rtnetlink import Rtnetlink
+from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
 from edgekube.host.network.nftables import broker_filter, pod_masquerade, tunnel_filter, uplink_counter
 from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
 from edgekube.host.network.pods import interfaces as pod_interfaces
-from edgekube.host.network.pods import route_programming, routing_rules
+from edgekube.host.network.pods import repair, route_programming, routing_rules
 from edgekube.host.network.pods import sysctls as network_sysctls
+from edgekube.host.network.pods.changes import InterfaceChanges
 from edgekube.host.network.pods.ipam import PodAddressAllocator
-from edgekube.host.network.pods.shaping import limit_rate
 from edgekube.host.network.vxlan import DEVICE
 from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
 from edgekube.lib.aio import SharedCall, open_in_thread
 from edgekube.lib.process.namespaces import is_namespace
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 
 _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
+_MAX_ALIAS_LENGTH = 255
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Pod:
+    """The arguments of `attach`, which are needed to repair a pod's network."""
+
+    attachment: Attachment
+    gateways: tuple[str, ...]
+    """The gateways at the time of the call. A running pod keeps them when the node's pod CIDR changes."""
+    hostname: str
+    sysctls: Mapping[str, str]
+    bandwidth: Bandwidth
+    loopback: bool
 
 
 class PodRules:
@@ -96,6 +116,9 @@ class LinuxPodNetwork:
         """The known IPv6 addresses of pods, by UID."""
         self._mtu = config.mtu
         self._kernel: Rtnetlink | None = None
+        self._changes: InterfaceChanges | None = None
+        self._pods: dict[str, _Pod] = {}
+        """The completely attached pods, by UID. The kubelet attaches all pods again after a restart."""
         self._lock = asyncio.Lock()
         self._running: set[asyncio.Task[object]] = set()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
@@ -159,9 +182,18 @@ class LinuxPodNetwork:
         _validate_uid(uid)
 
         async def work(kernel: Rtnetlink) -> Attachment:
-            attachment = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
-            if loopback and self._config.pod_cidr:
-                await self._in_thread(lambda: self._open_loopback(attachment.interface))
+            await self._restore_namespace(kernel, uid)
+            attachment = await self._in_thread(lambda: self._reserve(uid))
+            pod = _Pod(
+                attachment=attachment,
+                gateways=self._config.gateways,
+                hostname=hostname,
+                sysctls=sysctls,
+                bandwidth=bandwidth,
+                loopback=loopback and bool(self._config.pod_cidr),
+            )
+            await self._attach(kernel, pod)
+            self._pods[uid] = pod
             self._sync_addresses()
             return attachment
 
@@ -201,13 +233,20 @@ class LinuxPodNetwork:
         """Route traffic to the pods of each peer, and remove the routes to all other nodes.
 
         A peer on the same LAN gets a direct route, and other peers get a VXLAN tunnel. Each call also
-        restores routes, tunnels, pod MTUs and masquerading rules that another program changed.
+        restores the interfaces, addresses, routes, sysctls and rules that another program changed.
 
         Args:
             peers: The other nodes, by node name.
             own: The IP address by which the peers know this node, or "" if it is unknown.
         """
         await self._run_with_netlink(lambda kernel: self._set_peers(kernel, peers, own))
+
+    async def changed(self) -> None:
+        """Wait until another program may have changed the pod network, which `set_peers` then repairs.
+
+        Changes since the previous call count too. Only one task may wait at a time.
+        """
+        await self._watcher().wait()
 
     async def restore(self) -> None:
         """Write the masquerading rules again if another program removed them."""
@@ -222,10 +261,17 @@ class LinuxPodNetwork:
         self.close()
 
     def close(self) -> None:
-        """Close the rtnetlink socket. The next call opens a new one."""
+        """Close the rtnetlink sockets. The next call opens new ones."""
+        if self._changes is not None:
+            self._changes.close()
+            self._changes = None
         if self._kernel is not None:
             self._kernel.close()
             self._kernel = None
+
+    def _watcher(self) -> InterfaceChanges:
+        assert self._changes is not None, "`prepare` opens the sockets"
+        return self._changes
 
     def _sync_addresses(self) -> None:
         # Do not wait for the flush. On an SD card, it can take longer than the rest of a pod's startup.
@@ -243,6 +289,9 @@ class LinuxPodNetwork:
                 # Open the socket in the worker thread's network namespace, which may differ from the
                 # caller's.
                 self._kernel = Rtnetlink(await open_in_thread(open_socket, self._executor))
+            if self._changes is None:
+                watch = partial(InterfaceChanges, self._config.cidrs)
+                self._changes = await open_in_thread(watch, self._executor)
             return await work(self._kernel)
 
         return await self._run_serialized(connected)
@@ -264,17 +313,7 @@ class LinuxPodNetwork:
         config = self._config
         await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
         await kernel.set_link(pod_interfaces.LOOPBACK_INDEX)
-        index = await pod_interfaces.ensure_gateway_interface(kernel)
-        for address in (*config.gateways, *config.addresses):
-            await kernel.add_address(index, address)
-        await kernel.set_link(index)
-        # Without a default route a ClusterIP would be unreachable before NAT sees the packet.
-        for pods, services in (
-            (config.pod_cidr, config.service_cidr),
-            (config.pod_cidr6, config.service_cidr6),
-        ):
-            if pods and services:
-                await kernel.add_route(services, index=index, source=gateway_of(pods))
+        index = await self._configure_gateway(kernel)
         await routing_rules.add(kernel, config)
         links = await kernel.links()
         self._ipv6_addresses = pod_interfaces.ipv6_addresses_of(links)
@@ -286,6 +325,13 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._adopt(pod_interfaces.pods_of(links)))
         await self._remove_former_gateways(kernel, index)
         await self._in_thread(lambda: self._masquerade(afresh=True))
+
+    async def _configure_gateway(self, kernel: Rtnetlink) -> int:
+        """Create and configure the interface that has the pods' gateway addresses, and return its index."""
+        link = await pod_interfaces.ensure_gateway_interface(kernel)
+        await pod_interfaces.configure_host_interface(kernel, link, _gateway_interface(self._config))
+        self._watcher().watch(link.name, link.index)
+        return link.index
 
     def _adopt(self, found: Mapping[str, str]) -> None:
         """Update the recorded pod IP addresses to match the existing interfaces. This call blocks."""
@@ -315,62 +361,98 @@ class LinuxPodNetwork:
 
         If `afresh` is true, the rules are rewritten even if they are complete.
         """
-        loopback = loopback or any(
-            pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
+        loopback = (
+            loopback
+            or any(pod.loopback for pod in self._pods.values())
+            or any(pod_interfaces.allows_loopback_routing(item.interface) for item in self._list())
         )
         network_sysctls.restore_forwarding(ipv6=bool(self._config.pod_cidr6))
         self._rules.ensure(self._config, afresh=afresh, loopback=loopback)
 
-    def _open_loopback(self, interface: str) -> None:
-        # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
-        self._masquerade(loopback=True)
-        pod_interfaces.allow_loopback_routing(interface)
-
-    async def _attach(
-        self, kernel: Rtnetlink, uid: str, hostname: str, sysctls: Mapping[str, str], bandwidth: Bandwidth
-    ) -> Attachment:
-        attachment, sock = await self._in_thread(lambda: self._create_namespace(uid))
+    async def _attach(self, kernel: Rtnetlink, pod: _Pod) -> None:
+        """Create the pod's veth pair if needed, and configure both ends."""
+        attachment = pod.attachment
         name = attachment.interface
         path = Path(attachment.netns)
-        gateways = self._config.gateways
-        async with Rtnetlink(sock) as pod:
-            inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
-            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
+        self._watcher().forget(name)
+        sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
+        async with Rtnetlink(sock) as inside:
+            inner = await pod_interfaces.ensure_eth0(kernel, inside, name, netns=path, mtu=self._mtu)
+            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, pod.sysctls))
             await pod_interfaces.configure_eth0(
-                pod, inner, attachment.addresses, gateways, rate=bandwidth.egress
+                inside, inner, attachment.addresses, pod.gateways, rate=pod.bandwidth.egress
             )
         outer = await kernel.find(name)
         if outer is None:
-            raise NetworkError(f"interface {name} of pod {uid} was removed while it was being set up")
-        await limit_rate(kernel, outer, bandwidth.ingress)
-        ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
-        self._ipv6_addresses |= {uid: ipv6_address} if ipv6_address else {}
-        await kernel.set_link(outer.index, alias=f"{uid} {hostname} {ipv6_address}".rstrip())
-        if self._config.pod_cidr6:
-            # Unlike ARP, NDP answers only on the interface that has the address.
-            await kernel.add_address(outer.index, gateway_of(self._config.pod_cidr6))
-        for address in attachment.addresses:
-            await kernel.add_route(pod_interfaces.host_cidr(address), index=outer.index)
-        return attachment
+            raise NetworkError(
+                f"interface {name} of pod {attachment.uid} was removed while it was being set up"
+            )
+        self._ipv6_addresses |= {attachment.uid: each for each in attachment.addresses if ":" in each}
+        if pod.loopback:
+            # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
+            await self._in_thread(lambda: self._masquerade(loopback=True))
+        await self._configure_host_end(kernel, pod, outer)
+
+    async def _configure_host_end(self, kernel: Rtnetlink, pod: _Pod, link: Link) -> None:
+        await self._in_thread(partial(_set_host_sysctls, pod))
+        await pod_interfaces.configure_host_interface(kernel, link, _host_end(pod))
+        self._watcher().watch(link.name, link.index, mtu=self._mtu)
+
+    async def _restore_namespace(self, kernel: Rtnetlink, uid: str) -> None:
+        """Mount a running pod's network namespace again if its file was deleted, as by `ip netns delete`.
+
+        A new namespace would not contain the running containers.
+        """
+        address = self._addresses.get(uid)
+        if address is None or is_namespace(self._path(uid)):
+            return
+        link = await kernel.find(pod_interfaces.host_interface_name(address))
+        if link is None or link.peer_namespace is None:
+            return
+        for pid in await self._in_thread(netns.one_process_of_each):
+            if await kernel.namespace_id(pid) == link.peer_namespace:
+                await self._in_thread(partial(netns.mount_of_process, self._path(uid), pid))
+                return
+
+    async def _repair(self, kernel: Rtnetlink) -> Sequence[str]:
+        """Restore the gateway and the network of each pod, and return an error message for each failure."""
+        config = self._config
+        await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        state = await repair.observe(kernel)
+        desired = [_gateway_interface(config), *map(_host_end, self._pods.values())]
+        repairs = repair.plan_repairs(desired, state)
+        for name, difference in repairs.items():
+            log.warning("restoring the interface %s, which another program changed: %s", name, difference)
+        if pod_interfaces.GATEWAY_INTERFACE in repairs:
+            await self._configure_gateway(kernel)
+        errors = []
+        for uid, pod in self._pods.items():
+            name = pod.attachment.interface
+            try:
+                await self._restore_namespace(kernel, uid)
+                if name not in state.links or not is_namespace(self._path(uid)):
+                    await self._in_thread(partial(netns.create, self._path(uid)))
+                    await self._attach(kernel, pod)
+                elif name in repairs:
+                    await self._configure_host_end(kernel, pod, state.links[name])
+                else:
+                    await self._in_thread(partial(_set_host_sysctls, pod))
+            except (NetworkError, OSError) as error:
+                errors.append(f"cannot restore the network of pod {pod.hostname}: {error}")
+        return errors
 
     def _reserve(self, uid: str) -> Attachment:
         attachment = self._attachment(uid, self._addresses.allocate(uid))
         netns.create(Path(attachment.netns))
         return attachment
 
-    def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
-        """Allocate a pod's IP address and create its network namespace. This call blocks.
-
-        Returns:
-            The pod's network details, and an rtnetlink socket that is open in the new namespace.
-        """
-        attachment = self._reserve(uid)
-        return attachment, netns.run_inside(Path(attachment.netns), open_socket)
-
     async def _detach(self, kernel: Rtnetlink, uid: str) -> None:
         address = self._addresses.get(uid)
+        self._pods.pop(uid, None)
         if address is not None:
-            await kernel.remove_link(pod_interfaces.host_interface_name(address))
+            name = pod_interfaces.host_interface_name(address)
+            self._watcher().forget(name)
+            await kernel.remove_link(name)
         await self._in_thread(lambda: self._release(uid, address))
 
     def _release(self, uid: str, address: str | None) -> None:
@@ -388,6 +470,7 @@ class LinuxPodNetwork:
     async def _set_peers(self, kernel: Rtnetlink, peers: Mapping[str, Peer], own: str) -> None:
         await self._in_thread(self._masquerade)
         config = self._config
+        errors = await self._repair(kernel)
         await routing_rules.add(kernel, config)
         plan = plan_routes(
             peers,
@@ -401,7 +484,7 @@ class LinuxPodNetwork:
             kernel,
             plan,
             own=config.gateways,
-            device_added=lambda: self._in_thread(network_sysctls.configure_vxlan),
+            set_sysctls=lambda: self._in_thread(network_sysctls.configure_vxlan),
         )
         nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
@@ -411,8 +494,8 @@ class LinuxPodNetwork:
             f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
             for name, reason in plan.unreachable.items()
         ]
-        if unreachable or problems:
-            raise NetworkError("; ".join([*unreachable, *problems]))
+        if errors or unreachable or problems:
+            raise NetworkError("; ".join([*errors, *unreachable, *problems]))
 
     async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:
         """Apply the current MTU to the interfaces of existing pods."""
@@ -428,6 +511,7 @@ class LinuxPodNetwork:
                     await pod.set_link(inner.index, mtu=self._mtu)
             # Change the host's end last, because its MTU shows whether the pod has been updated.
             await kernel.set_link(outer.index, up=outer.up, mtu=self._mtu)
+            self._watcher().watch(outer.name, outer.index, mtu=self._mtu)
 
     async def _clear(self, kernel: Rtnetlink) -> None:
         links = await kernel.links()
@@ -461,6 +545,33 @@ class LinuxPodNetwork:
 
     def _path(self, uid: str) -> Path:
         return Path("/run/netns") / f"{self._prefix}{uid}"
+
+
+def _gateway_interface(config: NodeNetworkConfig) -> repair.HostInterface:
+    families = ((config.pod_cidr, config.service_cidr), (config.pod_cidr6, config.service_cidr6))
+    return repair.HostInterface(
+        name=pod_interfaces.GATEWAY_INTERFACE,
+        addresses=(*config.gateways, *config.addresses),
+        # Without a default route a ClusterIP would be unreachable before NAT sees the packet.
+        routes={services: gateway_of(pods) for pods, services in families if pods and services},
+    )
+
+
+def _host_end(pod: _Pod) -> repair.HostInterface:
+    attachment = pod.attachment
+    ipv6_addresses = [address for address in attachment.addresses if ":" in address]
+    return repair.HostInterface(
+        name=attachment.interface,
+        # Unlike ARP, NDP answers only on the interface that has the address.
+        addresses=tuple(gateway for gateway in pod.gateways if ":" in gateway),
+        routes=dict.fromkeys(map(pod_interfaces.host_cidr, attachment.addresses), ""),
+        alias=" ".join((attachment.uid, pod.hostname, *ipv6_addresses)).rstrip()[:_MAX_ALIAS_LENGTH],
+        rate=pod.bandwidth.ingress,
+    )
+
+
+def _set_host_sysctls(pod: _Pod) -> None:
+    network_sysctls.configure_host_end(pod.attachment, loopback=pod.loopback)
 
 
 def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:

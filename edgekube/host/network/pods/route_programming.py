@@ -34,7 +34,7 @@ async def lan_addresses(kernel: Rtnetlink) -> list[LanAddress]:
 
 
 async def program_routes(
-    kernel: Rtnetlink, plan: RoutePlan, *, own: Sequence[str], device_added: Callable[[], Awaitable[None]]
+    kernel: Rtnetlink, plan: RoutePlan, *, own: Sequence[str], set_sysctls: Callable[[], Awaitable[None]]
 ) -> Sequence[str]:
     """Program the routes and VXLAN tunnels in `plan` into the kernel.
 
@@ -42,7 +42,7 @@ async def program_routes(
 
     Args:
         own: This node's gateway addresses in its pod CIDRs.
-        device_added: Called before the VXLAN device is brought up.
+        set_sysctls: Sets the sysctls of the VXLAN device. It is called before the device is brought up.
 
     Returns:
         An error message for each route or tunnel that could not be programmed.
@@ -50,7 +50,7 @@ async def program_routes(
     problems: list[str] = []
     device = None
     try:
-        device = await _ensure_device(kernel, plan, own, device_added) if plan.device else None
+        device = await _ensure_device(kernel, plan, own, set_sysctls) if plan.device else None
     except NetworkError as error:
         # Direct routes still work without the VXLAN device.
         problems.append(str(error))
@@ -64,7 +64,7 @@ async def program_routes(
 
 
 async def _ensure_device(
-    kernel: Rtnetlink, plan: RoutePlan, own: Sequence[str], device_added: Callable[[], Awaitable[None]]
+    kernel: Rtnetlink, plan: RoutePlan, own: Sequence[str], set_sysctls: Callable[[], Awaitable[None]]
 ) -> VxlanDevice:
     mac = mac_of(own[0])
     mtu = plan.device_mtu
@@ -87,8 +87,8 @@ async def _ensure_device(
         current = await vxlan.find_device(kernel)
     if current is None:
         raise NetworkError(f"interface {vxlan.DEVICE} was removed while it was being set up")
+    await set_sysctls()
     if not current.up or current.mtu != mtu:
-        await device_added()
         await kernel.set_link(current.index, mtu=mtu)
     assigned = {item.address for item in await kernel.addresses() if item.index == current.index}
     for address in own:

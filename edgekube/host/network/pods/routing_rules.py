@@ -11,7 +11,7 @@ from typing import Any
 
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.messages import ignoring
-from edgekube.host.network.netlink.rtnetlink import MAIN_TABLE, RULE_PRIORITY, Rtnetlink
+from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, RULE_PRIORITY, Rtnetlink
 from edgekube.lib.net.hosts import socket_family
 
 
@@ -25,7 +25,10 @@ async def add(kernel: Rtnetlink, config: NodeNetworkConfig) -> None:
                 if each.get_attr("FRA_PRIORITY") == RULE_PRIORITY and each["table"] == MAIN_TABLE
             ]
             if (rule["dst"], rule["dst_len"]) not in existing:
-                await kernel.request(f"add routing rule for {rule['dst']}", "rule", "add", **rule)
+                # When systemd-networkd configures an interface, it deletes all other rules of other programs.
+                await kernel.request(
+                    f"add routing rule for {rule['dst']}", "rule", "add", protocol=KERNEL_PROTOCOL, **rule
+                )
 
 
 async def remove(kernel: Rtnetlink, config: NodeNetworkConfig) -> None:
@@ -36,8 +39,7 @@ async def remove(kernel: Rtnetlink, config: NodeNetworkConfig) -> None:
 
 
 def _rules(config: NodeNetworkConfig) -> Iterator[dict[str, Any]]:
-    cidrs = (config.cluster_cidr, config.service_cidr, config.cluster_cidr6, config.service_cidr6)
-    for network in map(ip_network, filter(None, cidrs)):
+    for network in map(ip_network, config.cidrs):
         address = str(network.network_address)
         yield {
             "family": socket_family(address),

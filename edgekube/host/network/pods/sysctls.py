@@ -49,22 +49,37 @@ def configure_vxlan() -> None:
     pod_interfaces.ignore_route_advertisements(DEVICE)
     # Use loose mode (2), because routes can be asymmetric until the peer has programmed its routes.
     sysctl.write(f"net/ipv4/conf/{DEVICE}/rp_filter", "2", missing_ok=True)
+    sysctl.write(f"net/ipv4/conf/{DEVICE}/forwarding", "1", missing_ok=True)
 
 
 def configure_pod(attachment: Attachment, sysctls: Mapping[str, str]) -> None:
-    """Set the sysctls on both ends of a pod's veth pair, including those that the pod requests."""
-    has_ipv6 = any(":" in address for address in attachment.addresses)
+    """Set the sysctls in a pod's network namespace, including those that the pod requests."""
     desired = _POD_SYSCTLS | {name: value for name, value in sysctls.items() if sysctl.is_network(name)}
 
     def inside() -> None:
-        if has_ipv6:
+        if _has_ipv6(attachment):
             pod_interfaces.enable_ipv6_without_dad("eth0")
         for name, value in desired.items():
             sysctl.write(sysctl.path_of(name), value)
 
     netns.run_inside(Path(attachment.netns), inside)
-    if has_ipv6:
+
+
+def configure_host_end(attachment: Attachment, *, loopback: bool) -> None:
+    """Set the sysctls on the host's end of a pod's veth pair.
+
+    Args:
+        loopback: Whether to allow traffic between the node's 127.0.0.0/8 and the pod.
+    """
+    if _has_ipv6(attachment):
         pod_interfaces.enable_ipv6_without_dad(attachment.interface)
     pod_interfaces.ignore_route_advertisements(attachment.interface)
     # Drop packets with a spoofed source address, which could be used to bypass a NetworkPolicy.
     sysctl.write(f"net/ipv4/conf/{attachment.interface}/rp_filter", "1", missing_ok=True)
+    sysctl.write(f"net/ipv4/conf/{attachment.interface}/forwarding", "1", missing_ok=True)
+    if loopback:
+        pod_interfaces.allow_loopback_routing(attachment.interface)
+
+
+def _has_ipv6(attachment: Attachment) -> bool:
+    return any(":" in address for address in attachment.addresses)

@@ -142,7 +142,7 @@ async def test_node_routes_are_updated_on_node_changes_address_changes_and_perio
     host_addresses = MemoryHostAddresses()
     cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
     routes = NodeRoutes(cache, network, "here")
-    async with running(routes), tasks.running(routes.watch_addresses(host_addresses)):
+    async with running(routes), tasks.running(routes.watch(host_addresses.changed)):
         await asyncio.sleep(1)
         assert network.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
         assert network.own == "10.0.0.1"

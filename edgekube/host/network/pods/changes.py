@@ -1,0 +1,158 @@
+"""Detects that another program has changed one of edgekube's interfaces, through rtnetlink(7) notifications.
+
+An interface is watched only after its setup is complete, so starting or removing a pod causes no repair. The
+notifications are read with `struct`, because decoding them with pyroute2 would slow down every pod's start.
+"""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Iterable
+from ipaddress import ip_address, ip_network
+
+from pyroute2.netlink import rtnl
+
+from edgekube.host.network.netlink.messages import Reply, attributes, messages
+from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, PROTOCOL
+from edgekube.host.network.netlink.rtnetlink_socket import open_socket
+
+_NETCONF_GROUPS = 1 << 23 | 1 << 24
+"""RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF, which report changes of the `forwarding` sysctls."""
+_GROUPS = (
+    rtnl.RTMGRP_LINK
+    | rtnl.RTMGRP_TC
+    | rtnl.RTMGRP_IPV4_IFADDR
+    | rtnl.RTMGRP_IPV6_IFADDR
+    | rtnl.RTMGRP_IPV4_ROUTE
+    | rtnl.RTMGRP_IPV6_ROUTE
+    | _NETCONF_GROUPS
+)
+_RTM_NEWNETCONF = 80
+_NETCONFA_IFINDEX = 1
+_NETCONFA_FORWARDING = 2
+_ALL_INTERFACES = -1
+_IFF_UP = 1
+_IFLA_MTU = 4
+_IFLA_MASTER = 10
+_RTA_DST = 1
+_RTA_OIF = 4
+_SCOPE_GLOBAL = 0
+_LINK = struct.Struct("=4xiI4x")
+"""The index and the flags in `struct ifinfomsg`."""
+_ADDRESS = struct.Struct("=3xBi")
+"""The scope and the interface index in `struct ifaddrmsg`."""
+_ROUTE = struct.Struct("=4xBB6x")
+"""The table and the protocol in `struct rtmsg`."""
+_QDISC = struct.Struct("=4xi")
+"""The interface index in `struct tcmsg`."""
+_READ_BYTES = 1 << 16
+
+
+class InterfaceChanges:
+    """Watches interfaces in the network namespace of the thread that creates it.
+
+    Args:
+        cidrs: The destinations to which only edgekube should add routes.
+    """
+
+    def __init__(self, cidrs: Iterable[str] = ()) -> None:
+        self._networks = tuple(map(ip_network, cidrs))
+        self._socket = open_socket(_GROUPS)
+        self._watched: dict[str, int] = {}
+        self._mtus: dict[int, int] = {}
+        """The expected MTU of each watched interface by index, or 0 for any MTU."""
+        self._changed = asyncio.Event()
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+    def watch(self, name: str, index: int, *, mtu: int = 0) -> None:
+        """Report all later changes of an interface. An `mtu` of 0 accepts any MTU."""
+        self._read()
+        self.forget(name)
+        self._watched[name] = index
+        self._mtus[index] = mtu
+
+    def forget(self, name: str) -> None:
+        """Stop watching an interface."""
+        self._mtus.pop(self._watched.pop(name, 0), None)
+
+    def take(self) -> bool:
+        """Return whether anything has changed since the previous call of this method or of `wait`."""
+        self._read()
+        has_changed = self._changed.is_set()
+        self._changed.clear()
+        return has_changed
+
+    async def wait(self) -> None:
+        """Wait until `take` would return True. Only one task may wait at a time."""
+        loop = asyncio.get_running_loop()
+        descriptor = self._socket.fileno()
+        loop.add_reader(descriptor, self._read)
+        try:
+            while not self.take():
+                await self._changed.wait()
+        finally:
+            loop.remove_reader(descriptor)
+
+    def _read(self) -> None:
+        while True:
+            try:
+                data = self._socket.recv(_READ_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                # Notifications were lost (ENOBUFS), so anything may have changed.
+                self._changed.set()
+                return
+            if any(map(self._is_relevant, messages(data))):
+                self._changed.set()
+
+    def _is_relevant(self, message: Reply) -> bool:
+        kind = message.type
+        body = message.body
+        if kind in {rtnl.RTM_NEWLINK, rtnl.RTM_DELLINK}:
+            return self._is_link_relevant(message)
+        if kind in {rtnl.RTM_NEWROUTE, rtnl.RTM_DELROUTE}:
+            return self._is_route_relevant(message)
+        if kind in {rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR}:
+            scope, index = _ADDRESS.unpack_from(body)
+            return scope == _SCOPE_GLOBAL and index in self._mtus
+        if kind == _RTM_NEWNETCONF:
+            values = attributes(body, 4)
+            index = _integer(values.get(_NETCONFA_IFINDEX, b""))
+            is_disabled = values.get(_NETCONFA_FORWARDING) == bytes(4)
+            return is_disabled and (index == _ALL_INTERFACES or index in self._mtus)
+        return kind in {rtnl.RTM_NEWQDISC, rtnl.RTM_DELQDISC} and _QDISC.unpack_from(body)[0] in self._mtus
+
+    def _is_link_relevant(self, message: Reply) -> bool:
+        # The kernel sends no notification for the IPv4 routes that it removes when an interface goes down.
+        index, flags = _LINK.unpack_from(message.body)
+        if index not in self._mtus:
+            return False
+        values = attributes(message.body, _LINK.size)
+        return (
+            message.type == rtnl.RTM_DELLINK
+            or not flags & _IFF_UP
+            or _IFLA_MASTER in values
+            or self._mtus[index] not in {0, _integer(values.get(_IFLA_MTU, b""))}
+        )
+
+    def _is_route_relevant(self, message: Reply) -> bool:
+        table, protocol = _ROUTE.unpack_from(message.body)
+        is_added = message.type == rtnl.RTM_NEWROUTE
+        is_harmful = protocol not in {PROTOCOL, KERNEL_PROTOCOL} if is_added else protocol == PROTOCOL
+        if table != MAIN_TABLE or not is_harmful:
+            return False
+        values = attributes(message.body, _ROUTE.size)
+        if _integer(values.get(_RTA_OIF, b"")) in self._mtus:
+            return True
+        # A route that replaces one of edgekube's causes no notification about the replaced route.
+        target = values.get(_RTA_DST, b"")
+        is_ip = message.body[0] in {socket.AF_INET, socket.AF_INET6} and bool(target)
+        return is_added and is_ip and any(ip_address(target) in network for network in self._networks)
+
+
+def _integer(value: bytes) -> int:
+    return int(struct.unpack("=i", value)[0]) if value else 0

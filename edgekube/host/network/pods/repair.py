@@ -1,0 +1,66 @@
+"""Compares the host's side of the pod network with the kernel's state.
+
+The inside of a pod's network namespace is not compared. Only the pod can change it, and a VPN client in a pod
+replaces the default route on purpose.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from edgekube.host.network.netlink.rtnetlink import PROTOCOL, Address, Link, Route, Rtnetlink
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostInterface:
+    """The desired state of an interface in the host's network namespace."""
+
+    name: str
+    addresses: tuple[str, ...]
+    routes: Mapping[str, str]
+    """The source address of the route to each CIDR, or "" to let the kernel choose."""
+    alias: str = ""
+    rate: int = 0
+    """The limit for sent packets in bits per second, or 0 for no limit."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KernelState:
+    """The host's interfaces by name, its addresses, and the routes in its main table."""
+
+    links: Mapping[str, Link]
+    addresses: Sequence[Address]
+    routes: Sequence[Route]
+
+
+async def observe(kernel: Rtnetlink) -> KernelState:
+    """Read the state of the host's network namespace."""
+    return KernelState(
+        links={link.name: link for link in await kernel.links()},
+        addresses=await kernel.addresses(),
+        routes=await kernel.all_routes(),
+    )
+
+
+def plan_repairs(desired: Iterable[HostInterface], state: KernelState) -> dict[str, str]:
+    """Return the interfaces that must be configured again, each with the first difference that was found."""
+    addresses = {(each.index, each.address) for each in state.addresses}
+    routes = {(each.index, each.target) for each in state.routes if each.protocol == PROTOCOL}
+    repairs = {}
+    for interface in desired:
+        link = state.links.get(interface.name)
+        if link is None:
+            repairs[interface.name] = "it was missing"
+            continue
+        differences = {
+            "it was down": not link.up,
+            "it was a port of another interface": bool(link.master),
+            "its alias was changed": interface.alias not in {"", link.alias},
+            "its bandwidth limit was missing": bool(interface.rate) and link.qdisc != "tbf",
+            "an address was missing": any(
+                (link.index, each) not in addresses for each in interface.addresses
+            ),
+            "a route was missing": any((link.index, each) not in routes for each in interface.routes),
+        }
+        if difference := next((text for text, is_found in differences.items() if is_found), ""):
+            repairs[interface.name] = difference
+    return repairs
