@@ -29,6 +29,7 @@ RULE_PRIORITY = 90
 _UP = 1
 _BROADCAST = 2
 _LOOPBACK = 8
+_MULTICAST = 0x1000
 _ONLINK = 4
 """RTNH_F_ONLINK, which treats the gateway as directly reachable even if it is outside the interface's
 subnets.
@@ -72,6 +73,7 @@ class Route:
     gateway: str
     index: int
     protocol: int = PROTOCOL
+    metric: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +165,14 @@ class Rtnetlink:
         except Refused as error:
             raise NetlinkError(operation, error.code, str(error.args[1])) from error
 
+    async def filters(self, index: int, parent: int) -> list[Message]:
+        """Return the traffic control filters of an interface that belong to the qdisc or hook `parent`."""
+        connection = await self._connected()
+        try:
+            return [each async for each in await connection.get_filters(index=index, parent=parent)]
+        except Refused as error:
+            raise NetlinkError("filters", error.code, str(error.args[1])) from error
+
     async def find(self, name: str) -> Link | None:
         """Return the interface called `name`, or None if it does not exist."""
         try:
@@ -187,18 +197,19 @@ class Rtnetlink:
             return False
         return True
 
-    async def add_veth(self, name: str, *, peer: str, namespace: int, mtu: int = 0) -> bool:
+    async def add_veth(self, name: str, *, peer: str, namespace: int, mac: str, mtu: int = 0) -> bool:
         """Create a veth pair unless it exists, and return whether it was created.
 
         Args:
             name: The name of the end in this namespace.
             peer: The name of the other end.
             namespace: A file descriptor of the network namespace for the other end.
+            mac: The MAC address of the end in this namespace.
             mtu: The MTU of both ends in bytes, or 0 for the kernel's default.
         """
         size = {"mtu": mtu} if mtu else {}
         return await self.add_link(
-            name, "veth", peer={"ifname": peer, "net_ns_fd": namespace, **size}, **size
+            name, "veth", address=mac, peer={"ifname": peer, "net_ns_fd": namespace, **size}, **size
         )
 
     async def set_link(self, index: int, *, up: bool = True, mtu: int = 0) -> None:
@@ -209,10 +220,21 @@ class Rtnetlink:
         )
 
     async def claim_link(self, index: int, *, alias: str = "") -> None:
-        """Bring an interface up, remove it from any bridge or bond, and set its alias unless that is ""."""
+        """Bring an interface up, remove it from any bridge or bond, and set its alias unless that is "".
+
+        The interface also loses its multicast flag, so that Avahi and systemd-resolved do not use it. A pod
+        could otherwise answer the node's queries for `.local` names. Neighbor discovery still works.
+        """
         values = {"ifalias": alias} if alias else {}
         await self.request(
-            f"set link {index}", "link", "set", index=index, flags=_UP, change=_UP, master=0, **values
+            f"set link {index}",
+            "link",
+            "set",
+            index=index,
+            flags=_UP,
+            change=_UP | _MULTICAST,
+            master=0,
+            **values,
         )
 
     async def namespace_id(self, pid: int) -> int | None:
@@ -305,12 +327,21 @@ class Rtnetlink:
             values["flags"] = _ONLINK
         await self.request(f"add route {target}", "route", "replace", **_destination(target), **values)
 
-    async def remove_route(self, target: str, *, metric: int = 0) -> None:
-        """Remove edgekube's route to the CIDR `target`, if it exists."""
-        scope = {} if ":" in target else {"scope": _SCOPE_NOWHERE}
-        scope |= {"priority": metric} if metric else {}
+    async def remove_route(
+        self, target: str, *, metric: int = 0, index: int = 0, protocol: int = PROTOCOL
+    ) -> None:
+        """Remove a route to the CIDR `target`, if it exists.
+
+        Args:
+            metric: The priority of the route, or 0 for any priority.
+            index: The index of the route's interface, or 0 for any interface.
+            protocol: The protocol of the route. The default selects edgekube's routes.
+        """
+        options = {"scope": 0 if ":" in target else _SCOPE_NOWHERE, "priority": metric, "oif": index}
+        values = _destination(target) | {"proto": protocol}
+        values |= {name: value for name, value in options.items() if value}
         with ignoring(errno.ESRCH):
-            await self.request(f"delete route {target}", "route", "del", **_destination(target), **scope)
+            await self.request(f"delete route {target}", "route", "del", **values)
 
     async def routes(self) -> list[Route]:
         """Return edgekube's IPv4 and IPv6 routes in the main routing table."""
@@ -324,6 +355,7 @@ class Rtnetlink:
                 gateway=message.get_attr("RTA_GATEWAY") or "",
                 index=message.get_attr("RTA_OIF") or 0,
                 protocol=message["proto"],
+                metric=message.get_attr("RTA_PRIORITY") or 0,
             )
             for family, unspecified in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::"))
             async for message in self._routes(family)

@@ -165,6 +165,14 @@ def match_protocol(transport: Transport) -> bytes:
     return load_protocol(FIRST) + cmp(bytes([transport.value]))
 
 
+def match_neighbor_discovery() -> bytes:
+    """Match IPv6 neighbor solicitations and advertisements (`icmpv6 type 135-136`)."""
+    kind = expression("payload", dreg=FIRST, base="NFT_PAYLOAD_TRANSPORT_HEADER", offset=0, len=1)
+    at_least = expression("cmp", sreg=FIRST, op=Cmp.NFT_CMP_GTE, data=bytes([135]))
+    at_most = expression("cmp", sreg=FIRST, op=Cmp.NFT_CMP_LTE, data=bytes([136]))
+    return load_protocol(FIRST) + cmp(bytes([socket.IPPROTO_ICMPV6])) + kind + at_least + at_most
+
+
 def load_port(register: int) -> bytes:
     """Load the destination port (`th dport`) into a register."""
     return expression("payload", dreg=register, base="NFT_PAYLOAD_TRANSPORT_HEADER", offset=2, len=2)

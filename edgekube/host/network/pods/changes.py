@@ -27,6 +27,7 @@ _GROUPS = (
     | rtnl.RTMGRP_IPV6_ROUTE
     | _NETCONF_GROUPS
 )
+_TRAFFIC_CONTROL = frozenset({rtnl.RTM_NEWQDISC, rtnl.RTM_DELQDISC, rtnl.RTM_DELTFILTER})
 _RTM_NEWNETCONF = 80
 _NETCONFA_IFINDEX = 1
 _NETCONFA_FORWARDING = 2
@@ -124,7 +125,7 @@ class InterfaceChanges:
             index = _integer(values.get(_NETCONFA_IFINDEX, b""))
             is_disabled = values.get(_NETCONFA_FORWARDING) == bytes(4)
             return is_disabled and (index == _ALL_INTERFACES or index in self._mtus)
-        return kind in {rtnl.RTM_NEWQDISC, rtnl.RTM_DELQDISC} and _QDISC.unpack_from(body)[0] in self._mtus
+        return kind in _TRAFFIC_CONTROL and _QDISC.unpack_from(body)[0] in self._mtus
 
     def _is_link_relevant(self, message: Reply) -> bool:
         # The kernel sends no notification for the IPv4 routes that it removes when an interface goes down.

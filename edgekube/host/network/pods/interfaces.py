@@ -12,10 +12,17 @@ from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
 from edgekube.host.network.pods.repair import HostInterface
 from edgekube.host.network.pods.shaping import limit_rate
+from edgekube.host.network.vxlan import DEVICE as VXLAN_DEVICE
+from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
+from edgekube.host.network.wireguard.base import TRAP
 
 GATEWAY_INTERFACE = "ek0"
+NAME_PATTERNS = (GATEWAY_INTERFACE, VXLAN_DEVICE, TUNNEL_DEVICE, TRAP, "ek????????")
+"""Shell patterns for the names of all interfaces that the agent creates."""
 LOOPBACK_INDEX = 1
 """The interface index that the kernel always gives to `lo` (LOOPBACK_IFINDEX)."""
+_MAC_PREFIX = b"\x02\x46"
+"""The start of a locally administered MAC address. The pod's IPv4 address follows it."""
 
 
 async def ensure_gateway_interface(kernel: Rtnetlink) -> Link:
@@ -60,11 +67,13 @@ async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Pa
         await pod.remove_link("eth0")
         inner = None
     if inner is None:
+        # udev's MACAddressPolicy would replace a random MAC address after the pod has cached it.
+        mac = (_MAC_PREFIX + bytes.fromhex(name[2:])).hex(":")
         with netns.open("rb") as file:
-            if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu):
+            if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mac=mac, mtu=mtu):
                 # The existing interface is left over, and its other end is in a namespace that was unmounted.
                 await kernel.remove_link(name)
-                await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mtu=mtu)
+                await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mac=mac, mtu=mtu)
         inner = await pod.find("eth0")
     if inner is None:
         raise NetworkError(f"the network namespace {netns} has no eth0 interface")

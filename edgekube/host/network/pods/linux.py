@@ -11,6 +11,7 @@ Other programs can change any of this. `changed` returns when the kernel reports
 
 import asyncio
 import contextlib
+import errno
 import logging
 import re
 import socket
@@ -22,17 +23,23 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, TypeVar
 
-from edgekube.host.network import netns
+from edgekube.host.network import managers, netns, sysctl
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
-from edgekube.host.network.nftables import broker_filter, pod_masquerade, tunnel_filter, uplink_counter
+from edgekube.host.network.nftables import (
+    broker_filter,
+    link_local_filter,
+    pod_masquerade,
+    tunnel_filter,
+    uplink_counter,
+)
 from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
+from edgekube.host.network.pods import destination_filter, repair, route_programming, routing_rules
 from edgekube.host.network.pods import interfaces as pod_interfaces
-from edgekube.host.network.pods import repair, route_programming, routing_rules
 from edgekube.host.network.pods import sysctls as network_sysctls
 from edgekube.host.network.pods.changes import InterfaceChanges
 from edgekube.host.network.pods.ipam import PodAddressAllocator
@@ -40,6 +47,7 @@ from edgekube.host.network.vxlan import DEVICE
 from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
 from edgekube.lib.aio import SharedCall, open_in_thread
 from edgekube.lib.process.namespaces import is_namespace
+from edgekube.lib.supervisor import current_problems
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +55,8 @@ T = TypeVar("T")
 
 _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 _MAX_ALIAS_LENGTH = 255
+_UNSUPPORTED = frozenset({errno.ENOENT, errno.EOPNOTSUPP, errno.EAFNOSUPPORT})
+"""The errors that mean that the kernel lacks a module."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +80,8 @@ class PodRules:
 
     def __init__(self) -> None:
         self._vxlan_nodes: frozenset[str] = frozenset()
+        self._filters_link_local = True
+        """False after the kernel has rejected the rules. IPv4 pods also run without IPv6 netfilter."""
 
     def ensure(self, config: NodeNetworkConfig, *, afresh: bool, loopback: bool) -> None:
         """Write each nftables table of the pod network that is missing or incomplete.
@@ -84,6 +96,14 @@ class PodRules:
         if config.pod_cidr6:
             write(config.pod_cidr6, config.cluster_cidr6, config.service_cidr6)
         self.filter_vxlan(self._vxlan_nodes)
+        if self._filters_link_local and sysctl.has_ipv6():
+            try:
+                link_local_filter.ensure()
+            except NetlinkError as error:
+                if error.number not in _UNSUPPORTED:
+                    raise
+                self._filters_link_local = False
+                log.warning("cannot drop the router advertisements of pods: %s", error)
 
     def filter_vxlan(self, nodes: frozenset[str]) -> None:
         """Accept VXLAN packets only from these node addresses. An empty set removes the filter."""
@@ -94,6 +114,7 @@ class PodRules:
         """Remove the nftables tables for masquerading, filtering and counting uplink traffic."""
         self.filter_vxlan(frozenset())
         broker_filter.clear()
+        link_local_filter.clear()
         uplink_counter.clear()
         pod_masquerade.clear(IPV4_FAMILY)
         if config.pod_cidr6:
@@ -119,6 +140,8 @@ class LinuxPodNetwork:
         self._changes: InterfaceChanges | None = None
         self._pods: dict[str, _Pod] = {}
         """The completely attached pods, by UID. The kubelet attaches all pods again after a restart."""
+        self._has_filters = True
+        """False after the kernel has rejected a `destination_filter`."""
         self._lock = asyncio.Lock()
         self._running: set[asyncio.Task[object]] = set()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
@@ -312,6 +335,7 @@ class LinuxPodNetwork:
     async def _prepare(self, kernel: Rtnetlink) -> None:
         config = self._config
         await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        await self._in_thread(managers.exclude_interfaces)
         await kernel.set_link(pod_interfaces.LOOPBACK_INDEX)
         index = await self._configure_gateway(kernel)
         await routing_rules.add(kernel, config)
@@ -378,20 +402,34 @@ class LinuxPodNetwork:
         sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
         async with Rtnetlink(sock) as inside:
             inner = await pod_interfaces.ensure_eth0(kernel, inside, name, netns=path, mtu=self._mtu)
+            outer = await kernel.find(name)
+            if outer is None:
+                raise NetworkError(
+                    f"interface {name} of pod {attachment.uid} was removed while it was being set up"
+                )
+            await self._filter_destinations(kernel, attachment, outer)
             await self._in_thread(lambda: network_sysctls.configure_pod(attachment, pod.sysctls))
             await pod_interfaces.configure_eth0(
                 inside, inner, attachment.addresses, pod.gateways, rate=pod.bandwidth.egress
             )
-        outer = await kernel.find(name)
-        if outer is None:
-            raise NetworkError(
-                f"interface {name} of pod {attachment.uid} was removed while it was being set up"
-            )
-        self._ipv6_addresses |= {attachment.uid: each for each in attachment.addresses if ":" in each}
+        ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
+        self._ipv6_addresses |= {attachment.uid: ipv6_address} if ipv6_address else {}
         if pod.loopback:
             # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
             await self._in_thread(lambda: self._masquerade(loopback=True))
         await self._configure_host_end(kernel, pod, outer)
+
+    async def _filter_destinations(self, kernel: Rtnetlink, attachment: Attachment, link: Link) -> None:
+        try:
+            if self._has_filters and not await destination_filter.exists(kernel, link):
+                await destination_filter.add(kernel, link, attachment.addresses)
+        except NetlinkError as error:
+            if error.number not in _UNSUPPORTED:
+                raise
+            self._has_filters = False
+            log.warning(
+                "pods may receive DHCP requests, because this kernel lacks sch_ingress or cls_bpf: %s", error
+            )
 
     async def _configure_host_end(self, kernel: Rtnetlink, pod: _Pod, link: Link) -> None:
         await self._in_thread(partial(_set_host_sysctls, pod))
@@ -418,8 +456,17 @@ class LinuxPodNetwork:
         """Restore the gateway and the network of each pod, and return an error message for each failure."""
         config = self._config
         await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        await self._in_thread(managers.exclude_interfaces)
         state = await repair.observe(kernel)
         desired = [_gateway_interface(config), *map(_host_end, self._pods.values())]
+        current_problems().update(
+            repair.MANAGER_INTERFERES, repair.plan_problems(desired, state, config=config)
+        )
+        for route in repair.foreign_routes(desired, state):
+            log.warning("removing another program's route to %s from the pod network", route.target)
+            await kernel.remove_route(
+                route.target, metric=route.metric, index=route.index, protocol=route.protocol
+            )
         repairs = repair.plan_repairs(desired, state)
         for name, difference in repairs.items():
             log.warning("restoring the interface %s, which another program changed: %s", name, difference)
@@ -433,7 +480,9 @@ class LinuxPodNetwork:
                 if name not in state.links or not is_namespace(self._path(uid)):
                     await self._in_thread(partial(netns.create, self._path(uid)))
                     await self._attach(kernel, pod)
-                elif name in repairs:
+                    continue
+                await self._filter_destinations(kernel, pod.attachment, state.links[name])
+                if name in repairs:
                     await self._configure_host_end(kernel, pod, state.links[name])
                 else:
                     await self._in_thread(partial(_set_host_sysctls, pod))
@@ -529,6 +578,7 @@ class LinuxPodNetwork:
             await kernel.remove_route(route.target)
         await routing_rules.remove(kernel, self._config)
         await self._in_thread(lambda: self._rules.clear(self._config))
+        await self._in_thread(managers.remove_files)
 
     def _attachment(self, uid: str, number: str) -> Attachment:
         config = self._config

@@ -6,8 +6,13 @@ replaces the default route on purpose.
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
 
-from edgekube.host.network.netlink.rtnetlink import PROTOCOL, Address, Link, Route, Rtnetlink
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, PROTOCOL, Address, Link, Route, Rtnetlink
+from edgekube.lib.problems import Problem
+
+MANAGER_INTERFERES = "NetworkManagerInterferes"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,3 +69,36 @@ def plan_repairs(desired: Iterable[HostInterface], state: KernelState) -> dict[s
         if difference := next((text for text, is_found in differences.items() if is_found), ""):
             repairs[interface.name] = difference
     return repairs
+
+
+def foreign_routes(desired: Iterable[HostInterface], state: KernelState) -> list[Route]:
+    """Return the routes that other programs have added through the interfaces.
+
+    dhcpcd and ConnMan add a default route through an interface on which no DHCP server responds.
+    """
+    names = _names_by_index(desired, state)
+    return [
+        route
+        for route in state.routes
+        if route.index in names and route.protocol not in {PROTOCOL, KERNEL_PROTOCOL}
+    ]
+
+
+def plan_problems(
+    desired: Iterable[HostInterface], state: KernelState, *, config: NodeNetworkConfig
+) -> list[Problem]:
+    """Return a problem if another program has added an address to one of the interfaces.
+
+    The address is not removed, because a network manager would add it again at once.
+    """
+    names = _names_by_index(desired, state)
+    networks = [ip_network(each) for each in (*config.cidrs, *config.gateways, *config.addresses)]
+    for each in state.addresses:
+        if each.index in names and not any(ip_address(each.address) in network for network in networks):
+            message = f"Another program has added the address {each.address} to {names[each.index]}."
+            return [Problem(reason=MANAGER_INTERFERES, message=message)]
+    return []
+
+
+def _names_by_index(desired: Iterable[HostInterface], state: KernelState) -> dict[int, str]:
+    return {state.links[each.name].index: each.name for each in desired if each.name in state.links}

@@ -89,6 +89,7 @@ async def _ensure_device(
         raise NetworkError(f"interface {vxlan.DEVICE} was removed while it was being set up")
     await set_sysctls()
     if not current.up or current.mtu != mtu:
+        await kernel.claim_link(current.index)
         await kernel.set_link(current.index, mtu=mtu)
     assigned = {item.address for item in await kernel.addresses() if item.index == current.index}
     for address in own:

@@ -7,7 +7,7 @@ of the veth pair, it limits the pod's ingress. On `eth0` in the pod, it limits t
 
 import errno
 
-from pyroute2.netlink import nla
+from pyroute2.netlink import nla, nlmsg
 from pyroute2.netlink.rtnl import RTM_NEWQDISC
 from pyroute2.netlink.rtnl.tcmsg import tcmsg
 from pyroute2.netlink.rtnl.tcmsg.sched_tbf import options as tbf_options
@@ -33,9 +33,11 @@ CNI's bandwidth plugin uses 25 ms.
 """
 
 
-class _TbfMessage(tcmsg):  # type: ignore[misc]  # pyroute2 has no types
+class _TbfMessage(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
     """A queueing discipline message with the burst and 64-bit rate attributes that pyroute2 lacks."""
 
+    # A subclass of tcmsg would ignore its own attributes once pyroute2 has cached those of tcmsg.
+    fields = tcmsg.fields
     nla_map = (("TCA_UNSPEC", "none"), ("TCA_KIND", "asciiz"), ("TCA_OPTIONS", "tbf"))
 
     class tbf(nla):  # type: ignore[misc]  # noqa: N801 - named in the map

@@ -93,6 +93,14 @@ ENTRIES = {
         command=LOCAL_STATUS,
         docs="network.md#the-pod-network-cannot-be-set-up",
     ),
+    "NetworkManagerInterferes": Entry(
+        severity="Warning",
+        summary="has a network manager that configures the interfaces of pods",
+        remedy="Exclude the interfaces that start with ek from the network manager, and reboot the node. For "
+        "dhcpcd, add `denyinterfaces ek*` at the top of /etc/dhcpcd.conf. For ConnMan, add `ek` to "
+        "NetworkInterfaceBlacklist in /etc/connman/main.conf.",
+        docs="network.md#a-network-manager-configures-the-interfaces-of-pods",
+    ),
     "FirewallBlocksPods": Entry(
         summary="has a firewall that blocks the cluster",
         remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "

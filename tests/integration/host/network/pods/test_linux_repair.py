@@ -26,6 +26,7 @@ NOTIFIED_DAMAGE = (
     f"ip link set {POD} master lan0",
     f"ip address del fd00:10:244:1::1/128 dev {POD}",
     f"tc qdisc del dev {POD} root",
+    f"tc filter del dev {POD} egress",
     f"ip link del {POD}",
     f"ip link set {POD} down && ip link set {POD} name other",
     "ip address del 10.96.0.10/32 dev ek0",
