@@ -51,6 +51,8 @@ HUB = "hub"
 """The common name of the hub's certificate."""
 HUB_DOWN = "hub-down"
 """The common name for the hub's second connection, on which it sends nodes their desired state."""
+_LIMIT_CHECK_SECONDS = 30.0
+"""The time between checks that a firewall has not flushed the connection limit."""
 CONNECTIONS_PER_MACHINE = 1024
 """The maximum number of broker connections from one IP address. Nodes behind one NAT router share it."""
 LOG_FILE = "mosquitto.log"
@@ -216,7 +218,9 @@ async def limit_connections(port: int, limit: int = CONNECTIONS_PER_MACHINE) -> 
         log.warning("cannot limit the number of connections to the MQTT broker: %s", error)
         return
     try:
-        await asyncio.Event().wait()
+        while True:
+            await asyncio.sleep(_LIMIT_CHECK_SECONDS)
+            await asyncio.to_thread(connection_limit.ensure, port, limit)
     finally:
         connection_limit.clear(port)
 

@@ -30,6 +30,7 @@ from edgekube.host.network.nftables.transaction import (
     Hook,
     Transaction,
     commit,
+    count_rules,
 )
 
 _SOURCES = "sources"
@@ -60,6 +61,14 @@ def program(port: int, limit: int) -> None:
         changes.append(change)
     with NetfilterSocket() as netlink:
         commit(netlink, changes)
+
+
+def ensure(port: int, limit: int) -> None:
+    """Call `program` if another program has removed the rules. Rewriting them would reset the counts."""
+    with NetfilterSocket() as netlink:
+        if all(count_rules(netlink, _table(port), family=family) for family in (IPV4, IPV6)):
+            return
+    program(port, limit)
 
 
 def clear(port: int) -> None:

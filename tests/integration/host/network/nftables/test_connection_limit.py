@@ -63,3 +63,17 @@ def test_connections_to_one_address_of_a_server_do_not_block_its_other_addresses
         assert all(connect("127.0.0.2", "127.0.0.1") for _ in range(LIMIT))
         assert connect("127.0.0.2", "127.0.0.1", seconds=0.2) is None
         assert connect("127.0.0.3", "127.0.0.1", seconds=5)
+
+
+@pytest.mark.usefixtures("namespace")
+def test_connection_limit_returns_after_a_flush_and_is_otherwise_not_rewritten():
+    def ruleset() -> str:
+        return subprocess.check_output(["nft", "--handle", "list", "ruleset"], text=True)
+
+    connection_limit.program(PORT, LIMIT)
+    before = ruleset()
+    connection_limit.ensure(PORT, LIMIT)
+    assert ruleset() == before
+    subprocess.run(["nft", "flush", "ruleset"], check=True)
+    connection_limit.ensure(PORT, LIMIT)
+    assert ruleset().count(f"dport {PORT}") == 2
