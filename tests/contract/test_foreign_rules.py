@@ -196,7 +196,11 @@ async def test_firewall_that_is_not_iptables_is_reported_until_the_suggested_com
 
 async def test_conntrack_timeout_for_half_closed_connections_is_one_hour(node):
     await node.rules.replace({WEB: ForwardingRule("a/web", node.backends(0))})
-    assert (SYSCTLS / "nf_conntrack_tcp_timeout_close_wait").read_text() == "3600\n"
+    setting = SYSCTLS / "nf_conntrack_tcp_timeout_close_wait"
+    assert setting.read_text() == "3600\n"
+    setting.write_text("60")
+    assert await node.rules.intact()
+    assert setting.read_text() == "3600\n"
 
 
 async def test_full_conntrack_table_is_reported_once_with_the_entry_count_and_limit(node, tmp_path):

@@ -105,6 +105,7 @@ class NftablesServiceRules:
         self.kernel.close()
 
     def _is_intact(self) -> bool:
+        keep_half_closed_flows(self._settings)
         if self._ipv6_frontends:
             log.warning(
                 "IPv6 Services do not work, because the kernel rejected their rules. "
