@@ -74,7 +74,7 @@ class Tunnel(Protocol):
         ...
 
     async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
-        """Replace the WireGuard tunnel's peers and the routes to their pods."""
+        """Replace the WireGuard tunnel's peers and their routes, and restore what another program changed."""
         ...
 
     def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:

@@ -18,6 +18,8 @@ from typing import TypeVar
 from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.peer_routes import gateway_of
+from edgekube.host.network.pods.changes import InterfaceChanges
+from edgekube.host.network.pods.interfaces import GATEWAY_INTERFACE
 from edgekube.host.network.wireguard.base import (
     DEVICE,
     MTU,
@@ -64,6 +66,9 @@ class _LinuxTunnel:
         self._kernel = Rtnetlink()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
         self._peers: set[TunnelPeer] = set()
+        self._lost: set[TunnelPeer] = set()
+        """The peers that the device did not have when its counters were last read."""
+        self._changes = InterfaceChanges()
         self._relay: SocketAddress = ("", 0)
         self._index = self._port = self._registrations = 0
         self.public_key = self._secret = b""
@@ -71,6 +76,7 @@ class _LinuxTunnel:
     async def open(self, stack: AsyncExitStack) -> None:
         stack.callback(self._executor.shutdown, wait=False)
         stack.callback(self._kernel.close)
+        stack.callback(self._changes.close)
         stack.push_async_callback(self._kernel.remove_link, DEVICE)
         is_in_kernel = False
         with ignoring(errno.EOPNOTSUPP):
@@ -83,10 +89,17 @@ class _LinuxTunnel:
         else:
             self._control = await start_wireguard_go(stack)
         self._index = socket.if_nametoindex(DEVICE)
-        await self._kernel.set_link(self._index, mtu=MTU)
+        await self._bring_up()
         self.public_key, self._port = await self._in_thread(
             partial(self._control.set_key, secrets.token_bytes(32))
         )
+
+    async def _bring_up(self) -> None:
+        await self._kernel.set_link(self._index, mtu=MTU)
+        self._changes.watch(DEVICE, self._index, mtu=MTU)
+        # The routes disappear without a notification if their source address is removed.
+        with suppress(OSError):
+            self._changes.watch(GATEWAY_INTERFACE, socket.if_nametoindex(GATEWAY_INTERFACE))
 
     async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
         self._relay = await find_relay(hosts, port, secret=secret)
@@ -101,18 +114,24 @@ class _LinuxTunnel:
 
     async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
         desired = set(peers)
+        has_changed = self._changes.take()
+        if has_changed:
+            await self._bring_up()
         # Remove the route first. A route without a peer refuses connections, but without a route they wait in
         # the trap.
         for peer in self._peers - desired:
             for cidr in peer.cidrs:
                 await self._kernel.remove_route(cidr, metric=_METRIC)
             await self._in_thread(partial(self._control.remove_peer, peer.key))
-        for peer in desired - self._peers:
+        missing = desired - (self._peers - self._lost)
+        for peer in missing:
             await self._in_thread(partial(self._control.add_peer, peer, self._relay))
+        for peer in desired if has_changed else missing:
             for cidr in peer.cidrs:
                 if source := self._sources.get(":" in cidr):
                     await self._kernel.add_route(cidr, index=self._index, source=source, metric=_METRIC)
         self._peers = desired
+        self._lost = set()
 
     def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
         gateway = gateway_of(peer.cidrs[0])
@@ -128,7 +147,9 @@ class _LinuxTunnel:
                 raw.sendto(packet, (DEVICE, _ETH_P_IPV6 if is_ipv6(packet) else _ETH_P_IP))
 
     async def counters(self) -> Mapping[bytes, PeerCounters]:
-        return await self._in_thread(self._control.counters)
+        counters = await self._in_thread(self._control.counters)
+        self._lost = {peer for peer in self._peers if peer.key not in counters}
+        return counters
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work)

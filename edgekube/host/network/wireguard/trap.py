@@ -57,7 +57,7 @@ class PacketTrap:
         link = await kernel.find(TRAP)
         if link is None:
             return
-        if not link.up:
+        if not link.up or link.mtu != MTU:
             await kernel.set_link(link.index, mtu=MTU)
         for cidr in cidrs:
             if own := config.pod_cidr6 if ":" in cidr else config.pod_cidr:
