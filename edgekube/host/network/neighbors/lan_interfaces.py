@@ -4,7 +4,6 @@ A board often has both Ethernet and Wi-Fi on one LAN. Only the interface that th
 announces an address, so that clients do not use the slower one. See netdevice(7) and proc_net(5).
 """
 
-import ctypes
 import fcntl
 import socket
 import struct
@@ -17,14 +16,13 @@ from typing import NamedTuple
 
 POD_INTERFACE_PREFIX = "ek"
 """The name prefix of the pod network's interfaces. Nothing is announced on them."""
-_SIOCGIFCONF = 0x8912
 _SIOCGIFFLAGS = 0x8913
 _SIOCGIFHWADDR = 0x8927
 _IFNAMSIZ = 16
 _ETHERNET = 1
 _RUNNING = 0x40
-_IFCONF_BUFFER_BYTES = 40 * 256
 _IFREQ = "16s24x"
+"""A buffer for one `struct ifreq`, which has 40 bytes on 64-bit systems and 32 bytes on 32-bit systems."""
 _PROC = Path("/proc/thread-self/net")
 
 
@@ -38,7 +36,7 @@ class LanRoute(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LanInterfaces:
-    """The Ethernet and Wi-Fi interfaces that have an address of one IP family."""
+    """The Ethernet and Wi-Fi interfaces that have a route of one IP family without a gateway."""
 
     macs: Mapping[str, bytes]
     """The MAC address of each interface, by name."""
@@ -68,13 +66,14 @@ class LanInterfaces:
 
 def read_interfaces(sock: socket.socket, *, ipv6: bool) -> LanInterfaces:
     """Read the interfaces of the calling thread's network namespace, to which `sock` must belong."""
-    names = [row[5] for row in _rows("if_inet6")] if ipv6 else _names4(sock)
-    lan_names = [name for name in dict.fromkeys(names) if not name.startswith(POD_INTERFACE_PREFIX)]
-    macs = {name: mac for name in lan_names if (mac := mac_of(sock, name))}
+    routes = [route for route in _routes(ipv6=ipv6) if not route.interface.startswith(POD_INTERFACE_PREFIX)]
+    names = dict.fromkeys(route.interface for route in routes)
+    macs = {name: mac for name in names if (mac := mac_of(sock, name))}
     running = (
         name for name in macs if struct.unpack_from("H", _get(sock, _SIOCGIFFLAGS, name))[0] & _RUNNING
     )
-    return LanInterfaces(macs=macs, running=frozenset(running), routes=tuple(_routes(macs, ipv6=ipv6)))
+    lan_routes = tuple(route for route in routes if route.interface in macs)
+    return LanInterfaces(macs=macs, running=frozenset(running), routes=lan_routes)
 
 
 def mac_of(sock: socket.socket, name: str) -> bytes:
@@ -91,24 +90,14 @@ def _get(sock: socket.socket, request: int, name: str) -> bytes:
         return bytes(8)
 
 
-def _names4(sock: socket.socket) -> list[str]:
-    buffer = ctypes.create_string_buffer(_IFCONF_BUFFER_BYTES)
-    request = struct.pack("iP", _IFCONF_BUFFER_BYTES, ctypes.addressof(buffer))
-    (size, _) = struct.unpack("iP", fcntl.ioctl(sock.fileno(), _SIOCGIFCONF, request))
-    entry = struct.calcsize(_IFREQ)
-    labels = (buffer.raw[at : at + _IFNAMSIZ].split(b"\0", 1)[0].decode() for at in range(0, size, entry))
-    # An additional address can have a label such as eth0:1.
-    return [label.partition(":")[0] for label in labels]
-
-
-def _routes(names: Mapping[str, bytes], *, ipv6: bool) -> Iterator[LanRoute]:
+def _routes(*, ipv6: bool) -> Iterator[LanRoute]:
     if ipv6:
         for target, length, _, _, gateway, metric, *_, name in _rows("ipv6_route"):
-            if name in names and not int(gateway, 16):
+            if not int(gateway, 16):
                 yield LanRoute(name, IPv6Network((int(target, 16), int(length, 16))), int(metric, 16))
         return
     for name, target, gateway, _, _, _, metric, mask, *_ in _rows("route")[1:]:
-        if name in names and not int(gateway, 16):
+        if not int(gateway, 16):
             address = int(target, 16).to_bytes(4, sys.byteorder)
             yield LanRoute(name, IPv4Network((address, int(mask, 16).bit_count())), int(metric))
 
