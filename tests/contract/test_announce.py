@@ -8,11 +8,12 @@ import contextlib
 import socket
 import subprocess
 import uuid
+from ipaddress import ip_interface
 from pathlib import Path
 
 import pytest
 
-from edgekube.agent.network.services.address_announcer import announced_addresses
+from edgekube.agent.network.services.address_announcer import announced_addresses, read_subnets
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.network import netns, sysctl
@@ -23,6 +24,7 @@ from edgekube.host.network.neighbors.packet_socket import DualStackSocket, dual_
 from tests.support import waiting
 from tests.support.memory_lan import MemoryLan
 from tests.support.network.interfaces import wait_for_carrier
+from tests.support.tasks import running
 
 ADDRESS = "192.0.2.200"
 ADDRESS6 = "2001:db8::200"
@@ -291,6 +293,34 @@ async def test_node_with_two_interfaces_on_one_lan_answers_on_the_preferred_one_
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+        testbed.close()
+
+
+@pytest.mark.parametrize("kind", KERNEL_TESTBEDS)
+async def test_address_is_announced_only_on_its_subnet_and_returns_with_it(kind, monkeypatch):
+    monkeypatch.setattr("edgekube.host.network.neighbors.packet_socket._INTERFACES_CACHE_SECONDS", 0)
+    testbed = TESTBEDS[kind]()
+    own = testbed.prefix.format(1).split()[0]
+    subnet = str(ip_interface(own).network)
+
+    def subnets():
+        return netns.run_inside(testbed.path("one"), lambda: read_subnets(ipv6=True))
+
+    announcer = AddressAnnouncer(testbed.open_socket("one"))
+    announcer.set_addresses(set())
+    announcer.set_addresses({testbed.address})
+    try:
+        async with running(announcer.run()):
+            await until(testbed, "one")
+            assert subnets() == [subnet]
+            testbed.ip("one", "addr add 198.51.100.1/24 dev eth0")
+            testbed.ip("one", "route add default dev eth0")
+            testbed.ip("one", f"addr del {own} dev eth0")
+            assert await testbed.owners(testbed.address) == []
+            assert subnets() == ["198.51.100.0/24"]
+            testbed.ip("one", f"addr add {testbed.prefix.format(1)} dev eth0")
+            await until(testbed, "one")
+    finally:
         testbed.close()
 
 

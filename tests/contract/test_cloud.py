@@ -52,7 +52,7 @@ async def test_cloud_load_balancer_keeps_its_addresses_when_reconciled_repeatedl
     assert await balancers.ensure(balancer(1), NODES) == first
     second = await balancers.ensure(balancer(2, port=81), NODES)
     assert await balancers.ensure(balancer(1), NODES) == first
-    if first.announced:
+    if first.pool:
         assert not set(first.addresses) & set(second.addresses)
 
 
@@ -77,7 +77,7 @@ async def test_load_balancers_keep_their_addresses_after_a_cloud_provider_restar
     try:
         assert (await restarted.load_balancers.ensure(balancer(2), NODES)).addresses != first.addresses
     except AddressUnavailable:
-        assert not first.announced
+        assert not first.pool
     assert await restarted.load_balancers.ensure(balancer(1, current_ips=first.addresses), NODES) == first
 
 

@@ -139,6 +139,7 @@ class Agent:
         # The network.
         yield until_done("address", partial(network.follow_address, kubelet, self.transport))
         yield Component("host-files", partial(host_files.follow, self.config, self._host_files_changed))
+        yield until_done("subnets", partial(network.follow_subnets, kubelet))
         yield until_done("pod-network", network.wait_until_open)
         yield after_network("routes", self._follow_nodes)
         yield after_network("proxy", self.proxy.run)

@@ -19,6 +19,7 @@ from edgekube.agent.network.routing.blocking_chains import (
 )
 from edgekube.agent.network.routing.peers import plan_peers
 from edgekube.agent.network.routing.routes import NodeRoutes
+from edgekube.agent.network.services import address_announcer
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.board_annotations import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.edge.reserved_ports import NEIGHBORS
@@ -210,6 +211,10 @@ class NodeNetwork:
                 dual=self._facts.dual_stack,
                 ipv6=self._facts.ipv6_first,
             ).run()
+
+    async def follow_subnets(self, kubelet: Kubelet) -> None:
+        """Update the kubelet whenever the node joins or leaves a subnet, until canceled."""
+        await address_announcer.follow_subnets(kubelet.set_subnets, ipv6=bool(self._facts.cluster_cidr6))
 
     def rules_changed(self) -> None:
         """Recheck the pod network's nftables rules after another program has changed the ruleset."""

@@ -145,6 +145,12 @@ class Kubelet:
         self._conditions.set_problems(problems)
         self._status_changed.set()
 
+    def set_subnets(self, subnets: list[str]) -> None:
+        """Report the subnets in which this node can announce load balancer addresses."""
+        if subnets != self._network.subnets:
+            self._network.subnets = subnets
+            self._status_changed.set()
+
     def set_network_problem(self, problem: str) -> None:
         """Report why other nodes cannot reach this node's pods, as a node condition.
 

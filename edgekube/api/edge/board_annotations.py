@@ -26,6 +26,9 @@ ANNOTATIONS = frozenset({KEY_ANNOTATION, SERIAL_ANNOTATION, TOKEN_ANNOTATION, EX
 """The annotations that are set when a board joins. The node is not allowed to change them."""
 VERSION_ANNOTATION = "edgekube.io/version"
 """The Node annotation with the version of edgekube that the agent runs."""
+SUBNETS_ANNOTATION = "edgekube.io/subnets"
+"""The Node annotation with the subnets of the node's connected LAN interfaces, separated by commas."""
+MAX_SUBNETS = 32
 FIRMWARE_ANNOTATION = "edgekube.io/firmware"
 """The Node annotation with the version of the board's firmware."""
 REBOOT_ANNOTATION = "edgekube.io/reboot"

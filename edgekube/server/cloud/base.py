@@ -95,11 +95,11 @@ class LoadBalancer:
 class LoadBalancerStatus:
     """The external addresses of a load balancer.
 
-    If `announced` is true, a node must answer ARP and NDP requests for them on the LAN.
+    If they belong to an address `pool`, a node must answer ARP and NDP requests for them on the LAN.
     """
 
     addresses: tuple[str, ...]
-    announced: bool = False
+    pool: str = ""
     hostname: str = ""
     proxied: bool = False
     """Whether the addresses belong to a proxy, so that nodes do not intercept their traffic (ipMode: Proxy).

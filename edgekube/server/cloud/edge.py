@@ -181,7 +181,7 @@ def assign_addresses(
         found += [_first_free(balancer, family_ranges, assignments, pool)] if family_ranges else []
     if not found:
         raise AddressUnavailable(f"address pool {pool!r} has no {' or '.join(balancer.ip_families)} address")
-    return LoadBalancerStatus(tuple(found), announced=True)
+    return LoadBalancerStatus(tuple(found), pool=pool)
 
 
 def _sharing_key(balancer: LoadBalancer) -> str:

@@ -466,7 +466,7 @@ NETWORK = (
     Case(
         "new-router",
         "PoolOutsideSubnet",
-        kind="Node",
+        kind="Service",
         names="192.168.7",
         fault=(CREATE_POOL.format("192.168.7.200-192.168.7.209"), load_balancer(18083)),
         edit="s/192.168.7/10.50.0/g",

@@ -36,6 +36,7 @@ class NetworkState:
         other_ip: The node's address in the other IP family, or "" in a single-stack cluster.
         pod_network: The pod network, or None until the node's pod CIDR is known.
         problem: The reason why other nodes cannot reach this node's pods, or "" if they can.
+        subnets: The subnets of the node's LAN interfaces, or None until they have been read.
     """
 
     def __init__(self, node_ip: str, other_ip: str, *, reported_ips: Callable[[], Sequence[str]]) -> None:
@@ -44,6 +45,7 @@ class NetworkState:
         self.other_ip = other_ip
         self.pod_network: PodNetwork | None = None
         self.problem = ""
+        self.subnets: Sequence[str] | None = None
         self._is_open = asyncio.Event()
 
     async def open_pod_network(self, open_network: OpenNetwork) -> None:

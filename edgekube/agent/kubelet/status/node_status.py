@@ -23,7 +23,11 @@ from edgekube.agent.kubelet.status.preflight_conditions import check_verdicts
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
-from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION, VERSION_ANNOTATION
+from edgekube.api.edge.board_annotations import (
+    REBOOT_FAILURE_ANNOTATION,
+    SUBNETS_ANNOTATION,
+    VERSION_ANNOTATION,
+)
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, condition_message
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.helpers.node_labels import HOSTNAME
@@ -309,6 +313,7 @@ class NodeBuilder:
             features=core_v1.NodeFeatures(supplemental_groups_policy=True),
             volumes_in_use=self.volumes.in_use(),
         )
+        subnets = self.network.subnets
         meta = meta_v1.ObjectMeta(
             name=config.node_name,
             labels=self.plugins.labels() | self.own_labels(),
@@ -318,6 +323,7 @@ class NodeBuilder:
                 VERSION_ANNOTATION: config.edgekube_version,
                 **self.plugins.annotations(),
                 **self.hardware().annotations,
+                **({} if subnets is None else {SUBNETS_ANNOTATION: ",".join(subnets)}),
                 **({REBOOT_FAILURE_ANNOTATION: reboot_failure} if reboot_failure else {}),
             },
         )

@@ -1,24 +1,28 @@
 """Announce with ARP and NDP the load balancer addresses that are assigned to this node.
 
-The cloud controller assigns the addresses.
+The node reports its subnets, and the cloud controller assigns each address to a node in its subnet.
 """
 
 import asyncio
+import socket
+from collections.abc import Callable
 from functools import cached_property
-from ipaddress import ip_address, ip_network
 
 from edgekube.agent.network.services.endpoints import FAMILIES
 from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.board_annotations import MAX_SUBNETS
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.board.interfaces import lan_interfaces
+from edgekube.host.board.interfaces import INTERNAL
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
+from edgekube.host.network.neighbors.lan_interfaces import read_interfaces
 from edgekube.lib.problems import Problem, Problems, Subject
 
 _KEY = "addresses"
 POOLS = Subject(kind="ConfigMap", namespace="kube-system", name="cloud-config")
 CHECK_SECONDS = 15.0
+SUBNET_SECONDS = 10.0
 CONFLICT_SECONDS = 70.0
 """The time after which a yielded address is a problem. After a failover, the next probe regains it."""
 
@@ -33,6 +37,28 @@ def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, 
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
     addresses = [item.ip for item in ingress]
     return tuple(address for family in FAMILIES for address in family.of(addresses))
+
+
+def read_subnets(*, ipv6: bool) -> list[str]:
+    """Return the subnets in which this node can announce an address. `ipv6` adds those of IPv6."""
+    found: set[str] = set()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        for is_ipv6 in {False, ipv6}:
+            interfaces = read_interfaces(sock, ipv6=is_ipv6)
+            found.update(
+                str(route.network)
+                for route in interfaces.routes
+                if route.interface in interfaces.running
+                and not (route.interface.startswith(INTERNAL) or route.network.is_link_local)
+            )
+    return sorted(found, key=lambda subnet: (":" in subnet, subnet))[:MAX_SUBNETS]
+
+
+async def follow_subnets(report: Callable[[list[str]], None], *, ipv6: bool) -> None:
+    """Pass the result of `read_subnets` to `report` at regular intervals, until canceled."""
+    while True:
+        report(read_subnets(ipv6=ipv6))
+        await asyncio.sleep(SUBNET_SECONDS)
 
 
 class ServiceAddressAnnouncer:
@@ -86,7 +112,7 @@ class ServiceAddressAnnouncer:
         return CHECK_SECONDS if desired else None
 
     def _report_problems(self) -> None:
-        """Report the addresses at which the LAN cannot reach this node."""
+        """Report the addresses that this node has yielded to another device."""
         now = asyncio.get_running_loop().time()
         self._last_held = {
             each: now if self._announcer.is_held(each) else self._last_held.get(each, now)
@@ -97,22 +123,3 @@ class ServiceAddressAnnouncer:
             self._problems.report(Problem(reason="PoolAddressInUse", subject=POOLS, message=message))
         else:
             self._problems.clear("PoolAddressInUse")
-        # The interfaces lack the length of an IPv6 prefix, which is 64 bits on a LAN (RFC 7421).
-        subnets = {
-            each.network if each.version == 4 else ip_network((each.ip, 64), strict=False)
-            for addresses in (lan_interfaces().values() if self._last else ())
-            for each in addresses
-            if not each.is_link_local
-        }
-        versions = {subnet.version for subnet in subnets}
-        outside = [
-            str(each)
-            for each in map(ip_address, sorted(self._last))
-            if each.version in versions and not any(each in subnet for subnet in subnets)
-        ]
-        if outside:
-            own = ", ".join(sorted(map(str, subnets)))
-            message = f"The load balancer address {', '.join(outside)} is not in the node's subnet {own}."
-            self._problems.report(Problem(reason="PoolOutsideSubnet", subject=POOLS, message=message))
-        else:
-            self._problems.clear("PoolOutsideSubnet")

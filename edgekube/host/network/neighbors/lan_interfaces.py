@@ -1,7 +1,8 @@
-"""Lists a machine's Ethernet interfaces, and chooses those on which an IP address is announced.
+"""Lists a machine's Ethernet interfaces, and chooses the one on which an IP address is announced.
 
-A board often has both Ethernet and Wi-Fi on one LAN. Only the interface that the kernel prefers for that LAN
-announces an address, so that clients do not use the slower one. See netdevice(7) and proc_net(5).
+An address is announced only on an interface in its subnet, so that it does not appear in other VLANs. A board
+often has both Ethernet and Wi-Fi on one LAN. Only the interface that the kernel prefers then announces the
+address, so that clients do not use the slower one. See netdevice(7) and proc_net(5).
 """
 
 import fcntl
@@ -36,7 +37,7 @@ class LanRoute(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LanInterfaces:
-    """The Ethernet and Wi-Fi interfaces that have a route of one IP family without a gateway."""
+    """The Ethernet and Wi-Fi interfaces that are in a subnet of one IP family."""
 
     macs: Mapping[str, bytes]
     """The MAC address of each interface, by name."""
@@ -46,27 +47,15 @@ class LanInterfaces:
 
     def preferred(self, address: str) -> str:
         """Return the best running interface on the LAN of `address`, or "" if there is none."""
-        routes = (route for route in self._routes_to(address) if route.interface in self.running)
+        target = ip_address(address)
+        routes = (each for each in self.routes if target in each.network and each.interface in self.running)
         best = min(routes, key=lambda route: (-route.network.prefixlen, route.metric), default=None)
         return best.interface if best else ""
-
-    def redundant(self, address: str) -> frozenset[str]:
-        """Return the interfaces that are on the LAN of `address`, except the preferred one."""
-        preferred = self.preferred(address)
-        return frozenset(route.interface for route in self._routes_to(address) if preferred) - {preferred}
-
-    def announcing(self, address: str) -> frozenset[str]:
-        """Return the interfaces on which `address` is announced."""
-        return self.running - self.redundant(address)
-
-    def _routes_to(self, address: str) -> list[LanRoute]:
-        target = ip_address(address)
-        return [route for route in self.routes if target in route.network]
 
 
 def read_interfaces(sock: socket.socket, *, ipv6: bool) -> LanInterfaces:
     """Read the interfaces of the calling thread's network namespace, to which `sock` must belong."""
-    routes = [route for route in _routes(ipv6=ipv6) if not route.interface.startswith(POD_INTERFACE_PREFIX)]
+    routes = list(filter(_is_subnet, _routes(ipv6=ipv6)))
     names = dict.fromkeys(route.interface for route in routes)
     macs = {name: mac for name in names if (mac := mac_of(sock, name))}
     running = (
@@ -74,6 +63,16 @@ def read_interfaces(sock: socket.socket, *, ipv6: bool) -> LanInterfaces:
     )
     lan_routes = tuple(route for route in routes if route.interface in macs)
     return LanInterfaces(macs=macs, running=frozenset(running), routes=lan_routes)
+
+
+def _is_subnet(route: LanRoute) -> bool:
+    """Return whether a route leads to a LAN. A default route or a route to one address does not."""
+    network = route.network
+    return (
+        0 < network.prefixlen < network.max_prefixlen
+        and not network.is_multicast
+        and not route.interface.startswith(POD_INTERFACE_PREFIX)
+    )
 
 
 def mac_of(sock: socket.socket, name: str) -> bytes:

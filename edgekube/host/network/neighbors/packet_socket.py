@@ -100,7 +100,7 @@ class EthernetSocket:
             self._socket = None
 
     def send(self, packet: OutgoingPacket) -> None:
-        """Broadcast an ARP or NDP packet once on each LAN."""
+        """Broadcast an ARP or NDP packet on the LAN of its address, if this machine is on that LAN."""
         address = packet.address
         interfaces = self._interfaces()
         if self._groups is not None:
@@ -113,8 +113,8 @@ class EthernetSocket:
         # If another interface has taken over without an interruption, clients must learn its MAC address.
         has_moved = before and preferred and before != preferred and self._claims.is_held(address)
         kind = PacketKind.ANNOUNCE if has_moved else packet.kind
-        for name in sorted(interfaces.announcing(address)):
-            self._send_frame(name, self._protocol.broadcast(kind, address, interfaces.macs[name]))
+        if preferred:
+            self._send_frame(preferred, self._protocol.broadcast(kind, address, interfaces.macs[preferred]))
 
     def _interfaces(self) -> LanInterfaces:
         sock = self._socket
@@ -158,8 +158,10 @@ class EthernetSocket:
         if not mac or message.mac == mac or message.mac in interfaces.macs.values():
             return
         for address in conflicts:
-            self._on_conflict(address)
-        if self._claims.is_held(message.requested) and name not in interfaces.redundant(message.requested):
+            # A device in another VLAN cannot take the address from the clients of this one.
+            if name == interfaces.preferred(address):
+                self._on_conflict(address)
+        if self._claims.is_held(message.requested) and name == interfaces.preferred(message.requested):
             self._send_frame(name, message.answer(mac))
 
     def _send_frame(self, name: str, frame: bytes) -> None:

@@ -12,12 +12,6 @@ from edgekube.lib.problems.entry import (
 )
 
 ENTRIES = {
-    "PoolOutsideSubnet": Entry(
-        summary="has a load balancer address outside the LAN",
-        remedy="Unless your router has a route to the pool, move the pool to unused addresses of the subnet:",
-        command=EDIT_POOLS,
-        docs="network.md#a-load-balancer-address-does-not-respond",
-    ),
     "PoolAddressInUse": Entry(
         summary="has a load balancer address that another device uses",
         remedy="Move the pool to unused addresses outside your router's DHCP range:",

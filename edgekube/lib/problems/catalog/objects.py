@@ -15,6 +15,7 @@ _CONDITION_REMEDY = "Fix the cause in the message. Show the object's conditions 
 EDIT_POOLS = "kubectl -n kube-system edit configmap/cloud-config"
 
 _SERVICE = "network.md#a-service-does-not-respond"
+_POOL = "network.md#a-load-balancer-address-does-not-respond"
 _BALANCER = "network.md#a-load-balancer-stays-pending"
 _INGRESS = "network.md#an-ingress-does-not-work"
 _NO_EFFECT = "server.md#an-object-has-no-effect"
@@ -209,6 +210,21 @@ ENTRIES = {
                 "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers",
             ),
         },
+    ),
+    "PoolOutsideSubnet": Entry(
+        summary="has a load balancer address outside the LAN",
+        remedy="Connect a node to the pool's subnet, or move the pool to free addresses of a node's subnet:",
+        command=EDIT_POOLS,
+        docs=_POOL,
+    ),
+    "PoolNotAnnounced": Entry(
+        summary="has a load balancer address that no node announces",
+        remedy=(
+            "Make a node in the pool's subnet Ready. With externalTrafficPolicy Local, also run a pod of the "
+            "Service there. List the nodes and their exclusion from load balancers:"
+        ),
+        command="kubectl get nodes -L node.kubernetes.io/exclude-from-external-load-balancers",
+        docs=_POOL,
     ),
     "PortTaken": Entry(
         summary="needs a port that the built-in ingress uses",

@@ -34,15 +34,19 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.server.cloud.base import (
     AddressUnavailable,
     CloudError,
-    CloudNode,
     CloudProvider,
     LoadBalancerProvider,
     LoadBalancerStatus,
 )
 from edgekube.server.controllers.cloud import config
+from edgekube.server.controllers.cloud.announcer import (
+    AddressUser,
+    Announcement,
+    plan_announcement,
+    sharers_of,
+)
 from edgekube.server.controllers.cloud.plan import (
     FINALIZER,
-    choose_announcer,
     cloud_node,
     has_class_of,
     load_balancer_of,
@@ -57,7 +61,7 @@ from edgekube.server.controllers.context import ControllerContext
 
 KUBERNETES = Key("default", "kubernetes")
 RETRY_SECONDS = 30.0
-"""The delay before retrying a Service that has no address, or no node to announce its address."""
+"""The delay before retrying a Service that has no address."""
 FIELD_MANAGER = "edgekube-servicelb"
 _STATUS_FIELD = ("f:status", "f:loadBalancer", "f:ingress")
 _FINALIZER_FIELD = ("f:metadata", "f:finalizers", f'v:"{FINALIZER}"')
@@ -105,6 +109,12 @@ class LoadBalancerReconciler:
     def rival_keys(self, service: core_v1.Service) -> Iterable[Key]:
         """Return the keys of other namespaces' Services that publish the same address and port."""
         return map(key_of, rivals_of(service, load_balancer_of(service).current_ips, self.services))
+
+    def sharer_keys(self, service: core_v1.Service) -> Iterable[Key]:
+        """Return the keys of the Services that must be announced by the same node as a Service."""
+        is_announced = ANNOUNCED_BY_ANNOTATION in service.metadata.annotations
+        addresses = load_balancer_of(service).current_ips if is_announced else ()
+        return map(key_of, sharers_of(service, addresses, services=self.services))
 
     def all_keys(self, _: object) -> Iterable[Key]:
         """Return the keys of all Services that have or need a load balancer.
@@ -183,9 +193,10 @@ class LoadBalancerReconciler:
             self._report_failure(service, error)
             # Keep the status after other errors. A load balancer still works while the cloud API is down.
             if isinstance(error, AddressUnavailable):
-                await self._update_status(service, LoadBalancerStatus(()), nodes)
+                await self._set_status(await self._set_announcer(service, ""), core_v1.LoadBalancerStatus())
             return RETRY_SECONDS
-        self._problems.pop(subject_of(service), None)
+        announcement = self._plan_announcement(service, assigned) if assigned.pool else Announcement()
+        self._set_problem(service, announcement.problem)
         await self._withdraw_rivals(service, assigned.addresses)
         status = load_balancer_status(assigned)
         if _status_of(service) != status and (delay := self._overwrites.delay(key, status)):
@@ -196,8 +207,22 @@ class LoadBalancerReconciler:
                 f"writes it less and less often. {_REMEDY}",
             )
             return delay
-        announcer = await self._update_status(service, assigned, nodes)
-        return RETRY_SECONDS if assigned.announced and not announcer else None
+        await self._set_status(await self._set_announcer(service, announcement.node), status)
+        return None
+
+    def _plan_announcement(self, service: core_v1.Service, assigned: LoadBalancerStatus) -> Announcement:
+        def user(each: core_v1.Service) -> AddressUser:
+            targets = target_nodes(each, self.nodes, self._slices_of.of(key_of(each)))
+            return AddressUser(each, frozenset(node.name for node in targets))
+
+        sharers = sharers_of(service, assigned.addresses, services=self.services)
+        return plan_announcement(user(service), assigned, sharers=list(map(user, sharers)), nodes=self.nodes)
+
+    def _set_problem(self, service: core_v1.Service, problem: Problem | None) -> None:
+        if problem:
+            self._problems[subject_of(service)] = problem.about(subject_of(service))
+        else:
+            self._problems.pop(subject_of(service), None)
 
     async def _withdraw_rivals(self, service: core_v1.Service, addresses: Sequence[str]) -> None:
         """Clear the status of the confined Services that publish a port that is assigned to `service`.
@@ -245,19 +270,6 @@ class LoadBalancerReconciler:
         self._events.normal(service, "EnsuringLoadBalancer", "Ensuring load balancer")
         patch = guarded_patch(service, finalizers=[*service.metadata.finalizers, FINALIZER])
         return await self._writer.patch(key_of(service), patch)
-
-    async def _update_status(
-        self, service: core_v1.Service, assigned: LoadBalancerStatus, nodes: Sequence[CloudNode]
-    ) -> str:
-        """Write a Service's load balancer addresses, and which node announces them on the LAN.
-
-        Returns:
-            The name of that node, or "" if no node announces the addresses.
-        """
-        announcer = choose_announcer(service, assigned.addresses, nodes) if assigned.announced else ""
-        service = await self._set_announcer(service, announcer)
-        await self._set_status(service, load_balancer_status(assigned))
-        return announcer
 
     async def _set_announcer(self, service: core_v1.Service, announcer: str) -> core_v1.Service:
         if service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "") == announcer:
@@ -335,6 +347,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("service", reconciler)
     controller.watch(reconciler.services, reconciler.keys)
     controller.watch(reconciler.services, reconciler.rival_keys)
+    controller.watch(reconciler.services, reconciler.sharer_keys)
     controller.watch(reconciler.slices, service_keys)
     controller.watch(reconciler.nodes, reconciler.all_keys, size=lambda _key: len(reconciler.nodes))
     if reconciler.config:

@@ -5,11 +5,9 @@ The functions in this module do no I/O.
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from hashlib import blake2b
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS
-from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
 from edgekube.server.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
@@ -20,8 +18,6 @@ VOLUME_FINALIZER = "cloud.edgekube.io/volume"
 CLASS_PREFIX = "edgekube.io/"
 EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
 _ORDER = {"ExternalIP": 0, "InternalIP": 1}
-_LAN_PREFIX_LENGTHS = {4: 24, 6: 64}
-"""The assumed prefix length of a LAN for each IP version. The nodes' real netmasks are not known here."""
 
 
 def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
@@ -155,38 +151,6 @@ def _nodes_with_ready_endpoints(slices: Iterable[discovery_v1.EndpointSlice]) ->
         for endpoint in item.endpoints
         if endpoint.conditions is None or endpoint.conditions.ready is not False
     }
-
-
-def choose_announcer(service: core_v1.Service, addresses: Sequence[str], nodes: Sequence[CloudNode]) -> str:
-    """Choose the node that announces a Service's load balancer addresses on the LAN.
-
-    The current node is kept if possible. Otherwise, rendezvous hashing picks one, which spreads the addresses
-    of a failed node over the other nodes.
-
-    Args:
-        service: The Service.
-        addresses: The IP addresses to announce. Nodes on the same LAN as these addresses are preferred.
-        nodes: The candidate nodes.
-
-    Returns:
-        The name of the node, or "" if there are no candidates.
-    """
-    neighbors = [node for node in nodes if _is_on_same_lan(node, addresses)] or list(nodes)
-    names = {node.name for node in neighbors}
-    current = service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "")
-    if current in names:
-        return current
-    uid = service.metadata.uid
-    return max(names, key=lambda name: blake2b(f"{uid} {name}".encode()).digest(), default="")
-
-
-def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
-    for text in addresses:
-        address = ip_address(text)
-        lan = ip_network(f"{address}/{_LAN_PREFIX_LENGTHS[address.version]}", strict=False)
-        if any(ip_address(own) in lan for own in node.addresses):
-            return True
-    return False
 
 
 def load_balancer_status(assigned: LoadBalancerStatus) -> core_v1.LoadBalancerStatus:

@@ -77,9 +77,9 @@ def assignment(*addresses, ports=HTTP, key=""):
     ],
 )
 def test_load_balancer_receives_the_expected_pool_address(balancer, assignments, address):
-    assert assign_addresses(balancer, NODES, POOLS, assignments) == LoadBalancerStatus(
-        (address,), announced=True
-    )
+    status = assign_addresses(balancer, NODES, POOLS, assignments)
+    assert status.addresses == (address,)
+    assert status.pool
 
 
 @pytest.mark.parametrize(

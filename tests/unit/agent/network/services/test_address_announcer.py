@@ -1,7 +1,6 @@
 """Tests the problems of the load balancer addresses that a node announces."""
 
 import asyncio
-from ipaddress import ip_interface
 from types import SimpleNamespace
 
 import pytest
@@ -13,13 +12,8 @@ from edgekube.lib.problems import Problems
 
 
 @pytest.mark.looptime
-@pytest.mark.parametrize(
-    ("address", "inside", "outside"),
-    [("192.168.1.240", "192.168.0.2/22", "192.168.0.2/24"), ("fd00:1::53", "fd00:1::2", "fd00:2::2")],
-)
-async def test_address_outside_the_subnet_or_in_lasting_conflict_is_a_problem(
-    monkeypatch, address, inside, outside
-):
+async def test_address_in_lasting_conflict_is_a_problem(monkeypatch):
+    address = "192.168.1.240"
     cache = ClusterCache()
     entries = core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(ip=address),))
     cache.services.set(
@@ -30,20 +24,16 @@ async def test_address_outside_the_subnet_or_in_lasting_conflict_is_a_problem(
         )
     )
     held = set()
-    interfaces = {}
     fake = SimpleNamespace(set_addresses=held.update, is_held=held.__contains__)
     monkeypatch.setattr(address_announcer, "AddressAnnouncer", lambda _socket: fake)
-    monkeypatch.setattr(address_announcer, "lan_interfaces", lambda: interfaces)
     problems = Problems()
     announcer = address_announcer.ServiceAddressAnnouncer(cache, "pi", problems=problems)
 
-    async def reasons(own=inside):
-        interfaces[2] = (ip_interface(own),)
+    async def reasons():
         await asyncio.sleep(60)
         await announcer.reconcile("")
         return [each.reason for each in problems.current]
 
-    assert await reasons(outside) == ["PoolOutsideSubnet"]
     assert await reasons() == []
     held.clear()
     assert await reasons() == []

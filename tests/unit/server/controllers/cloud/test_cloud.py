@@ -9,7 +9,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.control.overwrites import FieldOwners, read_field_owners
 from edgekube.client.typed import MERGE_PATCH, Client
-from edgekube.server.cloud.base import CloudNode, InstanceMetadata
+from edgekube.server.cloud.base import InstanceMetadata
 from edgekube.server.controllers.cloud import load_balancers
 from edgekube.server.controllers.cloud.cloud_nodes import (
     SHUTDOWN_TAINT,
@@ -18,13 +18,13 @@ from edgekube.server.controllers.cloud.cloud_nodes import (
 )
 from edgekube.server.controllers.cloud.plan import (
     FINALIZER,
-    choose_announcer,
     target_nodes,
     wants_load_balancer,
 )
 
 SERVER = "192.0.2.1"
 """The API server's address in the test fixtures."""
+SUBNETS = "edgekube.io/subnets"
 POOL = {"pool.default": "192.0.2.1-192.0.2.3"}
 
 
@@ -83,30 +83,6 @@ def test_load_balancer_targets_only_ready_and_eligible_nodes():
     assert [n.name for n in target_nodes(service(external_traffic_policy="Local"), nodes, slices)] == ["busy"]
 
 
-NODES = [CloudNode(name=f"n{number}", addresses=(f"192.0.2.{number}",)) for number in range(10)]
-
-
-def test_node_that_announces_a_load_balancer_ip_is_chosen_deterministically_and_kept_if_available():
-    first = choose_announcer(service(), ["192.0.2.100"], NODES)
-    assert first == choose_announcer(service(), ["192.0.2.100"], NODES[::-1])
-    left = [node for node in NODES if node.name != first]
-    second = choose_announcer(service(annotations={ANNOUNCED_BY_ANNOTATION: first}), ["192.0.2.100"], left)
-    assert second != first
-    assert (
-        choose_announcer(service(annotations={ANNOUNCED_BY_ANNOTATION: second}), ["192.0.2.100"], NODES)
-        == second
-    )
-    assert choose_announcer(service(), ["192.0.2.100"], []) == ""
-    spread = {choose_announcer(service(f"s{number}"), ["192.0.2.100"], NODES) for number in range(50)}
-    assert len(spread) > 5
-
-
-def test_load_balancer_ip_is_preferably_announced_by_a_node_in_the_same_subnet():
-    far = [CloudNode(name="far", addresses=("198.51.100.1",)), NODES[3]]
-    assert all(choose_announcer(service(f"s{n}"), ["192.0.2.100"], far) == "n3" for n in range(10))
-    assert choose_announcer(service(), ["203.0.113.1"], far[:1]) == "far"
-
-
 async def create_cloud_config(control_plane, data):
     await control_plane.client.create(
         core.CONFIG_MAPS,
@@ -119,7 +95,11 @@ async def create_cloud_config(control_plane, data):
 async def add_node(control_plane, obj):
     stored = await control_plane.client.create(
         core.NODES,
-        core_v1.Node(metadata=meta_v1.ObjectMeta(name=obj.metadata.name, labels=obj.metadata.labels)),
+        core_v1.Node(
+            metadata=meta_v1.ObjectMeta(
+                name=obj.metadata.name, labels=obj.metadata.labels, annotations={SUBNETS: "192.0.2.0/24"}
+            )
+        ),
     )
     return await control_plane.client.patch(
         core.NODES, key_of(stored), {"status": status_of(obj)}, subresource="status"
@@ -204,6 +184,43 @@ async def test_load_balancer_pool_address_goes_through_allocation_failover_and_r
         )
 
     await control_plane.eventually(released)
+
+
+async def test_address_in_a_vlan_follows_the_node_that_is_in_that_vlan(control_plane):
+    async def set_subnets(name, subnets):
+        patch = {"metadata": {"annotations": {SUBNETS: subnets}}}
+        await control_plane.client.patch(core.NODES, Key("", name), patch, kind=MERGE_PATCH)
+
+    await create_cloud_config(control_plane, {"pool.iot": "198.51.100.7"})
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await add_node(control_plane, node("n2", address="192.0.2.102"))
+    await create(control_plane, service("a"))
+    await wait_for_addresses(control_plane, "a", "198.51.100.7", **{ANNOUNCED_BY_ANNOTATION: None})
+    for name in ("n1", "n2"):
+        await set_subnets(name, "192.0.2.0/24,198.51.100.0/24")
+        await wait_for_addresses(control_plane, "a", "198.51.100.7", **{ANNOUNCED_BY_ANNOTATION: name})
+        await set_subnets(name, "192.0.2.0/24")
+        await wait_for_addresses(control_plane, "a", "198.51.100.7", **{ANNOUNCED_BY_ANNOTATION: None})
+
+
+async def test_services_that_share_an_address_are_announced_by_one_node(control_plane):
+    await create_cloud_config(control_plane, {"pool.default": "192.0.2.53"})
+    for number in range(4):
+        await add_node(control_plane, node(f"n{number}", address=f"192.0.2.10{number}"))
+    for port in range(1, 6):
+        key = {"edgekube.io/address-sharing-key": "dns"}
+        await create(
+            control_plane, service(f"s{port}", annotations=key, ports=(core_v1.ServicePort(port=port),))
+        )
+        await wait_for_addresses(control_plane, f"s{port}", "192.0.2.53")
+
+    async def has_one_announcer():
+        services = [
+            each for each in await control_plane.list(core.SERVICES) if each.spec.type == "LoadBalancer"
+        ]
+        return len({each.metadata.annotations[ANNOUNCED_BY_ANNOTATION] for each in services}) == 1
+
+    await control_plane.eventually(has_one_announcer)
 
 
 async def test_load_balancer_uses_node_addresses_when_no_pool_is_configured(control_plane):

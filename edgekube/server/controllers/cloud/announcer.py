@@ -1,0 +1,116 @@
+"""Chooses the node that announces the addresses of a load balancer on the LAN.
+
+Only a node with an interface in the subnet of an address can answer the ARP and NDP requests for it. Each
+node lists its subnets in an annotation. The functions in this module do no I/O.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from ipaddress import ip_address, ip_network
+
+from edgekube.api.edge.board_annotations import MAX_SUBNETS, SUBNETS_ANNOTATION
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.resource import key_of
+from edgekube.api.types import core_v1
+from edgekube.lib.problems import Problem
+from edgekube.server.cloud.base import LoadBalancerStatus
+from edgekube.server.controllers.cloud.plan import FINALIZER, load_balancer_of
+
+
+@dataclass(frozen=True, slots=True)
+class AddressUser:
+    """A Service with an address from a pool, and the names of the nodes that may receive its traffic."""
+
+    service: core_v1.Service
+    targets: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Announcement:
+    """The node that announces a Service's addresses, or "". `problem` explains an unreachable address."""
+
+    node: str = ""
+    problem: Problem | None = None
+
+
+def sharers_of(
+    service: core_v1.Service, addresses: Collection[str], *, services: Iterable[core_v1.Service]
+) -> list[core_v1.Service]:
+    """Return the other Services to which the built-in load balancer has assigned one of `addresses`."""
+    return [
+        other
+        for other in (services if addresses else ())
+        if FINALIZER in other.metadata.finalizers
+        and key_of(other) != key_of(service)
+        and any(address in addresses for address in load_balancer_of(other).current_ips)
+    ]
+
+
+def plan_announcement(
+    user: AddressUser,
+    assigned: LoadBalancerStatus,
+    *,
+    sharers: Sequence[AddressUser],
+    nodes: Iterable[core_v1.Node],
+) -> Announcement:
+    """Choose the node that announces a Service's addresses.
+
+    Services that share an address get the same node, because two nodes would compete for it. The current node
+    is kept if possible. Otherwise, rendezvous hashing picks one, which spreads the addresses of a failed node
+    over the other nodes.
+
+    Args:
+        user: The Service.
+        assigned: Its addresses and their pool.
+        sharers: The other Services that have one of these addresses.
+        nodes: All nodes.
+    """
+    users = sorted((user, *sharers), key=_age)
+    shared = (address for each in sharers for address in load_balancer_of(each.service).current_ips)
+    addresses = sorted({*assigned.addresses, *shared}, key=lambda address: (":" in address, address))
+    local = {node.metadata.name: _local_addresses(node, addresses) for node in nodes}
+    # Lists compare by their first difference, so IPv4 and older Services win if no node suits all.
+    ranks = {
+        name: [address in found for address in addresses] + [name in each.targets for each in users]
+        for name, found in local.items()
+        if found and any(name in each.targets for each in users)
+    }
+    highest = max(ranks.values(), default=None)
+    best = {name for name, rank in ranks.items() if rank == highest}
+    current = (each.service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "") for each in users)
+    uid = users[0].service.metadata.uid
+    node = next((name for name in current if name in best), "") or max(
+        best, key=lambda name: blake2b(f"{uid} {name}".encode()).digest(), default=""
+    )
+    served = local[node] if node in user.targets else set()
+    address = next((each for each in assigned.addresses if each not in served), "")
+    # A Service without targets has no ready pod or node, which is normal or has its own problem.
+    if not (address and user.targets):
+        return Announcement(node)
+    members = sorted(name for name, found in local.items() if address in found)
+    return Announcement(node, _problem(address, assigned.pool, members=members))
+
+
+def _age(user: AddressUser) -> tuple[str, str]:
+    return user.service.metadata.creation_timestamp, user.service.metadata.uid
+
+
+def _local_addresses(node: core_v1.Node, addresses: Sequence[str]) -> set[str]:
+    """Return the addresses that are in a subnet of a node. The node can report any text as its subnets."""
+    found: set[str] = set()
+    for text in node.metadata.annotations.get(SUBNETS_ANNOTATION, "").split(",")[:MAX_SUBNETS]:
+        with suppress(ValueError):
+            subnet = ip_network(text)
+            found.update(address for address in addresses if ip_address(address) in subnet)
+    return found
+
+
+def _problem(address: str, pool: str, *, members: Sequence[str]) -> Problem:
+    start = f"No node can announce the address {address} of the pool {pool}."
+    if not members:
+        return Problem(reason="PoolOutsideSubnet", message=f"{start} No node has an interface in its subnet.")
+    names = ", ".join(members[:3]) + (" and others" if len(members) > 3 else "")
+    message = f"{start} The nodes in its subnet ({names}) cannot receive the traffic of this Service."
+    return Problem(reason="PoolNotAnnounced", message=message)
