@@ -101,6 +101,8 @@ class LoadBalancerStatus:
     addresses: tuple[str, ...]
     pool: str = ""
     hostname: str = ""
+    ignored: tuple[str, ...] = ()
+    """The Service's annotations and fields that are meant for a load balancer, but have no effect."""
     proxied: bool = False
     """Whether the addresses belong to a proxy, so that nodes do not intercept their traffic (ipMode: Proxy).
     """

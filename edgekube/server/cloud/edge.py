@@ -21,7 +21,7 @@ from itertools import chain
 from urllib.parse import parse_qs, urlsplit
 
 from edgekube.api.edge.labels import BOARD_MODEL
-from edgekube.api.helpers.annotations import CONFINED_ANNOTATION
+from edgekube.server.cloud.address_request import read_request
 from edgekube.server.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
@@ -35,13 +35,6 @@ from edgekube.server.cloud.base import (
 
 POOL_PREFIX = "pool."
 ZONE_PREFIX = "zone."
-POOL_ANNOTATION = "edgekube.io/address-pool"
-"""The Service annotation that selects the address pool."""
-SHARING_ANNOTATION = "edgekube.io/address-sharing-key"
-"""The Service annotation that allows address sharing.
-
-Services with the same value may share an address if their ports differ.
-"""
 DEFAULT_POOL = "default"
 MAX_RANGE = 1 << 16
 """The maximum number of addresses in an IPv4 range.
@@ -138,7 +131,7 @@ class AddressAssignment:
     addresses: tuple[str, ...]
     ports: frozenset[Port]
     sharing_key: str = ""
-    """The result of `_sharing_key`, which is "" if the Service does not share its address."""
+    """The key under which the Service shares its addresses, or "" if it does not share them."""
     follows_nodes: bool = False
     """Whether the ports are also held at the addresses of nodes that are not ready or have no endpoint."""
 
@@ -162,36 +155,51 @@ def assign_addresses(
     Raises:
         AddressUnavailable: No suitable address is free.
     """
-    others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
-    if not config.pools:
+    request = read_request(balancer)
+    if not (config.pools or request.pool):
+        others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
         held = assignments.get(balancer.uid)
         is_new = held is None or not balancer.ports <= held.ports
-        return LoadBalancerStatus(_node_addresses(balancer, nodes, others, is_new=is_new))
-    pool = balancer.annotations.get(POOL_ANNOTATION) or (
-        DEFAULT_POOL if DEFAULT_POOL in config.pools else min(config.pools)
-    )
+        addresses = _node_addresses(balancer, nodes, others, requested=request.addresses, is_new=is_new)
+        return LoadBalancerStatus(addresses, ignored=request.ignored)
+    requested = list(map(_parse_requested, request.addresses))
+    pool = request.pool or _default_pool(config, requested)
     ranges = config.pools.get(pool)
     if ranges is None:
-        raise AddressUnavailable(f"there is no address pool {pool!r} in ConfigMap kube-system/cloud-config")
-    if balancer.requested_ip:
-        ranges = tuple(_restrict_to_requested(balancer, ranges, pool))
+        raise AddressUnavailable(
+            f"there is no address pool {pool[:253]!r} in ConfigMap kube-system/cloud-config"
+        )
+    ranges = tuple(_restrict_to_requested(balancer, ranges, requested=requested, pool=pool))
     found = []
     for family in balancer.ip_families:
         family_ranges = [part for part in ranges if part.family == family]
         found += [_first_free(balancer, family_ranges, assignments, pool)] if family_ranges else []
     if not found:
         raise AddressUnavailable(f"address pool {pool!r} has no {' or '.join(balancer.ip_families)} address")
-    return LoadBalancerStatus(tuple(found), pool=pool)
+    return LoadBalancerStatus(tuple(found), pool=pool, ignored=request.ignored)
 
 
-def _sharing_key(balancer: LoadBalancer) -> str:
-    """Return the key under which a load balancer shares its address, or "" if it has none.
+def _parse_requested(text: str) -> Address:
+    try:
+        address = ip_address(text)
+    except ValueError as error:
+        raise AddressUnavailable(f"the requested load balancer IP {text} is not an IP address") from error
+    if address.is_unspecified:
+        raise AddressUnavailable(
+            f"the requested load balancer IP {text} selects DHCP in kube-vip, which is not supported. "
+            "Request an address of a pool"
+        )
+    return address
 
-    A key is easy to guess, so that of a confined Service applies only to its own namespace.
-    """
-    key = balancer.annotations.get(SHARING_ANNOTATION, "")
-    is_confined = CONFINED_ANNOTATION in balancer.annotations
-    return f"{balancer.name.partition('/')[0]}/{key}" if key and is_confined else key
+
+def _default_pool(config: AddressPools, requested: Sequence[Address]) -> str:
+    """Return the pool of a Service that names none, which is the first with the most requested addresses."""
+
+    def rank(name: str) -> tuple[int, bool, str]:
+        missing = sum(not any(address in part for part in config.pools[name]) for address in requested)
+        return missing, name != DEFAULT_POOL, name
+
+    return min(config.pools, key=rank)
 
 
 def _first_free(
@@ -204,11 +212,12 @@ def _first_free(
     others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
     current = assignments[balancer.uid].addresses if balancer.uid in assignments else ()
     candidates = [address for address in current if any(ip_address(address) in part for part in ranges)]
-    key = _sharing_key(balancer)
+    request = read_request(balancer)
+    key = request.sharing_key
     for address in chain(candidates, *ranges):
         # Keep a current address even if a node claims it, because the node may report a false address.
         if address in balancer.machine_ips and address not in candidates:
-            if address == balancer.requested_ip:
+            if address in request.addresses:
                 raise AddressUnavailable(
                     f"the requested load balancer IP {address} is the address of a node or server of "
                     "the cluster. Request another IP"
@@ -220,9 +229,9 @@ def _first_free(
             for assignment in holders
         ):
             return address
-        if address == balancer.requested_ip:
+        if address in request.addresses:
             raise AddressUnavailable(
-                f"the requested load balancer IP {balancer.requested_ip} is taken by {holders[0].name}"
+                f"the requested load balancer IP {address} is taken by {holders[0].name}"
             )
     raise AddressUnavailable(
         f"address pool {pool!r} has no address left. Add addresses to it in ConfigMap "
@@ -231,34 +240,38 @@ def _first_free(
 
 
 def _restrict_to_requested(
-    balancer: LoadBalancer, ranges: Sequence[AddressRange], pool: str
+    balancer: LoadBalancer, ranges: Sequence[AddressRange], *, requested: Sequence[Address], pool: str
 ) -> Iterator[AddressRange]:
-    """Yield the address ranges to allocate from when a Service requests a specific IP address.
+    """Yield the address ranges to allocate from.
 
-    For the IP family of that address, the only range is the address itself. The ranges of the other IP family
-    are yielded unchanged.
+    For the IP family of a requested address, the only range is the address itself. The ranges of the other IP
+    family are yielded unchanged.
     """
-    requested = balancer.requested_ip
-    try:
-        address = ip_address(requested)
-    except ValueError as error:
-        raise AddressUnavailable(
-            f"the requested load balancer IP {requested} is not an IP address"
-        ) from error
-    if not any(address in part for part in ranges):
-        raise AddressUnavailable(
-            f"the requested load balancer IP {requested} is not in address pool {pool!r}"
-        )
-    if f"IPv{address.version}" not in balancer.ip_families:
-        raise AddressUnavailable(
-            f"the requested IP {requested} is not an {' or '.join(balancer.ip_families)} address"
-        )
-    yield AddressRange(address, address)
-    yield from (part for part in ranges if part.first.version != address.version)
+    versions = [address.version for address in requested]
+    for address in requested:
+        if not any(address in part for part in ranges):
+            raise AddressUnavailable(
+                f"the requested load balancer IP {address} is not in address pool {pool!r}"
+            )
+        if f"IPv{address.version}" not in balancer.ip_families:
+            raise AddressUnavailable(
+                f"the requested IP {address} is not an {' or '.join(balancer.ip_families)} address"
+            )
+        if versions.count(address.version) > 1:
+            raise AddressUnavailable(
+                f"the requested load balancer IPs include more than one IPv{address.version} address"
+            )
+        yield AddressRange(address, address)
+    yield from (part for part in ranges if part.first.version not in versions)
 
 
 def _node_addresses(
-    balancer: LoadBalancer, nodes: Sequence[CloudNode], others: Sequence[AddressAssignment], *, is_new: bool
+    balancer: LoadBalancer,
+    nodes: Sequence[CloudNode],
+    others: Sequence[AddressAssignment],
+    *,
+    requested: Sequence[str],
+    is_new: bool,
 ) -> tuple[str, ...]:
     """Return the nodes' own IP addresses, for a load balancer that has no address pool.
 
@@ -278,16 +291,15 @@ def _node_addresses(
                 "address pool: add one to ConfigMap kube-system/cloud-config, or choose another "
                 "port"
             )
-    if balancer.requested_ip:
-        addresses = tuple(address for address in addresses if address == balancer.requested_ip)
-        if not addresses:
+    for address in requested:
+        if address not in addresses:
             raise AddressUnavailable(
-                f"the requested IP {balancer.requested_ip} is not the address of a node, and no "
-                "address pool is configured"
+                f"the requested IP {address} is not the address of a node, and no address pool is configured"
             )
+    addresses = tuple(dict.fromkeys(requested)) or addresses
     for assignment in others:
         is_foreign = assignment.name.partition("/")[0] != balancer.name.partition("/")[0]
-        overlaps = (is_new and is_foreign and (assignment.follows_nodes or not balancer.requested_ip)) or set(
+        overlaps = (is_new and is_foreign and (assignment.follows_nodes or not requested)) or set(
             addresses
         ) & set(assignment.addresses)
         if overlaps and (both := assignment.ports & balancer.ports):
@@ -365,7 +377,7 @@ class EdgeCloud:
         for balancer in known:
             if not balancer.current_ips:
                 continue
-            key = _sharing_key(balancer)
+            key = read_request(balancer).sharing_key
             restored = AddressAssignment(
                 balancer.name, balancer.current_ips, balancer.ports, key, self._follows_nodes(balancer)
             )
@@ -395,18 +407,19 @@ class EdgeCloud:
         except AddressUnavailable:
             held = self._assignments.pop(balancer.uid, None)
             # The requested node may only be restarting, so no other Service may take the port there.
-            is_unchanged = held and (held.addresses, held.ports) == ((balancer.requested_ip,), balancer.ports)
+            requested = read_request(balancer).addresses
+            is_unchanged = held and requested and (held.addresses, held.ports) == (requested, balancer.ports)
             if held and is_unchanged and not self._config.pools:
                 self._assignments[balancer.uid] = held
             raise
-        key = _sharing_key(balancer)
+        key = read_request(balancer).sharing_key
         self._assignments[balancer.uid] = AddressAssignment(
             balancer.name, assigned.addresses, balancer.ports, key, self._follows_nodes(balancer)
         )
         return replace(assigned, proxied=is_proxied)
 
     def _follows_nodes(self, balancer: LoadBalancer) -> bool:
-        return not (self._config.pools or balancer.requested_ip)
+        return not (self._config.pools or read_request(balancer).addresses)
 
     async def delete(self, uid: str) -> None:
         """Release a load balancer's addresses."""

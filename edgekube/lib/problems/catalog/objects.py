@@ -211,6 +211,13 @@ ENTRIES = {
             ),
         },
     ),
+    "LoadBalancerSettingIgnored": Entry(
+        severity="Warning",
+        summary="has a setting that the built-in load balancer ignores",
+        remedy="If the app needs it, install the load balancer that supports it. Otherwise, remove it:",
+        command=_EDIT,
+        docs=_BALANCER,
+    ),
     "PoolOutsideSubnet": Entry(
         summary="has a load balancer address outside the LAN",
         remedy="Connect a node to the pool's subnet, or move the pool to free addresses of a node's subnet:",

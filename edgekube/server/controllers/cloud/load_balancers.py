@@ -196,7 +196,7 @@ class LoadBalancerReconciler:
                 await self._set_status(await self._set_announcer(service, ""), core_v1.LoadBalancerStatus())
             return RETRY_SECONDS
         announcement = self._plan_announcement(service, assigned) if assigned.pool else Announcement()
-        self._set_problem(service, announcement.problem)
+        self._set_problem(service, announcement.problem or _ignored_problem(assigned.ignored))
         await self._withdraw_rivals(service, assigned.addresses)
         status = load_balancer_status(assigned)
         if _status_of(service) != status and (delay := self._overwrites.delay(key, status)):
@@ -328,6 +328,11 @@ class LoadBalancerReconciler:
             await self._balancers.delete(uid)
         self._managed_uids.pop(key, None)
         self._overwrites.forget(key)
+
+
+def _ignored_problem(names: Sequence[str]) -> Problem | None:
+    message = f"These settings are not supported, or another one overrides them: {', '.join(names[:5])}."
+    return Problem(reason="LoadBalancerSettingIgnored", message=message) if names else None
 
 
 def _status_of(service: core_v1.Service) -> core_v1.LoadBalancerStatus:

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.host.board.linux import LinuxBoard
+from edgekube.server.cloud.address_request import POOL_ANNOTATION, SHARING_ANNOTATION
 from edgekube.server.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
@@ -16,8 +17,6 @@ from edgekube.server.cloud.base import (
     LoadBalancerStatus,
 )
 from edgekube.server.cloud.edge import (
-    POOL_ANNOTATION,
-    SHARING_ANNOTATION,
     AddressAssignment,
     EdgeCloud,
     assign_addresses,
