@@ -37,6 +37,7 @@ from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.single_use_connector import SingleUseConnector
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.workers import WorkerThreads
 
 log = logging.getLogger(__name__)
@@ -291,7 +292,7 @@ async def _forward(
     headers["X-Forwarded-Uri"] = raw.path
     headers["X-Forwarded-Host"] = raw.headers.get("Host", "")
     timeout = ClientTimeout(total=None, connect=CONNECT_SECONDS)
-    connector = SingleUseConnector(ssl=False)
+    connector = SingleUseConnector(ssl=unverified_context())
     async with ClientSession(timeout=timeout, connector=connector, auto_decompress=False) as session:
         pairs = list(headers.items())
         return await relay(

@@ -23,7 +23,7 @@ from edgekube.config.membership import AUTHORITY_PATH, JOIN_PATH, PEM_HEADER
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
-from edgekube.lib.net.tls import ignore_dates, verifying_context
+from edgekube.lib.net.tls import ignore_dates, unverified_context, verifying_context
 
 CONNECT_TIMEOUT_SECONDS = 10.0
 RESPONSE_TIMEOUT_SECONDS = 20.0
@@ -55,10 +55,7 @@ def fetch_authority(server: str, expected: str) -> bytes:
         JoinRefused: The response is not a certificate, or it has a different hash.
         ServerUnavailable: The server is unreachable or busy.
     """
-    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname = False
-    unverified.verify_mode = ssl.CERT_NONE
-    data = _check_status(*_call(server, AUTHORITY_PATH, context=unverified))
+    data = _check_status(*_call(server, AUTHORITY_PATH, context=unverified_context()))
     try:
         # The hash covers only one certificate, so the others must be discarded.
         offered = [pki.first_certificate(PEM_HEADER + part) for part in data.split(PEM_HEADER)[1:] or [b""]]

@@ -1,7 +1,12 @@
-"""Creates TLS contexts that verify certificates in the same way on every Python version."""
+"""Creates TLS contexts that verify certificates in the same way on every Python version.
+
+All TLS contexts come from this module, so that they also select the cipher that suits both machines.
+"""
 
 import ssl
 from pathlib import Path
+
+from edgekube.lib.net.ciphers import prefer_fast_cipher
 
 X509_V_FLAG_NO_CHECK_TIME = 0x200000
 
@@ -21,7 +26,22 @@ def verifying_context(
     """
     context = ssl.create_default_context(purpose, cafile=cafile, cadata=cadata)  # noqa: TID251
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    return context
+    return prefer_fast_cipher(context)
+
+
+def unverified_context() -> ssl.SSLContext:
+    """Return a client's TLS context that accepts any certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return prefer_fast_cipher(context)
+
+
+def empty_context(*, is_server: bool) -> ssl.SSLContext:
+    """Return a TLS context that has no certificate and trusts none yet."""
+    return prefer_fast_cipher(
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    )
 
 
 def ignore_dates(context: ssl.SSLContext) -> ssl.SSLContext:

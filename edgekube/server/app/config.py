@@ -22,6 +22,7 @@ from edgekube.config.membership import ClusterFacts
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.formats import yaml
+from edgekube.lib.net.tls import empty_context
 from edgekube.protocol.base import Message
 from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import Topics
@@ -172,7 +173,7 @@ def cluster_facts(options: ServerOptions) -> ClusterFacts:
 
 def tls_context(paths: ServerPaths) -> ssl.SSLContext:
     """Return the TLS context of the API server."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context = empty_context(is_server=True)
     load_server_certificate(context, paths)
     context.load_verify_locations(paths.trusted("client"))
     # A client certificate is optional, because clients can also use a token or be anonymous.

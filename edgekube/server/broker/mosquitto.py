@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -30,7 +30,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked, with_checksum, write_mirrored
-from edgekube.lib.net import tcp_keepalive
+from edgekube.lib.net import ciphers, tcp_keepalive
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.children import Child, Program, running
@@ -70,19 +70,6 @@ START_POLL_SECONDS = 0.05
 """The interval between checks whether the starting broker accepts connections."""
 ADDRESS_POLL_SECONDS = 2.0
 """The interval between checks whether the machine has received a missing listen address."""
-OPENSSL_CONFIG = b"""\
-openssl_conf = init
-[init]
-ssl_conf = ssl
-[ssl]
-system_default = defaults
-[defaults]
-NumTickets = 0
-"""
-"""Disables TLS session tickets, for which Mosquitto has no setting (see SSL_CONF_cmd(3)).
-
-OpenSSL does not verify the certificate of a resumed session, so an expired certificate would keep working.
-"""
 
 
 class BrokerFailed(FatalError):
@@ -111,6 +98,20 @@ class BrokerOptions:
     """
     memory_bytes: int = 0
     """The memory limit for messages and subscriptions together. 0 means a quarter of the machine's memory."""
+    prefers_chacha: bool = field(default_factory=ciphers.lacks_aes)
+
+
+def openssl_configuration(options: BrokerOptions) -> str:
+    """Return the TLS settings for which Mosquitto has no setting of its own. See SSL_CONF_cmd(3).
+
+    They disable session tickets. OpenSSL does not verify the certificate of a resumed session, so an expired
+    certificate would keep working. They also select the cipher as `lib.net.ciphers` describes.
+    """
+    lines = ["openssl_conf = init", "[init]", "ssl_conf = ssl", "[ssl]", "system_default = defaults"]
+    lines += ["[defaults]", "NumTickets = 0", "Options = ServerPreference,PrioritizeChaCha"]
+    if options.prefers_chacha:
+        lines.append(f"Ciphersuites = {ciphers.CHACHA_FIRST_TLS13}")
+    return "\n".join(lines) + "\n"
 
 
 def render(options: BrokerOptions, *, settings: Mapping[str, object], listener: Mapping[str, object]) -> str:
@@ -131,6 +132,8 @@ def render(options: BrokerOptions, *, settings: Mapping[str, object], listener: 
         # This keeps Mosquitto from switching users by itself. It already starts as its own user.
         "user": "root",
     }
+    if options.prefers_chacha:
+        listener = {"ciphers": ciphers.CHACHA_FIRST_TLS12, **listener}
     entries = [*common.items(), *settings.items()]
     for address in options.bind or ("",):
         entries.append(("listener", f"{options.port} {address}".strip()))
@@ -146,7 +149,8 @@ def configuration(options: BrokerOptions) -> str:
     """Return the contents of mosquitto.conf for the nodes' broker."""
     listener = {
         "cafile": "ca.crt",
-        "tls_version": "tlsv1.3",  # TLS 1.2 could resume a session without a ticket. See OPENSSL_CONFIG.
+        # TLS 1.2 could resume a session without a ticket. See `openssl_configuration`.
+        "tls_version": "tlsv1.3",
         "require_certificate": "true",
         "use_identity_as_username": "true",
         # Otherwise, a client could take over another client's session by using its ID.
@@ -395,7 +399,7 @@ class Broker:
         missing = [each for each in options.bind if not _can_listen_on(each)]
         present = tuple(each for each in options.bind if each not in missing)
         if present != self._configured_addresses:  # An ordinary restart must work while the disk is full.
-            self._share("openssl.cnf", OPENSSL_CONFIG)
+            self._share("openssl.cnf", openssl_configuration(options).encode())
             self.write(replace(options, bind=present or options.bind))
             self._configured_addresses = present
         self._copy_tls_files()

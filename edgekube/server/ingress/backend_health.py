@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from edgekube.lib.aio import abort
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import Problem
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.server.ingress.plan import RoutingTable
@@ -123,8 +124,6 @@ async def _request(server: Server, protocol: str, *, host: str) -> bytes:
 
 def _tls_context(protocol: str) -> ssl.SSLContext:
     """Return a context that accepts any certificate, as the proxy does."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
+    context = unverified_context()
     context.set_alpn_protocols([protocol])
     return context

@@ -7,6 +7,7 @@ import os
 import ssl
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.net.tls import empty_context
 from edgekube.lib.problems import Problem
 
 MAX_CHAIN_BYTES = 64 << 10
@@ -41,7 +42,7 @@ def check_certificate(certificate: bytes, key: bytes) -> Problem | None:
         return _problem(
             f"tls.key is too large ({len(key)} bytes). Use an RSA key of at most 4096 bits, or an ECDSA key"
         )
-    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server = empty_context(is_server=True)
     try:
         _load(server, certificate + b"\n" + key)
         _handshake(server, certificate)
@@ -77,7 +78,7 @@ def _handshake(server: ssl.SSLContext, certificate: bytes) -> None:
 
     Raise SSLError if the handshake fails.
     """
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client = empty_context(is_server=False)
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     client.load_verify_locations(cadata=certificate.decode("ascii", "replace"))

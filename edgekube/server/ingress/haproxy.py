@@ -5,10 +5,11 @@ characters, so no value from an Ingress can inject configuration directives.
 """
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from edgekube.api.edge.ingress_hosts import ANY
+from edgekube.lib.net import ciphers
 from edgekube.server.ingress.annotations import BackendSettings
 from edgekube.server.ingress.forwarding_rules import CLIENT, IS_PLAIN_HTTP, client_rules, header_rules
 from edgekube.server.ingress.plan import RoutingTable, VirtualHost
@@ -23,6 +24,12 @@ Login services such as Keycloak and oauth2-proxy set cookies that exceed HAProxy
 """
 HOSTS_PER_LINE = 100
 """The number of hosts in one line of the crt-list, because HAProxy limits the length of a line."""
+_CHACHA_FIRST = (
+    f"  ssl-default-bind-ciphersuites {ciphers.CHACHA_FIRST_TLS13}",
+    f"  ssl-default-bind-ciphers {ciphers.CHACHA_FIRST_TLS12}",
+    f"  ssl-default-server-ciphersuites {ciphers.CHACHA_FIRST_TLS13}",
+    f"  ssl-default-server-ciphers {ciphers.CHACHA_FIRST_TLS12}",
+)
 
 
 _TLS = " ssl verify none sni var(txn.host)"
@@ -58,6 +65,7 @@ class ProxyOptions:
     """The maximum number of concurrent connections. Each uses up to two buffers of BUFFER_BYTES."""
     generation: int = 0
     """The version number of the configuration. A worker reports the version that it was started with."""
+    prefers_chacha: bool = field(default_factory=ciphers.lacks_aes)
 
 
 def render(table: RoutingTable, options: ProxyOptions) -> str:
@@ -153,6 +161,8 @@ def _global(options: ProxyOptions) -> Iterator[str]:
         f"  description {options.generation}",
         f"  stats socket {FILES / ADMIN_SOCKET} mode 600 level admin expose-fd listeners",
         "  ssl-default-bind-options ssl-min-ver TLSv1.2 no-tls-tickets",
+        # HAProxy itself selects ChaCha20 for a client that lists it first.
+        *(_CHACHA_FIRST if options.prefers_chacha else ()),
         "  tune.ssl.default-dh-param 2048",
         f"  tune.bufsize {BUFFER_BYTES}",
         "  tune.http.maxhdr 256",

@@ -25,6 +25,7 @@ from edgekube.config.paths import ServerPaths
 from edgekube.lib.filesystem.checked import DamagedFile
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.net.hosts import url_host
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import Problem, ProblemError
 from edgekube.lib.tasks import gather
 from edgekube.server.security import server_files
@@ -130,7 +131,7 @@ async def _fetch_predecessors(address: str, port: int) -> bytes:
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as session,
-            session.get(url, ssl=False, allow_redirects=False) as response,
+            session.get(url, ssl=unverified_context(), allow_redirects=False) as response,
         ):
             return await response.content.readexactly(MAX_RESPONSE_BYTES)
     except asyncio.IncompleteReadError as end:

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from urllib.parse import urljoin, urlsplit
@@ -13,6 +12,7 @@ from edgekube.host.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 from edgekube.lib.aio import abort
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.http1 import ClientConnection, HttpError
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.tasks import time_limit
 
 OUTPUT_LIMIT = 10 * 1024
@@ -157,7 +157,7 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
         host = parts.hostname or ""
         port = parts.port or (443 if parts.scheme == "https" else 80)
         reader, writer = await asyncio.open_connection(
-            host, port, ssl=_tls() if parts.scheme == "https" else None
+            host, port, ssl=unverified_context() if parts.scheme == "https" else None
         )
     except (OSError, ValueError, OverflowError) as error:
         return ProbeResult(success=False, output=f'Get "{url}": dial tcp {parts.netloc}: {_reason(error)}')
@@ -205,14 +205,6 @@ def _headers(action: core_v1.HTTPGetAction, host: str) -> list[tuple[str, str]]:
     custom = [(header.name.title(), header.value) for header in action.http_headers]
     default = {"Host": host, "User-Agent": USER_AGENT, "Accept": "*/*", "Connection": "close"}
     return [*((name, value) for name, value in default.items() if name not in dict(custom)), *custom]
-
-
-def _tls() -> ssl.SSLContext:
-    """Return a TLS context that accepts any certificate, as the kubelet's probes do."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
 
 
 async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:

@@ -11,7 +11,6 @@ import hmac
 import logging
 import math
 import socket
-import ssl
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -35,6 +34,7 @@ from edgekube.host.runtime.registry.layer_server import (
 from edgekube.lib.aio import abort, open_in_thread
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import EXPECTED
 from edgekube.lib.tasks import time_limit, time_limit_at
 
@@ -99,10 +99,8 @@ class LayerExchange:
         self._lan = lan
         self._folder = folder
         self.server = LayerServer(lan.neighbors, lan.port, certificate=lan.certificate, key=lan.key)
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # The certificate is not verified, because the ticket proofs authenticate both sides.
-        self._tls.check_hostname = False
-        self._tls.verify_mode = ssl.CERT_NONE
+        self._tls = unverified_context()
         self._skipped_until: dict[str, float] = {}
 
     @asynccontextmanager

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from edgekube.lib.aio import Signal, abort
 from edgekube.lib.net.servers import start_server
-from edgekube.lib.net.tls import certificate_der
+from edgekube.lib.net.tls import certificate_der, empty_context
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
@@ -100,7 +100,7 @@ class LayerServer:
     ) -> None:
         self._neighbors = neighbors
         self._port = port
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls = empty_context(is_server=True)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._tls.load_cert_chain(certificate, key)
         self._certificate = certificate_der(certificate.read_bytes())

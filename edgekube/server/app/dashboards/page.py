@@ -5,7 +5,6 @@ The dashboard's port is open only while a sign-in URL is valid or a user is sign
 
 import asyncio
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -39,6 +38,7 @@ from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH, Server
 from edgekube.lib import pki
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.net.hosts import socket_family, url_host
+from edgekube.lib.net.tls import empty_context
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import TaskGroup
@@ -225,7 +225,7 @@ class DashboardPage:
         )
 
     async def _serve(self, sockets: list[socket.socket]) -> None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = empty_context(is_server=True)
         limits = ConnectionLimits()
         options = self._options
         load_server_certificate(context, self._paths)

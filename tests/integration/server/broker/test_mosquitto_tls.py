@@ -1,12 +1,15 @@
-"""Tests that the broker for nodes verifies the certificate of every connection."""
+"""Tests the TLS sessions and ciphers of the broker for nodes."""
 
 import asyncio
 import socket
 import ssl
+from functools import partial
 
 import pytest
 
 from edgekube.lib.net.tls import verifying_context
+from edgekube.server.broker.mosquitto import BrokerOptions
+from tests.support.ciphers import EITHER_SIDE, created_on
 from tests.support.mqtt import ONE, MqttLab
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01x"
@@ -36,5 +39,25 @@ async def test_broker_does_not_resume_tls_sessions(tmp_path):
         context.maximum_version = ssl.TLSVersion.TLSv1_2
         with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
             await asyncio.to_thread(connect)
+    finally:
+        await lab.kill_broker()
+
+
+@EITHER_SIDE
+async def test_broker_uses_chacha_if_either_side_lacks_aes(
+    tmp_path, monkeypatch, is_client_slow, is_server_slow, expected
+):
+    monkeypatch.setattr(
+        "tests.support.mqtt.BrokerOptions", partial(BrokerOptions, prefers_chacha=is_server_slow)
+    )
+    lab = MqttLab(tmp_path)
+    lab.issue(ONE)
+    context = created_on(lambda: verifying_context(cafile=tmp_path / "ca.crt"), is_slow=is_client_slow)
+    context.load_cert_chain(tmp_path / f"{ONE}.crt", tmp_path / f"{ONE}.key")
+    await lab.start_broker()
+    try:
+        _, writer = await asyncio.open_connection("127.0.0.1", lab.port, ssl=context)
+        assert expected in writer.get_extra_info("cipher")[0]
+        writer.transport.abort()
     finally:
         await lab.kill_broker()

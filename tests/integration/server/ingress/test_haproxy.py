@@ -17,6 +17,7 @@ from edgekube.api.types import core_v1, networking_v1
 from edgekube.host.network.sysctl import has_ipv6
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
+from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import Subject
 from edgekube.server.ingress.annotations import BackendSettings
 from edgekube.server.ingress.backend_health import BackendHealth
@@ -24,6 +25,7 @@ from edgekube.server.ingress.controller import IngressFailed
 from edgekube.server.ingress.haproxy import ProxyOptions
 from edgekube.server.ingress.haproxy_process import HaProxy
 from edgekube.server.ingress.plan import Route, RoutingTable, VirtualHost, plan
+from tests.support.ciphers import created_on
 from tests.support.ingress.certificates import GOOD, openssl
 from tests.support.ingress.objects import WEB, encoded, ingress, ingress_inputs, klass, rule, to
 from tests.support.ports import free_port
@@ -252,6 +254,27 @@ async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy)
 
 
 @pytest.mark.attack("user", "takes over the Ingress host of another namespace")
+@pytest.mark.parametrize(
+    ("proxy", "expected"),
+    [({"prefers_chacha": False}, "AES"), ({"prefers_chacha": True}, "CHACHA20")],
+    indirect=["proxy"],
+)
+async def test_haproxy_uses_chacha_if_either_side_lacks_aes(proxy, expected):
+    host = "a.example.com"
+    pem, _ = certificate(host)
+    await proxy.serve(RoutingTable((site(host, (1, "/", "one")),), {"one": ()}, {"a": (pem, (host,))}))
+    await wait_until_listening(proxy)
+    for version in (ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3):
+        for is_slow, cipher in ((False, expected), (True, "CHACHA20")):
+            context = created_on(unverified_context, is_slow=is_slow)
+            context.maximum_version = version
+            _, writer = await asyncio.open_connection(
+                "127.0.0.1", proxy.ports[1], ssl=context, server_hostname=host
+            )
+            assert cipher in writer.get_extra_info("cipher")[0]
+            writer.transport.abort()
+
+
 async def test_haproxy_serves_the_rsa_certificate_of_a_host_despite_a_foreign_ecdsa_wildcard(proxy):
     shop = "shop.example.com"
     request = ("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", "-", "-subj", f"/CN={shop}")

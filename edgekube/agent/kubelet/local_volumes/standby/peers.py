@@ -24,7 +24,7 @@ from edgekube.api.edge.reserved_ports import VOLUME_COPIES
 from edgekube.api.types import core_v1
 from edgekube.lib.formats import der
 from edgekube.lib.net.tcp_keepalive import socket_options
-from edgekube.lib.net.tls import certificate_der, ignore_dates
+from edgekube.lib.net.tls import certificate_der, empty_context, ignore_dates
 from edgekube.lib.tasks import time_limit
 
 HANDSHAKE_TIMEOUT_SECONDS = 15.0
@@ -108,7 +108,7 @@ class Peers:
         return _verified(*await asyncio.open_connection(sock=sock, ssl=context, server_hostname=""), key=key)
 
     def _context(self, *, is_server: bool) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context = empty_context(is_server=is_server)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.load_cert_chain(self.certificate, self.key)
         return context
