@@ -1,6 +1,7 @@
 """Converts CPU architectures to the Go names that Kubernetes and container images use."""
 
 import platform
+import struct
 
 ARCHITECTURES = {
     "x86_64": "amd64",
@@ -12,12 +13,27 @@ ARCHITECTURES = {
     "riscv64": "riscv64",
 }
 """The GOARCH name for each output of `uname -m`."""
+USERLAND_32_BIT = {"arm64": "arm", "amd64": "386"}
+"""The architecture of a 32-bit userland on each 64-bit kernel, as used by Raspberry Pi OS."""
+POINTER_BITS = struct.calcsize("P") * 8
 
 
 def goarch(machine: str = "") -> str:
-    """Return the GOARCH name for a `uname -m` value. The default is this machine."""
-    machine = machine or platform.machine()
+    """Return the GOARCH name for a `uname -m` value. The default is that of this machine's programs."""
+    if not machine:
+        return userland_architecture(platform.machine(), POINTER_BITS)
     return ARCHITECTURES.get(machine, machine)
+
+
+def userland_architecture(machine: str, pointer_bits: int) -> str:
+    """Return the GOARCH name of the programs on a machine, which can differ from that of its kernel.
+
+    Args:
+        machine: The output of `uname -m`.
+        pointer_bits: The pointer size of the programs, 32 or 64.
+    """
+    kernel = ARCHITECTURES.get(machine, machine)
+    return USERLAND_32_BIT.get(kernel, kernel) if pointer_bits == 32 else kernel
 
 
 def architecture_mismatch(image: str, node: str) -> str:

@@ -7,10 +7,8 @@ from pathlib import Path
 from edgekube.api.edge.labels import BOARD_MODEL
 from edgekube.host.board.base import BoardFacts
 from edgekube.host.board.system_files import SystemFiles, read
-from edgekube.lib.architecture import goarch
+from edgekube.lib.architecture import userland_architecture
 
-USERLAND_32_BIT = {"arm64": "arm", "amd64": "386"}
-"""The architecture of a 32-bit userland on each 64-bit kernel, as used by Raspberry Pi OS."""
 GPUS: Mapping[str, str] = {
     "v3d": "v3d",
     "vc4": "vc4",
@@ -44,7 +42,7 @@ def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int) -> BoardF
     serial = files.first("/sys/class/dmi/id/product_uuid", "/proc/device-tree/serial-number")
     return BoardFacts(
         hostname=files.text("/proc/sys/kernel/hostname"),
-        architecture=architecture(machine, pointer_bits),
+        architecture=userland_architecture(machine, pointer_bits),
         operating_system="linux",
         os_image=system.get("PRETTY_NAME", "Linux"),
         kernel_version=files.text("/proc/sys/kernel/osrelease"),
@@ -55,19 +53,6 @@ def read_facts(files: SystemFiles, *, machine: str, pointer_bits: int) -> BoardF
         cpus=count_cpus(files.text("/sys/devices/system/cpu/online")),
         memory=memory(files, "MemTotal")[0],
         labels=labels(files, model),
-    )
-
-
-def architecture(machine: str, pointer_bits: int) -> str:
-    """Return the GOARCH value that container images must match.
-
-    The value depends on the architecture of the user space programs, which can differ from the kernel's.
-    """
-    kernel_architecture = goarch(machine)
-    return (
-        USERLAND_32_BIT.get(kernel_architecture, kernel_architecture)
-        if pointer_bits == 32
-        else kernel_architecture
     )
 
 

@@ -4,7 +4,6 @@ It inspects the local machine, or another machine's /proc, /sys and /etc below a
 """
 
 import os
-import struct
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from edgekube.host.board.memory_notifier import wait_for_memory_growth
 from edgekube.host.board.preflight import CONDITIONS, EARLIEST_CLOCK, run
 from edgekube.host.board.stats import read_stats, with_sensors
 from edgekube.host.board.system_files import SystemFiles
+from edgekube.lib.architecture import POINTER_BITS
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.expendable import kill_expendable
 
@@ -31,7 +31,7 @@ class ProcessTraits:
 
     machine: str | None = None
     """The output of `uname -m`."""
-    pointer_bits: int = struct.calcsize("P") * 8
+    pointer_bits: int = POINTER_BITS
     page_size: int | None = None
 
 

@@ -6,7 +6,6 @@ directory and can read only copies of its TLS files.
 
 import asyncio
 import logging
-import platform
 import shutil
 from collections import deque
 from collections.abc import Iterable
@@ -174,7 +173,7 @@ async def run_once(options: EtcdOptions) -> NoReturn:
 
 
 def _program(options: EtcdOptions, data: int, *, output: "_EtcdLog") -> Program:
-    architecture = {} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()}
+    architecture = {} if goarch() == "amd64" else {"ETCD_UNSUPPORTED_ARCH": goarch()}
     return Program(
         # etcd's user cannot enter the parent directories, so it reaches its data through a file descriptor.
         command(replace(options, directory=Path(f"/proc/self/fd/{data}"), tls=TLS_COPIES)),

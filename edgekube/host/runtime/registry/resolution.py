@@ -4,7 +4,6 @@ import hashlib
 import json
 import platform
 import re
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -14,7 +13,7 @@ from edgekube.host.runtime.base import NoMemoryForImage
 from edgekube.host.runtime.registry.blobs import DIGEST, BlobCache
 from edgekube.host.runtime.registry.client import RegistryRefusal
 from edgekube.host.runtime.registry.pull_through import MAX_JSON_VALUES, PullThroughRegistry
-from edgekube.lib.architecture import goarch
+from edgekube.lib.architecture import POINTER_BITS, userland_architecture
 from edgekube.lib.formats.decoding import MalformedData, decode_json, has_more_values
 from edgekube.lib.oci.manifests import Descriptor, ImageConfiguration, Manifest, Platform, digest_of
 from edgekube.lib.oci.reference import ImageReference
@@ -52,9 +51,7 @@ class ResolvedImage:
 
 def node_platforms(machine: str, *, is_64_bit: bool) -> list[Platform]:
     """Return the platforms for a `uname -m` value, best first. A 32-bit system can have a 64-bit kernel."""
-    architecture = goarch(machine)
-    if not is_64_bit:
-        architecture = {"arm64": "arm", "amd64": "386"}.get(architecture, architecture)
+    architecture = userland_architecture(machine, 64 if is_64_bit else 32)
     newest_arm = {"armv6l": 6, "armv7l": 7}.get(machine, 8)
     variants = {
         "arm": [*(f"v{version}" for version in range(newest_arm, 4, -1)), ""],
@@ -90,7 +87,7 @@ async def resolve(relay: PullThroughRegistry, reference: ImageReference) -> Reso
     if document.schema_version != 2:
         raise MalformedData(f"schema version {document.schema_version} is not supported. Rebuild the image")
     if document.manifests is not None:
-        platforms = node_platforms(platform.machine(), is_64_bit=sys.maxsize > 1 << 32)
+        platforms = node_platforms(platform.machine(), is_64_bit=POINTER_BITS == 64)
         data = await _fetch(relay, _select(document.manifests, platforms).digest)
     manifest = decode_json(data, Manifest)
     configuration, diff_ids = await _read_configuration(relay.blobs, manifest)

@@ -7,7 +7,7 @@ import psutil
 import pytest
 
 from edgekube.host.board import preflight
-from edgekube.host.board.facts import architecture, count_cpus, label_value
+from edgekube.host.board.facts import count_cpus, label_value
 from edgekube.host.board.health import HealthSensors
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
 from edgekube.host.board.system_files import SystemFiles
@@ -96,13 +96,6 @@ def test_storage_label_matches_the_type_of_the_root_disk(tmp_path, folder, files
     (tmp_path / "sys/devices" / folder).mkdir(parents=True)
     file_trees.disk(tmp_path, "8:2", folder, files)
     assert board(tmp_path).facts().labels.get("edgekube.io/storage") == label
-
-
-def test_architecture_is_arm_for_32_bit_userland_on_64_bit_kernel():
-    assert architecture("aarch64", 32) == "arm"
-    assert architecture("aarch64", 64) == "arm64"
-    assert architecture("x86_64", 64) == "amd64"
-    assert architecture("armv7l", 32) == "arm"
 
 
 @pytest.mark.parametrize(("online", "count"), [("0-3", 4), ("0", 1), ("0-1,3", 3), ("", 1)])
