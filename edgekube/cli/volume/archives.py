@@ -16,6 +16,7 @@ from pathlib import Path, PureWindowsPath
 from typing import IO, Any, Self, cast
 
 from edgekube.cli.volume.requests import VolumeError
+from edgekube.lib.formats.integers import MAX_INT64
 
 DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -83,7 +84,7 @@ def _read(
                 visit(archive, member)
                 archive.members.clear()  # type: ignore[attr-defined]
                 archive.pax_headers = {}
-        pipe.limit = sys.maxsize
+        pipe.limit = MAX_INT64
         while pipe.read():
             pass  # A checksum or an error can follow the end of the archive.
     except (

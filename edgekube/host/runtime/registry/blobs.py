@@ -6,7 +6,6 @@ import hmac
 import logging
 import math
 import re
-import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, aclosing, closing, suppress
@@ -26,6 +25,7 @@ from edgekube.host.runtime.registry.layer_server import BlobTicket
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.formats.integers import MAX_INT64
 
 log = logging.getLogger(__name__)
 
@@ -324,7 +324,7 @@ class BlobCache:
         When a download resumes, bytes that were already counted are not counted again.
         """
         text = response.headers.get("content-length", "")
-        length = int(text) if text.isdecimal() else sys.maxsize
+        length = int(text) if text.isdecimal() else MAX_INT64
         if response.status == 206:
             end = start + length
             self.bytes_left -= max(0, end - max(start, self._charged.get(digest, 0)))

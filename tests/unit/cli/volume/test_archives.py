@@ -62,3 +62,13 @@ def test_links_that_could_leave_the_directory_are_skipped_with_a_warning(tmp_pat
 def test_file_that_would_fill_the_disk_is_refused(tmp_path):
     with pytest.raises(VolumeError, match="would fill the disk"):
         unpack(iter([member("a", size=1 << 60).tobuf(), bytes(1 << 15)]), tmp_path / "new")
+
+
+def test_archive_may_be_larger_than_a_sequence_of_the_platform(monkeypatch):
+    """On a 32-bit system, sys.maxsize is only 2 GiB."""
+    data = archive_of(member("file"))
+    copied = []
+    with monkeypatch.context() as patch:
+        patch.setattr("sys.maxsize", 1)
+        copy_archive(iter([data, bytes(512)]), copied.append)
+    assert b"".join(copied) == data + bytes(512)
