@@ -5,13 +5,14 @@ the empty string in an API object. Formatting 0 therefore gives "", and `parse_t
 """
 
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from time import localtime, struct_time, tzset
 
 Clock = Callable[[], float]
 """A function that returns the current time in seconds, such as `time.time`. Tests pass a virtual clock."""
 ParseTime = Callable[[str], float]
 """A function that converts a timestamp to Unix seconds in the way that `parse_time` does."""
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def utcnow() -> datetime:
@@ -23,6 +24,18 @@ def local_time(seconds: float) -> struct_time:
     """Convert Unix seconds to the machine's current time zone, even if that has changed since startup."""
     tzset()  # localtime_r(3) reads the zone only once.
     return localtime(seconds)
+
+
+def utc_datetime(seconds: float) -> datetime:
+    """Convert Unix seconds to a time in UTC. `datetime.fromtimestamp` ends in 2038 with a 32-bit time_t.
+
+    Raises:
+        ValueError: The time is outside the years 1 to 9999.
+    """
+    try:
+        return EPOCH + timedelta(seconds=seconds)
+    except OverflowError as error:
+        raise ValueError(f"the time {seconds} is out of range") from error
 
 
 def format_time(time: float | datetime) -> str:
@@ -38,7 +51,7 @@ def format_micro_time(time: float | datetime) -> str:
 def _format(time: float | datetime, precision: str) -> str:
     if not time:
         return ""
-    in_utc = time.astimezone(UTC) if isinstance(time, datetime) else datetime.fromtimestamp(time, UTC)
+    in_utc = time.astimezone(UTC) if isinstance(time, datetime) else utc_datetime(time)
     return in_utc.isoformat(timespec=precision).removesuffix("+00:00") + "Z"
 
 

@@ -1,6 +1,7 @@
 """Define the report of `edgekube status` and format it as text or JSON."""
 
 import json
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -36,8 +37,8 @@ def lines_of(problem: ListedProblem) -> Iterator[str]:
 def _since(timestamp: str) -> str:
     """Return " (since 21:42)" in local time. A time that is not from today includes the date."""
     seconds = parse_time(timestamp)
-    # A server's clock can show any date, and Windows cannot format all of them.
-    if not 0 < seconds < 2 * time.time():
+    # A server's clock can show any date, and Windows and 32-bit systems cannot format all of them.
+    if not 0 < seconds < min(2 * time.time(), sys.maxsize):
         return ""
     then = time.localtime(seconds)
     pattern = "%H:%M" if then[:3] == time.localtime()[:3] else "%Y-%m-%d %H:%M"

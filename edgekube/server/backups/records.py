@@ -11,11 +11,11 @@ import hashlib
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
 from edgekube.api import cron
 from edgekube.api.edge.backups import Retention
 from edgekube.api.errors import BadRequest, NotFound
+from edgekube.lib.clock import utc_datetime
 
 NAME = re.compile(r"(\d{6,12})_(\d{1,11})_(\d{1,11})_([0-9a-f]{12})_([0-9a-f]{64})_([a-z0-9.-]*)\.record")
 CLOCK_CHECK_SECONDS = 600.0
@@ -91,7 +91,7 @@ def plan_retention(records: Sequence[Record], retention: Retention) -> set[Recor
     regular = [each for each in records if each.request != request_digest(EXTRA + each.snapshot)]
     kept = {*records[-retention.last :], *regular[-retention.last :]}
     for count, period in ((retention.daily, "%F"), (retention.weekly, "%G-%V"), (retention.monthly, "%Y-%m")):
-        newest = {datetime.fromtimestamp(record.time, UTC).strftime(period): record for record in records}
+        newest = {utc_datetime(record.time).strftime(period): record for record in records}
         kept.update(sorted({*records[:1], *newest.values()}, reverse=True)[:count])
     return kept
 

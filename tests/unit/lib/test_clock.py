@@ -40,3 +40,9 @@ def test_local_time_follows_a_change_of_the_time_zone(monkeypatch):
             hours.append(local_time(0).tm_hour)
     time.tzset()
     assert hours == [0, 1]
+
+
+def test_time_after_2038_is_formatted_on_every_platform():
+    assert format_time(2**32) == "2106-02-07T06:28:16Z"
+    with pytest.raises(ValueError, match="out of range"):
+        format_time(1e18)

@@ -7,7 +7,6 @@ resources that pods can request.
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +29,7 @@ from edgekube.host.board.health import HealthSensors
 from edgekube.host.board.peripherals import Peripheral, change_marker, feature_labels, find_peripherals
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.aio import DaemonThreads
+from edgekube.lib.clock import utc_datetime
 
 log = logging.getLogger(__name__)
 
@@ -149,7 +149,7 @@ def _firmware(files: SystemFiles) -> dict[str, str]:
         built = files.path("/proc/device-tree/chosen/bootloader/build-timestamp").read_bytes()
     except OSError:
         return {}
-    return {FIRMWARE_ANNOTATION: time.strftime("%Y-%m-%d", time.gmtime(int.from_bytes(built[:4])))}
+    return {FIRMWARE_ANNOTATION: utc_datetime(int.from_bytes(built[:4])).date().isoformat()}
 
 
 class HardwareState:
