@@ -251,3 +251,19 @@ async def test_container_restarts_if_its_environment_has_the_previous_node_ip(
     assert len(running()) == 2
     assert [running()[each]["IP"] for each in running().keys() - before] == ["10.0.0.7"] * restarts
     assert len(harness.containers()) == 2 + restarts
+
+
+@pytest.mark.looptime
+async def test_subnets_are_reported_only_once_they_are_known(harness):
+    """Otherwise, each restart of the agent would move the load balancer addresses to other nodes."""
+
+    def reported():
+        return harness.reporter.nodes[-1].metadata.annotations.get("edgekube.io/subnets")
+
+    harness.start()
+    await harness.until(lambda: harness.reporter.nodes)
+    assert reported() is None
+    harness.kubelet.set_subnets(["192.0.2.0/24", "198.51.100.0/24"])
+    await harness.until(lambda: reported() == "192.0.2.0/24,198.51.100.0/24", seconds=1)
+    harness.kubelet.set_subnets([])
+    await harness.until(lambda: reported() == "", seconds=1)

@@ -377,6 +377,12 @@ CASES = {
         pod(),
         service(type="LoadBalancer", loadBalancerIP="192.0.2.9"),
     ),
+    "lb-egress": (
+        "LoadBalancerSettingIgnored",
+        "kube-vip.io/egress",
+        pod(),
+        service(meta={"annotations": {"kube-vip.io/egress": "true"}}, type="LoadBalancer"),
+    ),
     "backend": ("BadBackend", "did you mean webb", pod(), service(meta={"name": "webb"}), ingress("g")),
     "nginx": ("IngressClassNotServed", "nginx", *APP, ingress("h", ingressClassName="nginx")),
     "middleware": ("BadAnnotation", f"{MIDDLEWARE}-", *APP, ingress("i", annotations={MIDDLEWARE: "a"})),
