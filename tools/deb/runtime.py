@@ -238,9 +238,8 @@ def runtime(name: str, source: Path, *, debian: DebianFiles, python: Path) -> Pa
     def build(prefix: Path) -> None:
         _add_interpreter(architecture, debian, prefix=prefix)
         site = prefix / SITE
-        tags = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 16, -1)))
-        options = ["--only-binary=:all:", *(f"--platform={tag}_{architecture.machine}" for tag in tags)]
-        _install([pin for pin in pins if pin not in compiled], site, python=python, options=options)
+        wheels = [pin for pin in pins if pin not in compiled]
+        install_wheels(wheels, site, architecture=architecture, python=python)
         if compiled:
             tools = read_pins(source / "requirements/cross-build.txt")
             modules = _cross_compile(compiled, architecture, tools=tools, sysroot=debian.root, python=python)
@@ -276,6 +275,13 @@ def _add_interpreter(architecture: Architecture, debian: DebianFiles, *, prefix:
             shutil.copy(shared, prefix / "lib")
         # DT_RPATH, unlike DT_RUNPATH, also applies to modules that are loaded later. See ld.so(8).
         output_of(("patchelf", "--force-rpath", "--set-rpath", "$ORIGIN/../lib", prefix / "bin/python3"))
+
+
+def install_wheels(pins: Sequence[Pin], target: Path, *, architecture: Architecture, python: Path) -> None:
+    """Install the wheels of the libraries in `pins` for an architecture into `target`."""
+    tags = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 16, -1)))
+    options = ["--only-binary=:all:", *(f"--platform={tag}_{architecture.machine}" for tag in tags)]
+    _install(pins, target, python=python, options=options)
 
 
 def _install(

@@ -1,17 +1,11 @@
 """Runs the ARM packages under qemu-user with only the libraries that they depend on."""
 
-import os
-import sys
-from pathlib import Path
-
 import pytest
 
-from edgekube.install.apt import AptDownloader, debian_sources
-from tests.support.machines.images import cached, run
-from tests.support.paths import REPO_ROOT
+from tests.support.machines.emulated_packages import EMULATORS, build_package, emulated_python
+from tests.support.machines.images import run
 
 pytestmark = pytest.mark.timeout(1200)
-EMULATORS = {"arm64": "/usr/bin/qemu-aarch64-static", "armhf": "/usr/bin/qemu-arm-static"}
 # Runs an emulated server with the host's Mosquitto, and an emulated client. This exercises TLS, uvloop,
 # SQLite, msgspec, YAML and CEL.
 SCRIPT = """
@@ -32,33 +26,13 @@ test -e data/state.db
 
 @pytest.fixture(scope="module", params=EMULATORS)
 def package(request, tmp_path_factory):
-    """Build a package from this checkout, or use the release in the folder that EDGEKUBE_RELEASE names."""
-    if release := os.environ.get("EDGEKUBE_RELEASE"):
-        return next(Path(release).absolute().glob(f"*_{request.param}.deb"))
-    args = ("--arch", request.param, "--fast", "--output", tmp_path_factory.mktemp("deb"))
-    return run(sys.executable, "-m", "tools.deb", *args, cwd=REPO_ROOT).strip()
+    return build_package(request.param, tmp_path_factory.mktemp("deb"))
 
 
 @pytest.mark.parametrize("release", ["bookworm", "trixie"])
 def test_arm_package_runs_server_and_client_under_emulation(package, release, tmp_path):
-    architecture, depends = (
-        run("dpkg-deb", "--field", package, name).strip() for name in ("Architecture", "Depends")
-    )
-    libraries = ", ".join(each for each in depends.split(", ") if "lib" in each)
-
-    def unpack(root):
-        apt = AptDownloader(tmp_path / "apt", architecture)
-        apt.update(debian_sources(release))
-        run("apt-get", "-c", apt.state / "apt.conf", "--simulate", "satisfy", depends)
-        apt.satisfy(libraries, tmp_path / "debs")
-        for each in (tmp_path / "debs").glob("*.deb"):
-            run("dpkg-deb", "--extract", each, root)
-        if not (root / "lib").exists():
-            (root / "lib").symlink_to("usr/lib")
-
-    root = cached(f"libraries-{release}-{architecture}", depends, unpack)
-    run("dpkg-deb", "--extract", package, tmp_path / "package")
-    python = f"python={EMULATORS[architecture]} -L {root} {tmp_path}/package/usr/lib/edgekube/bin/python3"
+    architecture = run("dpkg-deb", "--field", package, "Architecture").strip()
+    python = "python=" + " ".join(emulated_python(package, tmp_path, release=release))
     output = run(
         "unshare",
         "--net",
