@@ -122,7 +122,7 @@ class Agent:
         if self.podman is not None:
             yield Component("podman", self.podman.run)
         if isinstance(self.runtime, PodmanRuntime):
-            yield until_done("image-store", self.runtime.maintain)
+            yield until_done("image-store", partial(self.runtime.maintain, kubelet.wait_for_apps))
         yield Component("hardware", self.hardware.run)
         yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))
         yield Component("kubelet", kubelet.run, after=self._wait_for_podman)

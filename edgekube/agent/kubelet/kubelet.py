@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.admission.admitter import PodAdmission
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
 from edgekube.agent.kubelet.containers.freeze import Freezer
 from edgekube.agent.kubelet.devices.manager import DeviceManager, PrepareClaimed
+from edgekube.agent.kubelet.offline import boot_order
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
 from edgekube.agent.kubelet.pod.worker import PodWorker
@@ -115,6 +116,10 @@ class Kubelet:
     async def run(self) -> None:
         """Run the kubelet until the task is canceled."""
         await supervise(*self._loops)
+
+    async def wait_for_apps(self) -> None:
+        """Wait for a limited time until the pods have started, so that other work does not delay them."""
+        await boot_order.wait_for_apps(self.workers.values(), (self._static.loaded, self._pod_workers.loaded))
 
     def set_hardware(self, status: HardwareStatus) -> None:
         """Update the health and device status of the node's hardware."""

@@ -44,7 +44,7 @@ def use_all_inodes(disk: Path) -> None:
 
 
 async def wait_for_reserve(node: Node, disk: Path) -> None:
-    task = asyncio.create_task(node.runtime.maintain())
+    task = asyncio.create_task(node.runtime.maintain(asyncio.Event().wait))
     await until(lambda: DiskReserve(disk / "reserve").portions == PORTIONS)
     task.cancel()
     await asyncio.wait([task])

@@ -5,7 +5,7 @@ then start first. At shutdown, pods stop in the opposite order.
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -14,13 +14,15 @@ from edgekube.agent.kubelet.common.container_labels import BOOT_ID
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.lib.aio import Loop
-from edgekube.lib.tasks import time_limit_at
+from edgekube.lib.tasks import time_limit, time_limit_at
 
 HOLDER = "boot"
 GROUP_SECONDS = 30.0
 """The longest time that pods wait for those of the next higher priority to become ready."""
 TOTAL_SECONDS = 90.0
 """The longest time that any pod waits in total."""
+APPS_SECONDS = 300.0
+"""The longest time that background work waits for all pods to become ready."""
 POLL_SECONDS = 0.2
 
 
@@ -62,6 +64,25 @@ async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event
                     await asyncio.sleep(POLL_SECONDS)
         for worker in group:
             worker.resume(HOLDER)
+
+
+async def wait_for_apps(workers: Collection[PodWorker], loaded: Iterable[asyncio.Event]) -> None:
+    """Wait until each pod is ready or has finished, for at most APPS_SECONDS.
+
+    Args:
+        workers: A live view of the workers of all pods on the node.
+        loaded: The events that are all set once each pod has a worker.
+    """
+
+    def is_pending(worker: PodWorker) -> bool:
+        return HOLDER in worker.suspensions or _is_starting(worker)
+
+    with suppress(TimeoutError):
+        async with time_limit(APPS_SECONDS):
+            for event in loaded:
+                await event.wait()
+            while any(map(is_pending, workers)):  # noqa: ASYNC110 - runs only during a start
+                await asyncio.sleep(POLL_SECONDS)
 
 
 def _is_starting(worker: PodWorker) -> bool:

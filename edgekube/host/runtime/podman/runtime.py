@@ -22,6 +22,7 @@ from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.service import IDLE_SECONDS
+from edgekube.lib.aio import Loop
 from edgekube.lib.problems import Problems
 
 
@@ -91,10 +92,10 @@ class PodmanRuntime:
             )
         self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), keeper=self.keeper)
 
-    async def maintain(self) -> None:
-        """Save, verify and repair the images in the background, until canceled."""
+    async def maintain(self, wait_for_apps: Loop) -> None:
+        """Save, verify and repair the images in the background, until canceled. See `ImageKeeper.run`."""
         if self.keeper is not None:
-            await self.keeper.run()
+            await self.keeper.run(wait_for_apps)
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version, taken from the response headers of its `/_ping` endpoint.

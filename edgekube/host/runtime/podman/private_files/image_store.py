@@ -142,6 +142,7 @@ class ImageStore:
         for link, target in paths.links.items():
             _set_link(link, target.absolute())
         for key, layer in catalog.layers.items():
+            write_unsynced(paths.unverified / key, b"")
             if layer.tar_headers:
                 _set_link(paths.tar_headers(key), paths.metadata.absolute() / layer.tar_headers)
         for key, image in catalog.images.items():
@@ -187,6 +188,8 @@ class ImageStore:
                 sync_file_system(paths.layers)
             write_catalog(paths.catalog, new)
             _remove_all(paths.metadata, keep=new.metadata)
+            for folder in filter(Path.exists, (paths.unverified, paths.suspected)):
+                _remove_all(folder, keep=layers)
 
     def _saved_image(self, entry: JsonObject) -> SavedImage:
         files = self._paths.image_folder(entry["id"]).glob("*")
@@ -303,6 +306,23 @@ class ImageStore:
                 self._paths.tar_headers(key).unlink(missing_ok=True)
         return differs
 
+    def is_verified(self, layer: str) -> bool:
+        """Return whether the layer with this ID has been added or found intact since the boot."""
+        return not (self._paths.unverified / layer).exists()
+
+    def suspected_at(self, layer: str) -> float | None:
+        """Return the time that `mark_verified` last received for a layer in this boot, if any."""
+        recorded = _read_or_none(self._paths.suspected / layer)
+        return float(recorded) if recorded else None
+
+    def mark_verified(self, layer: str, *, suspected_at: float | None = None) -> None:
+        """Record that a layer is intact. The record survives a restart of the agent, but not a boot."""
+        (self._paths.unverified / layer).unlink(missing_ok=True)
+        if suspected_at is not None:
+            # `save` would delete the temporary file of an atomic write. An empty file counts as no record.
+            self._paths.suspected.mkdir(exist_ok=True)
+            (self._paths.suspected / layer).write_text(str(suspected_at))
+
     def users(self, selection: Selection) -> tuple[frozenset[str], Collection[str]]:
         """Return the IDs of the images, and those of the containers, that depend on the selection."""
         with self._index() as index:
@@ -359,6 +379,7 @@ class ImageStore:
             with contextlib.suppress(FileNotFoundError):
                 folder.rename(target)
             paths.tar_headers(folder.name).unlink(missing_ok=True)
+            (paths.suspected / folder.name).unlink(missing_ok=True)
         for key in affected.images:
             _remove(paths.image_folder(key))
         if affected:

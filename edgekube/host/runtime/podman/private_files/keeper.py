@@ -1,7 +1,8 @@
 """Decides when podman's images are saved, verified and repaired.
 
-All layers are verified once after the agent starts, in the background. The layers of one image are verified
-again when a container of that image fails. All layers are verified again when podman cannot add a layer.
+Each layer is verified once per boot, in the background and after the apps have started. The layers of one
+image are also verified when a container of that image fails, and all layers when podman cannot add a layer.
+Such failures have many other causes, so further ones do not cause an intact layer to be read again for hours.
 """
 
 import asyncio
@@ -18,6 +19,7 @@ from edgekube.host.runtime.podman.private_files.catalog import SavedLayer
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore, removal_message
 from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.lib.aio import Loop
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
 from edgekube.lib.filesystem.reserve import PORTIONS, DiskReserve
@@ -31,13 +33,13 @@ REPAIRED = "ImageStoreRepaired"
 FAILING = "ImageStoreFailing"
 POLL_SECONDS = 3.0
 """The interval at which changes to podman's index are saved and suspect images are verified."""
-MAX_VERIFY_INTERVAL_SECONDS = 6 * 3600.0
-"""The longest interval between verifications of an intact image whose containers keep failing."""
+RECHECK_SECONDS = 6 * 3600.0
+"""The interval between verifications of an intact layer while containers or pulls keep failing."""
+MAX_RETRY_SECONDS = 6 * 3600.0
+"""The longest delay before a verification or a repair is repeated after an error."""
 MAX_DISCARD_ATTEMPTS = 5
 LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
 """Matches podman's errors about a layer, but not those about an image's name or the credentials."""
-ALL_IMAGES = "*"
-"""Takes the place of an image ID in the backoff between verifications."""
 
 
 class ImageKeeper:
@@ -74,7 +76,7 @@ class ImageKeeper:
         self._has_failure = False
         self._suspects: set[str] = set()
         self._not_before: dict[str, float] = {}
-        self._backoff = Backoff[str](first=10.0, limit=MAX_VERIFY_INTERVAL_SECONDS)
+        self._backoff = Backoff[str](first=10.0, limit=MAX_RETRY_SECONDS)
         self.damaged: frozenset[str] = frozenset()
         """The IDs of the images that are known to be damaged, but have not been removed yet."""
 
@@ -153,14 +155,21 @@ class ImageKeeper:
         if image:
             self._suspects.add(image)
 
-    async def run(self) -> None:
-        """Verify all images once, and then save changes and verify suspect images until canceled."""
+    async def run(self, wait_for_apps: Loop) -> None:
+        """Save changes and verify images until canceled.
+
+        Args:
+            wait_for_apps: Returns when the verification after a boot would no longer delay the start of pods.
+                Suspect images are verified without this wait.
+        """
         while not self._store.is_restored:  # noqa: ASYNC110 - the podman service restores it at boot
             await asyncio.sleep(POLL_SECONDS / 10)
         self._stop = threading.Event()
         try:
             await supervise(
-                Component("verify", self._verify_all_once, restart=Restart.ON_FAILURE),
+                Component(
+                    "verify", partial(self._verify_all_once, wait_for_apps), restart=Restart.ON_FAILURE
+                ),
                 Component("save-and-repair", self._save_and_repair),
             )
         finally:
@@ -174,8 +183,11 @@ class ImageKeeper:
             await self._attempt(self.save_changes, "save")
             await self._attempt(self.verify_suspects, "repair")
 
-    async def _verify_all_once(self) -> None:
-        backoff = Backoff[str](first=POLL_SECONDS, limit=MAX_VERIFY_INTERVAL_SECONDS)
+    async def _verify_all_once(self, wait_for_apps: Loop) -> None:
+        # The metadata is small, and one damaged entry can keep podman from starting any container.
+        await self._attempt(self._check_metadata, "verify")
+        await wait_for_apps()
+        backoff = Backoff[str](first=POLL_SECONDS, limit=MAX_RETRY_SECONDS)
         while not await self._attempt(self.verify_all, "verify"):  # noqa: ASYNC110 - retries after errors
             await asyncio.sleep(backoff.next(""))
 
@@ -210,9 +222,10 @@ class ImageKeeper:
             self._saved_version = version
 
     async def verify_all(self) -> None:
-        """Read all layers with the lowest I/O priority, and remove the damaged images."""
+        """Read the unverified layers with the lowest I/O priority, and remove the damaged images."""
         await self._check_metadata()
-        layers = (await asyncio.to_thread(self._store.catalog)).layers
+        saved = (await asyncio.to_thread(self._store.catalog)).layers
+        layers = {key: layer for key, layer in saved.items() if not self._store.is_verified(key)}
         if not layers:
             return
         # The thread keeps its CPU priority. Otherwise it could hold the GIL while it waits for the CPU.
@@ -221,9 +234,12 @@ class ImageKeeper:
         try:
             thread_id = await in_thread(threading.get_native_id)
             await run_program("ionice", "--class", "idle", "--pid", str(thread_id))
-            for layer in layers.values():
-                if await in_thread(self._store.is_damaged, layer, self._stop):
+            for key, layer in layers.items():
+                # A failing container may have caused a verification in the meantime.
+                is_due = not self._store.is_verified(key)
+                if is_due and await in_thread(self._store.is_damaged, layer, self._stop):
                     await self._repair_if_damaged(layer)
+                self._store.mark_verified(key)
         finally:
             thread.shutdown(wait=False)
         log.info("verified %d image layers", len(layers))
@@ -237,38 +253,41 @@ class ImageKeeper:
         for image in [image for image in self._suspects if self._not_before.get(image, now) <= now]:
             self._not_before[image] = now + self._backoff.next(image)
             await self._verify_layers(await asyncio.to_thread(self._store.layers_of, image))
-            self._suspects.discard(image)
+            self._forget(image)
 
     async def repair_after(self, failure: ContainerRuntimeError) -> bool:
         """Remove the damaged layers that may have failed a pull, and return whether there were any.
 
         Podman copies a layer that it already has instead of downloading it, and fails if the layer is
-        damaged. Its error does not always identify the layer, so all layers are read. The pause between
-        verifications that find nothing grows, because a faulty image causes similar errors.
+        damaged. Its error does not always identify the layer, so all layers are suspect.
         """
-        now = asyncio.get_running_loop().time()
-        if not LAYER_ERROR.search(str(failure)) or now < self._not_before.get(ALL_IMAGES, now):
+        if not LAYER_ERROR.search(str(failure)):
             return False
-        self._not_before[ALL_IMAGES] = now + self._backoff.next(ALL_IMAGES)
         try:
-            has_damage = await self._verify_layers((await asyncio.to_thread(self._store.catalog)).layers)
+            return await self._verify_layers((await asyncio.to_thread(self._store.catalog)).layers)
         except OSError as error:
             raise type(failure)(f"{failure}. The node's layers cannot be verified: {error}") from error
         finally:
             # If the pull is canceled during a repair, `run` completes the repair.
             self._suspects.update(self.damaged)
-        if has_damage:
-            self._forget(ALL_IMAGES)
-        return has_damage
 
     async def _verify_layers(self, keys: Iterable[str]) -> bool:
-        """Remove the damaged layers among those with these IDs, and return whether there were any."""
+        """Remove the damaged layers among those with these IDs, and return whether there were any.
+
+        A layer is skipped if an earlier failure has caused it to be read within RECHECK_SECONDS.
+        """
+        now = asyncio.get_running_loop().time
         saved = (await asyncio.to_thread(self._store.catalog)).layers
         has_damage = False
         for key in keys:
-            if key in saved and await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
+            suspected_at = self._store.suspected_at(key)
+            if key not in saved or (suspected_at is not None and now() - suspected_at < RECHECK_SECONDS):
+                continue
+            if await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
                 await self._repair_if_damaged(saved[key])
                 has_damage = True
+            else:
+                self._store.mark_verified(key, suspected_at=now())
         return has_damage
 
     async def _check_metadata(self) -> None:

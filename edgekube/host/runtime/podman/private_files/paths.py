@@ -68,6 +68,16 @@ class StoragePaths:
         return self.data / "reserve"
 
     @property
+    def unverified(self) -> Path:
+        """The directory with an empty file for each layer that has not been read since the boot."""
+        return self.root / "unverified"
+
+    @property
+    def suspected(self) -> Path:
+        """The directory with the monotonic time at which a failure last caused each layer to be read."""
+        return self.root / "suspected"
+
+    @property
     def layer_index(self) -> Path:
         """Podman's list of layers."""
         return self.root / "overlay-layers" / "layers.json"

@@ -133,6 +133,25 @@ async def test_pods_start_in_priority_order_after_boot(cluster):
     assert 8 <= second - first < 25
 
 
+async def test_background_work_after_a_boot_waits_for_ready_pods_but_not_forever(cluster):
+    barn = await cluster.add_board("barn")
+    probe = {"exec": {"command": ["true"]}, "initialDelaySeconds": 20}
+    await cluster.deploy("db", containers=[{"name": "main", "image": "fake/sleep", "readinessProbe": probe}])
+    barn.cut_off()
+    await barn.reboot()
+    async with asyncio.timeout(60):
+        await barn.kubelet.wait_for_apps()
+    assert barn.clock() - max(each.started_at for each in barn.containers("db")) >= 20
+    assert barn.running("db")
+
+    barn.machine.images.clear()
+    barn.machine.pull_errors["fake/sleep"] = "unreachable"
+    await barn.reboot()
+    booted_at = barn.clock()
+    await barn.kubelet.wait_for_apps()
+    assert barn.clock() - booted_at == pytest.approx(300, abs=1)
+
+
 @pytest.mark.parametrize(
     ("operator", "terms", "pinned"),
     [("In", [["a"]], "a"), ("In", [["a", "b"]], ""), ("In", [["a"], ["b"]], ""), ("NotIn", [["a"]], "")],

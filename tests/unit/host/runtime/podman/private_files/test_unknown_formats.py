@@ -186,7 +186,7 @@ async def test_unknown_index_is_reported_with_its_remedy(paths, monkeypatch):
     monkeypatch.setattr(f"{ImageKeeper.__module__}.PORTIONS", 0)
     INDEX_CHANGES["structure"](paths)
     problems = Problems()
-    task = asyncio.create_task(keeper_of(paths, problems).run())
+    task = asyncio.create_task(keeper_of(paths, problems).run(asyncio.Event().wait))
     await problems.changed.until(lambda: bool(problems.current))
     task.cancel()
     await asyncio.wait([task])
