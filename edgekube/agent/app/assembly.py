@@ -65,6 +65,7 @@ from edgekube.host.board.checks.system import SERVER_TIME_MARKER
 from edgekube.host.board.clock import LinuxClock
 from edgekube.host.board.linux import LinuxBoard
 from edgekube.host.board.listeners import ports_of_user
+from edgekube.host.board.stats import written_bytes
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.network import vxlan
 from edgekube.host.network.base import Transport
@@ -182,7 +183,13 @@ async def build_agent(
     config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
     board_devices = BoardDevices(SystemFiles(Path("/")), options.run_dir / "firmware")
     renewal = node_certificates.RenewalStatus()
-    time_sync = TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER))
+    time_sync = TimeSync(
+        LinuxClock(),
+        link,
+        file=paths.clock,
+        marker=Path(SERVER_TIME_MARKER),
+        written_bytes=partial(written_bytes, SystemFiles(Path("/")), options.data_dir),
+    )
     board = LinuxBoard(disk=options.data_dir, images=images)
     offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
     hooks = KubeletHooks(

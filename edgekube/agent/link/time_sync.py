@@ -7,9 +7,11 @@ behind the saved time, the clock is advanced to it. The clock is never set to a 
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable
 from pathlib import Path
 
 from edgekube.agent.link import NodeLink
+from edgekube.host.board.base import has_written
 from edgekube.host.board.clock import SystemClock
 from edgekube.lib.clock import format_time
 from edgekube.lib.filesystem.checked import StateFile
@@ -28,7 +30,10 @@ A server that has just booted may still have yesterday's time.
 CHECK_SECONDS = 900.0
 RETRY_SECONDS = 15.0
 SAVE_SECONDS = 86400.0
-"""The interval between writes of the last known good time."""
+"""The interval between writes of the last known good time while the disk is being written anyway.
+
+After a power cut, the clock is therefore at most this much older than the newest data on the disk.
+"""
 
 
 def plan(now: float, server: ServerTime, *, round_trip: float, known: float) -> float:
@@ -53,15 +58,28 @@ class TimeSync:
         file: The file that stores the last known good time, in Unix seconds.
         marker: A file that exists while the node's clock matches a server whose own clock is synchronized. It
             works like the marker file of systemd-timesyncd.
+        written_bytes: Returns the bytes that were written to the disk of `file` since the boot.
     """
 
-    def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path, marker: Path | None = None) -> None:
+    def __init__(
+        self,
+        clock: SystemClock,
+        link: NodeLink,
+        *,
+        file: Path,
+        marker: Path | None = None,
+        written_bytes: Callable[[], int] = lambda: 0,
+    ) -> None:
         self._marker = marker
         self._clock = clock
         self._link = link
         self._file = StateFile(file, int)
         self._known = self._file.load() or 0
         self._agrees_with_server = False
+        self._written_bytes = written_bytes
+        self._last_written_bytes = 0
+        self._offset: float | None = None
+        """The true time minus the monotonic time, if that is known."""
 
     def is_trusted(self) -> bool:
         """Return whether NTP has set the clock, or the server has confirmed it since the agent started."""
@@ -72,9 +90,13 @@ class TimeSync:
         behind = self._known - self._clock.now()
         if behind > TOLERANCE_SECONDS and not self._clock.is_synchronized():
             self._step(behind, "the last known good time")
-        while True:
-            delay = await self.reconcile()
-            await asyncio.sleep(delay)
+        try:
+            while True:
+                delay = await self.reconcile()
+                await asyncio.sleep(delay)
+        finally:
+            if self._offset is not None:
+                self._write(int(self._offset + asyncio.get_running_loop().time()))
 
     async def reconcile(self) -> float:
         """Correct the clock if necessary, and return the delay before the next check in seconds.
@@ -120,11 +142,18 @@ class TimeSync:
             log.info("set %s", change)
 
     async def _save(self, true_time: float) -> None:
+        self._offset = true_time - asyncio.get_running_loop().time()
+        before = self._last_written_bytes
+        with contextlib.suppress(OSError):
+            self._last_written_bytes = await asyncio.to_thread(self._written_bytes)
         # Save earlier times too. Otherwise, one wrong time from a time server would apply permanently.
-        if abs(true_time - self._known) < SAVE_SECONDS:
-            return
-        self._known = int(true_time)
+        is_wanted = true_time < self._known or has_written(before, self._last_written_bytes)
+        if is_wanted and abs(true_time - self._known) >= SAVE_SECONDS:
+            self._known = int(true_time)
+            await asyncio.to_thread(self._write, self._known)
+
+    def _write(self, seconds: int) -> None:
         try:
-            await asyncio.to_thread(self._file.save, self._known)
+            self._file.save(seconds)
         except OSError as error:
             log.warning("cannot save the time in %s: %s", self._file.path, error.strerror)

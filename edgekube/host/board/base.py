@@ -65,6 +65,15 @@ class BoardStats:
     """The bytes written since boot to the partition that holds the agent's data."""
 
 
+def has_written(before: int, now: int) -> bool:
+    """Return whether a disk was written between two readings of `BoardStats.disk_written_bytes`.
+
+    Periodic writes wait for this, so that an idle node writes nothing. A disk without a counter always has
+    the value 0, and counts as written.
+    """
+    return now != before or not now
+
+
 class Board(Protocol):
     """The interface for inspecting a machine's hardware and operating system."""
 

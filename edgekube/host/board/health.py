@@ -7,9 +7,11 @@ kernel log, because no other counter records them. The functions in this module 
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from edgekube.host.board.base import has_written
 from edgekube.host.board.disk_health import (
     SLOW_SYNC_SECONDS,
     DiskWear,
@@ -18,7 +20,7 @@ from edgekube.host.board.disk_health import (
     read_wear,
     refuses_writes,
 )
-from edgekube.host.board.stats import temperature
+from edgekube.host.board.stats import temperature, written_bytes
 from edgekube.host.board.system_files import SystemFiles, read, read_number
 
 THROTTLED = (
@@ -37,7 +39,7 @@ WEAR_SECONDS = 3600.0
 FIRST_SYNC_SECONDS = 300.0
 """The delay before the disk's sync time is first measured. The disk is busy right after a start."""
 SYNC_SECONDS = 3600.0
-"""The interval between sync time measurements. It is long because each measurement is a write."""
+"""The shortest interval between sync time measurements. Each one is a write, so an idle disk gets none."""
 SLOW_SYNC_AGAIN_SECONDS = 600.0
 """The delay before the sync time is measured again after a slow result."""
 WIRELESS = re.compile(r"^ *\S+: +\w+ +\d+\.? +(-\d\d)\b", re.MULTILINE)
@@ -147,6 +149,7 @@ class HealthSensors:
         self._last = HealthSample()
         self._wear_due = 0.0
         self._sync_due: float | None = None
+        self._written_bytes = 0
 
     def read(self) -> HealthSample:
         """Return the board's current health readings.
@@ -222,9 +225,15 @@ class HealthSensors:
     def _sync_seconds(self, uptime: float) -> float | None:
         if self._sync_due is None:
             self._sync_due = uptime + FIRST_SYNC_SECONDS
-        if uptime < self._sync_due:
+        folder = self._files.path(str(self._data_dir))
+        before = self._written_bytes
+        with suppress(OSError):
+            self._written_bytes = written_bytes(self._files, folder)
+        # A slow disk is measured even if it has become idle, so that its warning can end.
+        was_slow = (self._last.sync_seconds or 0) >= SLOW_SYNC_SECONDS
+        if uptime < self._sync_due or not (was_slow or has_written(before, self._written_bytes)):
             return self._last.sync_seconds
-        seconds = measure_sync(self._files.path(str(self._data_dir / "sync-probe")))
+        seconds = measure_sync(folder / "sync-probe")
         self._sync_due = uptime + (
             SLOW_SYNC_AGAIN_SECONDS if (seconds or 0) >= SLOW_SYNC_SECONDS else SYNC_SECONDS
         )

@@ -74,7 +74,7 @@ def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardS
             name: counters[name].bytes_recv + counters[name].bytes_sent for name in (*external, *routed)
         },
         uplinks=tuple(routed or external),
-        disk_written_bytes=_written_bytes(files, disk),
+        disk_written_bytes=written_bytes(files, disk),
         temperature=temperature(files),
     )
 
@@ -142,7 +142,7 @@ def _default_interfaces(files: SystemFiles) -> set[str]:
     return set()
 
 
-def _written_bytes(files: SystemFiles, disk: Path) -> int:
+def written_bytes(files: SystemFiles, disk: Path) -> int:
     """Return the bytes written to the block device that holds the path `disk`.
 
     Return 0 if the path is not on a block device. See block/stat.rst in the kernel documentation.

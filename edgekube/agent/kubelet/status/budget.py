@@ -25,7 +25,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.config.kubelet import KubeletConfig
-from edgekube.host.board.base import BoardStats
+from edgekube.host.board.base import BoardStats, has_written
 from edgekube.lib.clock import Clock, local_time
 from edgekube.lib.filesystem.checked import StateFile
 from edgekube.lib.problems import retry_in
@@ -33,7 +33,9 @@ from edgekube.lib.problems import retry_in
 log = logging.getLogger(__name__)
 
 SAVE_SECONDS = 3600.0
-"""The longest interval between saves, which limits how much usage a power cut can lose."""
+"""The interval between saves while the disk is being written anyway. An idle node saves at shutdown."""
+MAX_UNSAVED_BYTES = 100_000_000
+"""The traffic after which usage is saved on an idle disk too, which limits what a power cut can lose."""
 SAVE_FRACTION = 0.1
 """Usage is also saved each time it grows by this fraction of a budget."""
 CONSEQUENCE = "backups and large image pulls are postponed and telemetry is reduced until midnight"
@@ -145,6 +147,15 @@ def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> Bu
     )
 
 
+def needs_saving(
+    spent: Spending, saved: Spending, *, budgets: Budgets, age_seconds: float, is_disk_active: bool
+) -> bool:
+    """Return whether usage must be saved now. `age_seconds` is the time since `saved` was written."""
+    has_much_traffic = abs(spent.month_data - saved.month_data) >= MAX_UNSAVED_BYTES
+    is_due = age_seconds >= SAVE_SECONDS and (is_disk_active or has_much_traffic)
+    return is_due or _steps(spent, budgets) != _steps(saved, budgets)
+
+
 class BudgetMeter:
     """Counts the node's network traffic and disk writes against its daily budgets.
 
@@ -189,6 +200,7 @@ class BudgetMeter:
         node = self._nodes.get(Key("", self._config.node_name))
         annotations = node.metadata.annotations if node else {}
         budgets = read_budgets(annotations)
+        is_disk_active = has_written(self.spent.disk_bytes, stats.disk_written_bytes)
         self.spent = advance(self.spent, stats, day=date(*local[:3]).toordinal(), boot_id=self._boot_id)
         if budgets.data or budgets.flash:
             self.spent = msgspec.structs.replace(self.spent, had_budget=True)
@@ -201,18 +213,23 @@ class BudgetMeter:
         )
         if self.status != before:
             self._changed(before, self.status)
-        await self._save(budgets)
-
-    async def _save(self, budgets: Budgets) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._saved_at < SAVE_SECONDS and _steps(self.spent, budgets) == _steps(
-            self._saved, budgets
+        age = now - self._saved_at
+        if needs_saving(
+            self.spent, self._saved, budgets=budgets, age_seconds=age, is_disk_active=is_disk_active
         ):
-            return
-        self._saved = self.spent
-        self._saved_at = now
+            self._saved = self.spent
+            self._saved_at = now
+            await asyncio.to_thread(self._write, self.spent)
+
+    def flush(self) -> None:
+        """Save the usage that has not been saved yet. This blocks, so call it only when the agent stops."""
+        if self.spent != self._saved:
+            self._write(self.spent)
+
+    def _write(self, spent: Spending) -> None:
         try:
-            await asyncio.to_thread(self._file.save, self.spent)
+            self._file.save(spent)
         except OSError as error:
             log.warning(
                 "cannot write today's network traffic and disk write totals to %s: %s",

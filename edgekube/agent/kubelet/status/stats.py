@@ -213,12 +213,15 @@ class StatsLoop:
     async def run(self) -> None:
         """Measure and report resource usage until the task is canceled."""
         log.info("reading the resource usage of node and pods every %.0f s", self._config.stats_period)
-        while True:
-            try:
-                await self._report()
-            except EdgekubeError as error:
-                log.warning("stats: %s", error)
-            await asyncio.sleep(self._config.stats_period)
+        try:
+            while True:
+                try:
+                    await self._report()
+                except EdgekubeError as error:
+                    log.warning("stats: %s", error)
+                await asyncio.sleep(self._config.stats_period)
+        finally:
+            self._meter.flush()
 
     async def _report(self) -> None:
         now = self._clock()

@@ -12,8 +12,10 @@ from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
 from edgekube.api.errors import Invalid
 from edgekube.api.kinds import core_v1 as core
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.server.health.metrics import collect_metrics
 from edgekube.testing.board import STATS
+from tests.support.kubelet.kubelet_harness import KubeletHarness
 from tests.support.simulated_cluster import template, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
@@ -51,6 +53,31 @@ async def test_node_over_its_daily_data_limit_defers_large_image_pulls_and_metri
     assert values["edgekube_node_data_month_bytes"] == [1_200_300]
     await barn.annotate({DATA_BUDGET: None})
     await until(lambda: "large" in barn.starts and barn.condition("OverBudget")[0] == "False", seconds=20)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("cause", ["other write", "traffic", "shutdown"])
+async def test_idle_node_does_not_save_its_counters_until_there_is_a_reason(tmp_path, cause):
+    def count(*, link_bytes, disk_bytes=4096):
+        harness.board.set_stats(
+            link_bytes={"wwan0": link_bytes}, uplinks=("wwan0",), disk_written_bytes=disk_bytes
+        )
+
+    harness = KubeletHarness(tmp_path, settings={"stats_period": 300})
+    file = StateFile(tmp_path / "spending.json", Spending)
+    count(link_bytes=0)
+    harness.start()
+    await asyncio.sleep(1)
+    count(link_bytes=1000)
+    await asyncio.sleep(4000)
+    assert file.load() is None
+    if cause == "shutdown":
+        await harness.stop()
+    else:
+        count(link_bytes=10**9) if cause == "traffic" else count(link_bytes=1000, disk_bytes=8192)
+        await asyncio.sleep(301)
+    assert file.load().month_data == (10**9 if cause == "traffic" else 1000)
+    await harness.stop()
 
 
 @pytest.mark.parametrize(("day", "flash"), [(100, 5100), (99, 5100), (101, 0), (50, 0)])

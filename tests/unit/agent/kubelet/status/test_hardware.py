@@ -1,5 +1,6 @@
 """Test how board health and devices in a fake file tree reach the node status and containers."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -108,16 +109,20 @@ def test_nvme_smart_log_is_parsed_into_disk_wear():
     assert parse_smart(bytes(page)) == DiskWear(97, False, 1_024_000, 7, True)
 
 
-def test_disk_health_write_check_does_not_run_at_startup_and_runs_rarely_afterward(pi):
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_disk_health_write_check_runs_rarely_and_not_at_startup_or_on_an_idle_disk(pi, is_idle):
+    device = (pi / "data").stat().st_dev
+    counters = f"sys/dev/block/{os.major(device)}:{os.minor(device)}/stat"
     sensors = HealthSensors(SystemFiles(pi), Path("/data"))
     probe = pi / "data/sync-probe"
     probed = []
     for uptime in (1000, 1200, 1400, 1900, 5100):
-        file_trees.write(pi, {"proc/uptime": f"{uptime} 0"})
+        sectors = 8 if is_idle else uptime
+        file_trees.write(pi, {"proc/uptime": f"{uptime} 0", counters: f"0 0 0 0 0 0 {sectors}"})
         sensors.read()
         probed.append(probe.exists())
         probe.unlink(missing_ok=True)
-    assert probed == [False, False, True, False, True]
+    assert probed == [False, False, not is_idle, False, not is_idle]
 
 
 def test_high_temperature_condition_does_not_flap_near_limit():

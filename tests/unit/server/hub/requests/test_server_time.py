@@ -6,6 +6,7 @@ import time
 import pytest
 
 from edgekube.agent.link.time_sync import TimeSync, plan
+from edgekube.lib.filesystem.checked import StateFile
 from edgekube.protocol.wire import ServerTime
 from edgekube.testing.board import FakeClock
 from tests.support.file_damage import flip_bit
@@ -60,3 +61,24 @@ async def test_time_sync_does_not_change_ntp_synchronized_clock(cluster, tmp_pat
         await until(lambda: cluster.settled("n1"))
         await TimeSync(clock, link, file=tmp_path / "clock").reconcile()
     assert clock.offset == -DAY
+
+
+@pytest.mark.looptime
+async def test_idle_node_saves_the_time_only_with_other_writes_and_at_shutdown(tmp_path):
+    async def saved_day_after_two_days():
+        clock.offset += 2 * DAY
+        await asyncio.sleep(1000)
+        return round((file.load() - time.time()) / DAY)
+
+    clock = FakeClock(synchronized=True)
+    file = StateFile(tmp_path / "clock", int)
+    written = [4096]
+    async with running(TimeSync(clock, None, file=file.path, written_bytes=lambda: sum(written)).run()):
+        await asyncio.sleep(1)
+        assert await saved_day_after_two_days() == 0
+        written.append(4096)
+        assert await saved_day_after_two_days() == 4
+        assert await saved_day_after_two_days() == 4
+        # The time at shutdown is derived from the last check, because the clock may be wrong since then.
+        clock.offset += 400 * DAY
+    assert round((file.load() - time.time()) / DAY) == 6
