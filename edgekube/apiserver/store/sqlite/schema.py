@@ -53,6 +53,7 @@ DELETE = "DELETE FROM kv WHERE key IN ({})"
 RANGE = "FROM kv WHERE key >= ? AND key < ?"
 LIST = f"SELECT {COLUMNS} {RANGE} ORDER BY key"
 COUNT = f"SELECT count(*) {RANGE}"
+EXISTS = f"SELECT 1 {RANGE} LIMIT 1"
 MAX_CHARACTER = "\U0010ffff"
 
 
@@ -234,6 +235,11 @@ def folders(connection: sqlite3.Connection) -> set[str]:
     """Return the distinct prefixes of all stored keys, up to and including the last slash."""
     # SQLite's string functions would give a wrong result for a key with a NUL character.
     return {folder_of(key) for key, _, _ in connection.execute(SCAN_IDENTITIES)}
+
+
+def has_keys(connection: sqlite3.Connection, prefix: str) -> bool:
+    """Return whether any key is stored under `prefix`."""
+    return bool(connection.execute(EXISTS, _span(prefix, "")).fetchall())
 
 
 def scan_range(connection: sqlite3.Connection, prefix: str, *, after: str) -> Generator[Record, None, None]:

@@ -240,7 +240,10 @@ class WriterThread(threading.Thread):
             )
             state = schema.State(batch.revision, reserve_up_to or self.state.reserved, digest)
             schema.write_state(self.connection, state)
+            shrunk = {schema.folder_of(key) for key, row in batch.disk.items() if row is None}
+            emptied = {folder for folder in shrunk if not schema.has_keys(self.connection, folder)}
             self.connection.execute("COMMIT")
+            self._folders -= emptied
             self.state = state
             self.counters.commits += 1
             self._note_commit()

@@ -15,6 +15,7 @@ from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import Compacted, KeyExists, StoreDamaged, StoreError, StoreUnavailable
 from edgekube.apiserver.store.sqlite import SqliteStore, open_store, restore
 from edgekube.apiserver.store.sqlite.backup import REVISION_BUMP
+from tests.support.memory import container_sizes
 
 NEVER = 3600.0
 SOFT = Durability.SOFT
@@ -63,6 +64,19 @@ async def test_creating_a_memory_only_key_queries_sqlite_only_if_the_key_may_alr
         await again.put("/events/old", b"2", expected=0, durability=VOLATILE)
     assert again.counters.lookups == 1
     await again.close()
+
+
+async def test_store_forgets_a_namespace_when_its_last_key_is_deleted(store):
+    async def create_and_delete(key):
+        record = await store.put(key, b"1", expected=0)
+        await store.delete(key, expected=record.revision)
+
+    await store.put("/pods/kept/a", b"1", expected=0)
+    for namespace in ("kept", "one", "two"):
+        await create_and_delete(f"/pods/{namespace}/b")
+    assert container_sizes(store)["WriterThread._folders"] == 1
+    with pytest.raises(KeyExists):
+        await store.put("/pods/kept/a", b"2", expected=0)
 
 
 async def test_sqlite_store_writes_nothing_to_disk_for_reads_and_rejected_writes(store, path):
