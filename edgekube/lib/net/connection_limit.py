@@ -6,6 +6,8 @@ from collections.abc import Container, Hashable
 
 PREFERRED_CONNECTIONS = 8
 """The number of a preferred owner's connections that are ignored when choosing a connection to close."""
+MIN_SCAN_SIZE = 64
+"""Below the limit, closed sockets are not searched for until this many sockets are tracked."""
 
 
 class FairConnectionLimit:
@@ -19,6 +21,7 @@ class FairConnectionLimit:
         self._limit = limit
         self._preferred = preferred
         self._size = 0
+        self._scan_size = MIN_SCAN_SIZE
         self._by_owner: dict[str, dict[Hashable, socket.socket]] = {}
 
     def add(self, owner: str, key: Hashable, sock: socket.socket) -> None:
@@ -28,7 +31,7 @@ class FairConnectionLimit:
             owner: Identifies the client that the connection counts against.
             key: Identifies the connection among those of the same client.
         """
-        if self._size >= self._limit:
+        if self._size >= min(self._limit, self._scan_size):
             self._forget_closed()
         if self._size >= self._limit:
             self._close_one()
@@ -62,11 +65,13 @@ class FairConnectionLimit:
     def _forget_closed(self) -> None:
         """Stop tracking the sockets that have been closed.
 
-        Scanning for them on demand avoids the cost of watching each connection.
+        Scanning for them on demand avoids the cost of watching each connection. The next scan is due when
+        the number of sockets has doubled, so the cost per connection is constant.
         """
         for owner, connections in tuple(self._by_owner.items()):
             for key in [key for key, sock in connections.items() if sock.fileno() < 0]:
                 self.pop(owner, key)
+        self._scan_size = max(2 * self._size, MIN_SCAN_SIZE)
 
     def _weight(self, owner: str) -> int:
         return len(self._by_owner[owner]) - PREFERRED_CONNECTIONS * (owner in self._preferred)
