@@ -1,10 +1,10 @@
 """Streams the kubelet endpoints `/logs/` and `/configz` from a node."""
 
+from collections.abc import AsyncIterator
 from http import HTTPStatus
 from urllib.parse import quote, unquote
 
 import msgspec
-from aiohttp import web
 
 from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.streams.node_data import status_error
@@ -46,26 +46,21 @@ def stream_request(url: str, page: str) -> StreamRequest:
     return StreamRequest(kind=STREAMS[page], url=url.removeprefix(f"/{page}"))
 
 
-async def relay(raw: web.BaseRequest, stream: Stream) -> web.StreamResponse:
-    """Stream a node's response to the client, and close the stream.
-
-    Args:
-        raw: The client's HTTP request.
-        stream: The open stream to the node.
+async def receive_head(stream: Stream) -> tuple[int, dict[str, str]]:
+    """Return the HTTP status and the headers of a node's response. Call `body_of` afterward.
 
     Raises:
         StatusError: The node reported an error or sent no valid response header.
     """
-    try:
-        head = await _read_head(stream)
-        response = web.StreamResponse(status=head.code, headers=_headers(head))
-        await response.prepare(raw)
-        if raw.method != "HEAD":
-            await _copy(stream, response)
-        await response.write_eof()
-        return response
-    finally:
-        await stream.close()
+    head = await _read_head(stream)
+    return head.code, _headers(head)
+
+
+async def body_of(stream: Stream) -> AsyncIterator[bytes]:
+    """Yield the body of a node's response. Raise StreamClosed if it is incomplete."""
+    while (frame := await stream.receive()) is not None:
+        if frame[0] == STDOUT:
+            yield frame[1]
 
 
 def _headers(head: _ResponseHead) -> dict[str, str]:
@@ -109,13 +104,3 @@ async def _read_head(stream: Stream) -> _ResponseHead:
             "the node sent an invalid response to the proxied kubelet request: its status and "
             "headers cannot be decoded"
         ) from error
-
-
-async def _copy(stream: Stream, response: web.StreamResponse) -> None:
-    try:
-        while (frame := await stream.receive()) is not None:
-            if frame[0] == STDOUT:
-                await response.write(frame[1])
-    except StreamClosed:
-        # The response has already started, so close the connection to signal the error.
-        response.force_close()

@@ -39,7 +39,7 @@ class PodStreamHandler:
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse:
         """Serve a request for one of the pod subresources in `KINDS`, and return its response."""
-        from edgekube.apiserver.streams import serve_stream  # noqa: PLC0415 - loads WebSocket code only on demand
+        from edgekube.apiserver.streams.handler import serve_stream  # noqa: PLC0415 - rarely needed
 
         request_info = parse_path(request.path)
         assert request_info is not None

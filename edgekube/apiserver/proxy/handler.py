@@ -39,6 +39,7 @@ from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.single_use_connector import SingleUseConnector
 from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.workers import WorkerThreads
+from edgekube.protocol.base import Stream, StreamClosed
 
 log = logging.getLogger(__name__)
 
@@ -223,11 +224,30 @@ class ProxyHandler:
             await self._kubelet.require_node(target.name)
             url = _backend_target(raw, request, request_info.rest)
             stream = await self._dialer.stream(target.name, node_streams.stream_request(url, page))
-            return await node_streams.relay(raw, stream)
+            return await _relay_from_node(raw, stream)
         result = await self._kubelet.respond(target.name, request_info.rest)
         return web.Response(
             status=result.code, body=result.body, headers={"Content-Type": result.content_type}
         )
+
+
+async def _relay_from_node(raw: web.BaseRequest, stream: Stream) -> web.StreamResponse:
+    """Stream a node's response to the client, and close the stream."""
+    try:
+        status, headers = await node_streams.receive_head(stream)
+        response = web.StreamResponse(status=status, headers=headers)
+        await response.prepare(raw)
+        if raw.method != "HEAD":
+            try:
+                async for piece in node_streams.body_of(stream):
+                    await response.write(piece)
+            except StreamClosed:
+                # The response has already started, so close the connection to signal the error.
+                response.force_close()
+        await response.write_eof()
+        return response
+    finally:
+        await stream.close()
 
 
 Headers = Sequence[tuple[str, str]]

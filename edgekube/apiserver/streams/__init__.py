@@ -4,7 +4,3 @@ Read `handler` first. It parses the request with `pod_options`, opens a stream t
 client's protocol. Exec and attach use `websocket_channels` or `remote_command` (SPDY), and port forwarding
 uses `port_forward`.
 """
-
-from edgekube.apiserver.streams.handler import serve_stream
-
-__all__ = ["serve_stream"]

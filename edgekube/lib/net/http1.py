@@ -62,11 +62,17 @@ class Request:
 
 class _Connection:
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, role: type[h11.CLIENT | h11.SERVER]
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        role: type[h11.CLIENT | h11.SERVER],
+        *,
+        max_head_bytes: int = MAX_HEADER_BYTES,
     ) -> None:
         self.reader = reader
         self.writer = writer
-        self._state = h11.Connection(role, max_incomplete_event_size=MAX_HEADER_BYTES)
+        self._state = h11.Connection(role, max_incomplete_event_size=max_head_bytes)
+        self._max_head_bytes = max_head_bytes
 
     def _write(self, *events: h11.Event) -> None:
         try:
@@ -81,7 +87,7 @@ class _Connection:
         return event
 
     async def _read_head(self) -> bytes:
-        return await self.reader.read(READ_BYTES)
+        return await self.reader.read(self._max_head_bytes)
 
     def _next_event(self) -> h11.Event | None:
         """Return the next complete h11 event, or None if more bytes are needed."""
@@ -177,13 +183,20 @@ class ClientConnection(_Connection):
 
 
 class ServerConnection(_Connection):
-    """The server side of an HTTP connection, which carries one request.
+    """The server side of an HTTP connection. It carries one request, unless `start_next_request` is called.
 
-    A TLS handshake is rejected at its first byte.
+    A TLS handshake is rejected at its first byte. A request line and headers of up to `max_head_bytes` are
+    always accepted, and those of more than twice that size never are.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        super().__init__(reader, writer, h11.SERVER)
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        *,
+        max_head_bytes: int = MAX_HEADER_BYTES,
+    ) -> None:
+        super().__init__(reader, writer, h11.SERVER, max_head_bytes=max_head_bytes)
         self._head_only = False
 
     async def read_request(self) -> Request:
@@ -193,6 +206,18 @@ class ServerConnection(_Connection):
             raise HttpError("the client closed the connection without a request")
         self._head_only = event.method == b"HEAD"
         return Request(event.method.decode(), event.target.decode(), _joined(event.headers))
+
+    def start_next_request(self) -> bool:
+        """Prepare for another request after a complete response. Return False if the connection must close.
+
+        That is the case if either side has requested it, or if the request has a body that was not read.
+        """
+        if self._state.their_state is h11.SEND_BODY:
+            self._next_event()
+        if not (self._state.their_state is h11.DONE and self._state.our_state is h11.DONE):
+            return False
+        self._state.start_next_cycle()
+        return True
 
     async def respond(self, status: int, headers: Headers, body: bytes = b"") -> None:
         """Send a complete response.

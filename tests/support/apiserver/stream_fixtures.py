@@ -17,7 +17,7 @@ from aiohttp import web
 
 from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.types import core_v1
-from edgekube.apiserver.streams import serve_stream
+from edgekube.apiserver.streams.handler import serve_stream
 from edgekube.lib.net.metered_server import MeteredServer
 from edgekube.protocol.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Message
 from edgekube.protocol.streams import NodeStreamGateway, StreamServer

@@ -7,6 +7,8 @@ server.
 Clients authenticate with a bearer token or a client certificate, and the API server authorizes them (see
 "Kubelet authentication/authorization" in the Kubernetes documentation). The serving certificate is
 self-signed, as a kubelet's is by default.
+
+The process runs for as long as a node is scraped, so it imports neither aiohttp nor the types of the API.
 """
 
 import asyncio
@@ -23,27 +25,22 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
+from edgekube.agent.app.kubelet_api.api_client import ApiClient
+from edgekube.agent.app.kubelet_api.connections import Request, Response, StreamedResponse, serve_connections
 from edgekube.api.errors import Forbidden, NotFound, StatusError, TooManyRequests, Unauthorized
-from edgekube.api.kinds.core_v1 import CONFIG_MAPS
-from edgekube.api.resource import Key
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.certificates import certified_user
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.kubelet import node_streams, reports
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
-from edgekube.apiserver.serving.listener import Listener
-from edgekube.client.base import Unreachable
-from edgekube.client.https import HttpsTransport
+from edgekube.client.errors import Unreachable
 from edgekube.client.kubeconfig import ClientConfig
-from edgekube.client.typed import Client
 from edgekube.config import membership
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.aio import race
 from edgekube.lib.metrics import MetricFamily, exposition
 from edgekube.lib.net.hosts import url_host
-from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
 from edgekube.lib.net.tls import verifying_context
 from edgekube.lib.process.helper_users import KUBELET_API_USER
 from edgekube.lib.rate_limit import SourceBuckets, SourceRateLimit, TokenBucket
@@ -65,6 +62,7 @@ SUBRESOURCES = {
 
 A client needs `get` on one of them. Any other path requires `proxy`.
 """
+CLIENT_CA_PATH = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication"
 REVIEW_CACHE_SECONDS = 30.0
 """The time for which the result of a TokenReview or SubjectAccessReview is cached."""
 MAX_CACHED_REVIEWS = 256
@@ -88,7 +86,7 @@ class KubeletApi:
         open_stream: Opens a stream to the node's agent.
     """
 
-    def __init__(self, api: HttpsTransport, node: str, *, open_stream: reports.OpenStream) -> None:
+    def __init__(self, api: ApiClient, node: str, *, open_stream: reports.OpenStream) -> None:
         self._api = api
         self._node = node
         self._open_stream = open_stream
@@ -103,32 +101,39 @@ class KubeletApi:
         # out. It needs a limit because a client can disconnect before a review shows that it was revoked.
         self._known_tokens = SourceBuckets(TokenBucket(1 / 10, 20), max_sources=MAX_CACHED_REVIEWS)
 
-    async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def serve(self, request: Request) -> Response | StreamedResponse:
         """Authenticate, authorize and handle one request to the kubelet API."""
-        path = request.path.strip("/")
+        path = request.target.partition("?")[0].strip("/")
         try:
             user = await self._user(request)
             await self._authorize(user, path.partition("/")[0])
             self.limits.authenticated(request.transport, User(user["user"]))
-            renew_allowance(request, UNLIMITED)
             self._used_at = time.monotonic()
             if request.method != "GET":
-                return web.Response(status=405, text="Method Not Allowed")
+                return Response(status=405, body=b"Method Not Allowed")
             if (page := path.partition("/")[0]) in {"logs", "configz"}:
-                wanted = node_streams.stream_request(request.raw_path, page)
-                return await node_streams.relay(request, await self._open_stream(self._node, wanted))
+                return await self._stream(request.target, page)
             content_type, body = await self._page(path)
         except StatusError as error:
-            return web.Response(status=error.code, text=error.message)
+            return Response(status=error.code, body=error.message.encode())
         except Unreachable as error:
             log.debug("%s", error)
-            return web.Response(status=503, text="cannot serve this request: the API server is unreachable")
-        return web.Response(body=body, headers={"Content-Type": content_type})
+            return Response(status=503, body=b"cannot serve this request: the API server is unreachable")
+        return Response(body=body, content_type=content_type)
 
     async def wait_until_idle(self) -> None:
         """Wait until no request has been authorized for IDLE_SECONDS."""
         while (remaining := self._used_at + IDLE_SECONDS - time.monotonic()) > 0:  # noqa: ASYNC110 - a deadline
             await asyncio.sleep(remaining)
+
+    async def _stream(self, target: str, page: str) -> StreamedResponse:
+        stream = await self._open_stream(self._node, node_streams.stream_request(target, page))
+        try:
+            status, headers = await node_streams.receive_head(stream)
+        except BaseException:
+            await stream.close()
+            raise
+        return StreamedResponse(status=status, headers=headers, stream=stream)
 
     async def _page(self, path: str) -> tuple[str, bytes]:
         if path == "healthz":
@@ -140,16 +145,16 @@ class KubeletApi:
             raise NotFound("404 page not found")
         return reports.render(path, await reports.request_report(self._open_stream, self._node, page=path))
 
-    async def _user(self, request: web.BaseRequest) -> dict[str, Any]:
+    async def _user(self, request: Request) -> dict[str, Any]:
         """Authenticate the client, and return its identity as SubjectAccessReview fields."""
-        user = certified_user(Credentials(certificate=request.get_extra_info("peercert") or {}))
+        user = certified_user(Credentials(certificate=request.certificate))
         # Do not accept node certificates, because only the API server knows whether one is revoked.
         if user is not None and not user.name.startswith("system:node:"):
             return {"user": user.name, "groups": user.groups}
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        scheme, _, token = request.authorization.partition(" ")
         if scheme.lower() == "bearer" and token and token.isascii():
             status = await self._review(
-                "authentication", "TokenReview", {"token": token}, source=request.remote
+                "authentication", "TokenReview", {"token": token}, source=request.address
             )
             if status.get("authenticated"):
                 return {"user" if key == "username" else key: value for key, value in status["user"].items()}
@@ -228,18 +233,17 @@ class PassedConnections(socket.socket):
             raise ConnectionAbortedError from error
 
 
-async def _client_authorities(client: Client) -> str:
+async def _client_authorities(client: ApiClient) -> str:
     """Wait until the API server provides the CAs that verify client certificates, and return them as PEM."""
     while True:
         try:
-            found = await client.get(CONFIG_MAPS, Key("kube-system", "extension-apiserver-authentication"))
-            return found.data["client-ca-file"]
+            return str(msgspec.json.decode(await client.raw("GET", CLIENT_CA_PATH))["data"]["client-ca-file"])
         except (StatusError, Unreachable) as error:
             log.debug("waiting for the API server: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
 
 
-async def wait_for_retired_authority(client: Client, trusted: str) -> None:
+async def wait_for_retired_authority(client: ApiClient, trusted: str) -> None:
     """Wait until a CA rotation stops accepting one of the PEM client CAs in `trusted`.
 
     A single CA needs no polling. The node's certificate is replaced before that CA is retired, or at the same
@@ -279,45 +283,37 @@ async def serve(paths: AgentPaths, run_dir: Path, *, connections: int, agent: in
     # The `kubernetes` Service has the first address of the Service CIDR, and DNS has the tenth.
     address = ip_address(member.facts.cluster_dns) - 9
     access = ClientConfig(
-        f"https://{url_host(str(address))}",
+        f"https://{url_host(str(address))}:443",
         paths.api_authority.read_bytes(),
         certificate=paths.api_certificate.read_bytes(),
         key=paths.key.read_bytes(),
     )
     pipe = PipeTransport(*await asyncio.open_connection(sock=socket.socket(fileno=agent)))
     gateway = NodeStreamGateway(pipe, Topics(node))
+    api = ApiClient(access)
+    handler = KubeletApi(api, node, open_stream=gateway.open)
 
-    async def listen(api: HttpsTransport, handler: KubeletApi) -> None:
-        trusted = await _client_authorities(Client(api))
+    async def listen() -> None:
+        trusted = await _client_authorities(api)
         context = _tls(trusted, node, folder=run_dir)
         # Load all of prometheus-client now, because the new user may be unable to read it.
         exposition([MetricFamily("unused", "gauge", "", (), ())])
         KUBELET_API_USER.become()
-        http = MeteredServer(
-            handler.serve,
-            access_log=None,
-            handler_cancellation=True,
-            keepalive_timeout=90,
-            max_headers=64,
-            auto_decompress=False,
-        )
+        listener = PassedConnections(fileno=connections)
         await race(
-            Listener(http, handler.limits).run([PassedConnections(fileno=connections)], context),
-            wait_for_retired_authority(Client(api), trusted),
+            serve_connections(listener, handler.serve, limits=handler.limits, context=context),
+            wait_for_retired_authority(api, trusted),
         )
 
     # The API server may refuse the certificate from the start, if the node has missed a CA rotation.
-    async with HttpsTransport(access) as api:
-        handler = KubeletApi(api, node, open_stream=gateway.open)
-        await race(listen(api, handler), handler.wait_until_idle(), gateway.run(), pipe.run())
+    await race(listen(), handler.wait_until_idle(), gateway.run(), pipe.run())
 
 
 def main() -> None:
     """Run the kubelet API with the command-line arguments DATA-DIR RUN-DIR CONNECTIONS-FD AGENT-FD."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s kubelet-api: %(message)s")
     # Unauthenticated clients must not be able to fill the SD card with logs or take memory from pods.
-    for name in ("aiohttp", "asyncio"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)
+    logging.getLogger("asyncio").setLevel(logging.CRITICAL)
     Path("/proc/self/oom_score_adj").write_text("1000")
     resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_OPEN_FILES, MAX_OPEN_FILES))
     data, run_dir, connections, agent = sys.argv[1:]

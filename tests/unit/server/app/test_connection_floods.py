@@ -10,17 +10,17 @@ from datetime import UTC, datetime
 
 import pytest
 
+from edgekube.agent.app.kubelet_api.api_client import ApiClient
+from edgekube.agent.app.kubelet_api.connections import serve_connections
 from edgekube.agent.app.kubelet_api.server import KubeletApi
 from edgekube.agent.network.services.health_check_ports import HealthCheckServer, ServiceHealthCheck
 from edgekube.api.resource import Key
 from edgekube.apiserver.store.peers import PeerConnection
-from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
 from edgekube.lib.aio import abort, cancel_and_wait
-from edgekube.lib.net.metered_server import MeteredServer
 from edgekube.server.dashboards.web import local_server
 from edgekube.server.ha.peer_service import MAX_HANDSHAKES, PeerService
 from edgekube.server.ha.state import peer_tls
@@ -106,14 +106,14 @@ async def test_dashboard_closes_connection_with_oversized_request_headers():
 
 
 async def test_kubelet_api_rate_limits_unknown_tokens_per_source_address():
-    async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as unreachable_api:
-        http = MeteredServer(KubeletApi(unreachable_api, "pi", open_stream=None).serve)
-        server = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0)
-        codes = []
-        async with serving(server.serve_forever(), server.sockets[0].getsockname()[1]) as connect:
-            for source in [*["127.0.1.1"] * 25, "127.0.0.1"]:
-                reader, writer = await connect(source)
-                writer.write(b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer guessed\r\n\r\n")
-                codes.append(int((await reader.read()).split()[1]))
+    api = KubeletApi(ApiClient(ClientConfig("https://127.0.0.1:1", insecure=True)), "pi", open_stream=None)
+    sock = socket.create_server(("127.0.0.1", 0))
+    codes = []
+    server = serve_connections(sock, api.serve, limits=api.limits, context=None)
+    async with serving(server, sock.getsockname()[1]) as connect:
+        for source in [*["127.0.1.1"] * 25, "127.0.0.1"]:
+            reader, writer = await connect(source)
+            writer.write(b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer guessed\r\n\r\n")
+            codes.append(int((await reader.read()).split()[1]))
     assert 429 in codes
     assert codes[0] == codes[-1] == 503

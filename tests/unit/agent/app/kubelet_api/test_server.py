@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from edgekube.agent.app.kubelet_api import server as kubelet_api
+from edgekube.agent.app.kubelet_api.connections import Request
 from edgekube.lib.aio import cancel_and_wait
 
 
@@ -18,10 +19,10 @@ async def test_kubelet_api_stops_when_the_old_client_ca_is_retired(monkeypatch):
     both = f"{new}{ssl.PEM_HEADER}old"
     published = [both, both, new]
 
-    async def get(_resource, _key):
-        return SimpleNamespace(data={"client-ca-file": published.pop(0)})
+    async def raw(_method, _path):
+        return json.dumps({"data": {"client-ca-file": published.pop(0)}})
 
-    await kubelet_api.wait_for_retired_authority(SimpleNamespace(get=get), both)
+    await kubelet_api.wait_for_retired_authority(SimpleNamespace(raw=raw), both)
     assert published == []
 
 
@@ -41,20 +42,19 @@ class ReviewingApi:
 
 
 def request_with_token():
-    return SimpleNamespace(
+    return Request(
         method="GET",
-        path="/healthz",
-        headers={"Authorization": "Bearer leaked"},
-        remote="127.0.0.2",
+        target="/healthz",
+        authorization="Bearer leaked",
+        address="127.0.0.2",
+        certificate={},
         transport=None,
-        get_extra_info=lambda _name: None,
     )
 
 
 @pytest.fixture
 def without_review_cache(monkeypatch):
     monkeypatch.setattr(kubelet_api, "REVIEW_CACHE_SECONDS", 0)
-    monkeypatch.setattr(kubelet_api, "renew_allowance", lambda *_: None)
 
 
 @pytest.mark.attack("LAN host", "floods the audit log through a kubelet port with a revoked token")

@@ -1,11 +1,11 @@
 """Tests of the clients and requests that the kubelet API serves."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 
 from edgekube.agent.app.kubelet_api import server
+from edgekube.agent.app.kubelet_api.connections import Request
 
 
 class Kubelet:
@@ -36,20 +36,19 @@ class Kubelet:
             "notAfter": "Jan  1 00:00:00 2200 GMT",
         }
         return await self.handler.serve(
-            SimpleNamespace(
+            Request(
                 method=method,
-                path=path,
-                headers={"Authorization": header},
-                remote="127.0.0.2",
+                target=path,
+                authorization=header,
+                address="127.0.0.2",
+                certificate=certificate if certified else {},
                 transport=None,
-                get_extra_info=lambda _name: certified and certificate,
             )
         )
 
 
 @pytest.fixture
-def kubelet(monkeypatch):
-    monkeypatch.setattr(server, "renew_allowance", lambda *_: None)
+def kubelet():
     return Kubelet()
 
 
@@ -80,6 +79,8 @@ async def test_only_authorized_users_may_read(kubelet, arguments, status):
         ("/metrics", ["metrics"]),
         ("/configz", ["configz", "proxy"]),
         ("/other", ["proxy"]),
+        ("/metrics?/logs", ["metrics"]),
+        ("/%6cogs/syslog", ["proxy"]),
     ],
 )
 async def test_each_page_needs_its_own_permission_on_this_node(kubelet, path, subresources):
