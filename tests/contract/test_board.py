@@ -14,7 +14,7 @@ import pytest
 from edgekube.host.board.base import Board
 from edgekube.host.board.linux import LinuxBoard, ProcessTraits
 from edgekube.lib.problems import Problem
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER
+from edgekube.lib.process.expendable import BACKGROUND, KILLED
 from edgekube.testing.board import FakeBoard
 from tests.support.boards import file_trees
 
@@ -90,15 +90,13 @@ def test_newest_expendable_programs_are_killed_and_counted_once(is_fake, tmp_pat
     (tmp_path / "proc").mkdir()
     with ExitStack() as stack:
 
-        def start(environment):
-            command = (*LAUNCHER, "sh", "-c", "echo; read line")
-            process = stack.enter_context(
-                Popen(command, env=os.environ | environment, stdin=PIPE, stdout=PIPE)
-            )
+        def start(launcher):
+            command = (*launcher, "sh", "-c", "echo; read line")
+            process = stack.enter_context(Popen(command, stdin=PIPE, stdout=PIPE))
             process.stdout.readline()
             return process
 
-        *programs, other = map(start, (EXPENDABLE, EXPENDABLE, EXPENDABLE, {}))
+        *programs, other = map(start, (BACKGROUND, BACKGROUND, BACKGROUND, ("choom", "--adjust=1000", "--")))
         for name in ("self", os.getpid(), other.pid, *(each.pid for each in programs)):
             (tmp_path / f"proc/{name}").symlink_to(f"/proc/{name}")
         if is_fake:

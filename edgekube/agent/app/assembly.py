@@ -26,6 +26,7 @@ from edgekube.agent.joining.enroll_process import (
 )
 from edgekube.agent.kubelet.assembly import KubeletAssembly
 from edgekube.agent.kubelet.devices.board_devices import BoardDevices
+from edgekube.agent.kubelet.eviction.helper_cgroup import HelperCgroup
 from edgekube.agent.kubelet.kubelet import Kubelet, KubeletHooks
 from edgekube.agent.kubelet.offline.autonomy import Autonomy
 from edgekube.agent.kubelet.offline.fencing import FenceDependencies
@@ -264,6 +265,7 @@ async def build_agent(
             report=kubelet.set_hardware,
         ),
         offline=offline,
+        helper_cgroup=HelperCgroup(config, board).run,
         local_api=_local_api(link, kubelet, name=name, options=options),
         kubelet_port=kubelet_port,
         network=network,

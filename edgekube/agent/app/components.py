@@ -82,6 +82,7 @@ class Agent:
     kubelet: Kubelet
     hardware: HardwareMonitor
     offline: Autonomy
+    helper_cgroup: Loop
     local_api: Loop
     kubelet_port: KubeletPort | None
 
@@ -123,6 +124,7 @@ class Agent:
             yield Component("podman", self.podman.run)
         if isinstance(self.runtime, PodmanRuntime):
             yield until_done("image-store", partial(self.runtime.maintain, kubelet.wait_for_apps))
+        yield Component("helper-cgroup", self.helper_cgroup)
         yield Component("hardware", self.hardware.run)
         yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))
         yield Component("kubelet", kubelet.run, after=self._wait_for_podman)

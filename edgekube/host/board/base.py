@@ -97,7 +97,7 @@ class Board(Protocol):
         ...
 
     def kill_expendable(self, *, limit: int | None) -> int:
-        """Kill the newest `limit` programs of backups and copies, or all if it is None. Return how many."""
+        """Kill the `limit` least urgent helper programs, or all if it is None. Return their number."""
         ...
 
     def condition_failures(self) -> Sequence[Problem]:

@@ -19,7 +19,7 @@ from edgekube.host.board.stats import read_stats, with_sensors
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.architecture import POINTER_BITS
 from edgekube.lib.problems import Problem
-from edgekube.lib.process.expendable import kill_expendable
+from edgekube.lib.process.expendable import FOLDER, kill_expendable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,8 +83,8 @@ class LinuxBoard:
         await wait_for_memory_growth(self._files, size)
 
     def kill_expendable(self, *, limit: int | None) -> int:
-        """Kill the newest programs of backups and copies, and return their number."""
-        return kill_expendable(self._files.path("/proc"), limit=limit)
+        """Kill helper programs, with the least urgent first, and return their number."""
+        return kill_expendable(self._files.path("/proc"), self._files.path(str(FOLDER)), limit=limit)
 
     def condition_failures(self) -> Sequence[Problem]:
         """Run the preflight checks that set Node conditions, and return the failed checks."""

@@ -10,10 +10,13 @@ import errno
 import gzip
 import hashlib
 import lzma
+import os
 import posixpath
 import re
+import shutil
 import socket
 import subprocess
+import sys
 import tarfile
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -146,12 +149,11 @@ def _decompress_with(program: str, file: IO[bytes], *, path: Path) -> Iterator[I
     reader, writer = socket.socketpair()  # Unlike a pipe, a socket can have a timeout.
     reader.settimeout(MAX_SILENCE_SECONDS)
     with reader, writer, reader.makefile("rb") as output:
-        try:
-            process = subprocess.Popen(  # noqa: S603 - the program is one of PROGRAMS
-                (program, "-dcq"), stdin=file, stdout=writer.fileno(), stderr=subprocess.PIPE
-            )
-        except FileNotFoundError as error:
-            raise MissingDecompressor(program) from error
+        if shutil.which(program) is None:
+            raise MissingDecompressor(program)
+        process = subprocess.Popen(  # noqa: S603 - the program is one of PROGRAMS
+            (*_launcher(), program, "-dcq"), stdin=file, stdout=writer.fileno(), stderr=subprocess.PIPE
+        )
         writer.close()
         with process:
             try:
@@ -165,6 +167,15 @@ def _decompress_with(program: str, file: IO[bytes], *, path: Path) -> Iterator[I
         raise OSError(errno.EINTR, f"{program} was terminated by signal {-process.returncode}")
     if process.returncode:
         raise ValueError(f"{path} is damaged or incomplete: {message}")
+
+
+def _launcher() -> tuple[str, ...]:
+    """Make a decompressor expendable on a node. The CLI also reads archives on other systems."""
+    if sys.platform != "linux":
+        return ()
+    from edgekube.lib.process.expendable import FOLDER, URGENT  # noqa: PLC0415 - works only on Linux
+
+    return URGENT if os.access(FOLDER, os.F_OK) else ()
 
 
 def read_members(path: Path) -> Generator[tuple[tarfile.TarInfo, IO[bytes] | None]]:

@@ -3,13 +3,13 @@
 import shutil
 
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.process.expendable import EXPENDABLE, LAUNCHER
+from edgekube.lib.process.expendable import BACKGROUND
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
 from edgekube.server.backups.settings import BackupError
 
 
 def background_command(program: str, user: HelperUser) -> list[str]:
-    """Return the command that runs a program at a low priority. The kernel kills it first if memory runs out.
+    """Return the command that runs a program at a low priority, and as an expendable program.
 
     Raises:
         BackupError: The program is not installed.
@@ -18,9 +18,9 @@ def background_command(program: str, user: HelperUser) -> list[str]:
         raise BackupError(
             f"backups need the program {program}. Install it on each server: {install_command(program)}"
         )
-    return user.command("nice", *LAUNCHER, path)
+    return [*BACKGROUND, *user.command("nice", path)]
 
 
 def go_environment(**variables: str) -> dict[str, str]:
-    """Return the environment for a Go program that should use little memory, and give it up for pods."""
-    return helper_environment(HOME="/nonexistent", GOGC="20", GOMAXPROCS="2", **EXPENDABLE, **variables)
+    """Return the environment for a Go program that should use little memory."""
+    return helper_environment(HOME="/nonexistent", GOGC="20", GOMAXPROCS="2", **variables)

@@ -21,8 +21,8 @@ from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
 from edgekube.lib.process.children import Child, Program, ProgramFailed, running
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
-from edgekube.lib.process.helper_users import REGISTRY_USER, helper_environment
+from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
+from edgekube.lib.process.helper_users import REGISTRY_USER
 from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 
@@ -112,14 +112,12 @@ class RegistryProcess:
                 f"the server needs the program {PROGRAM} to store pushed images. "
                 f"Install it on each server: {install_command(PROGRAM)}"
             )
-        program = Program(
-            (*LAUNCHER, PROGRAM, "serve", CONFIGURATION_FILE),
-            env=helper_environment(**EXPENDABLE),
-            user=REGISTRY_USER,
-            cwd=self._folder,
-            output=lambda _: None,  # The registry logs every request for a missing layer.
-        )
         try:
+            program = Program(
+                (*URGENT, *REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)),
+                cwd=self._folder,
+                output=lambda _: None,  # The registry logs every request for a missing layer.
+            )
             await asyncio.to_thread(self._prepare_folder)
             async with running(program) as child:
                 await self._serve_until_idle(child, offer)

@@ -314,7 +314,6 @@ def main() -> None:
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s kubelet-api: %(message)s")
     # Unauthenticated clients must not be able to fill the SD card with logs or take memory from pods.
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
-    Path("/proc/self/oom_score_adj").write_text("1000")
     resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_OPEN_FILES, MAX_OPEN_FILES))
     data, run_dir, connections, agent = sys.argv[1:]
     asyncio.run(serve(AgentPaths(Path(data)), Path(run_dir), connections=int(connections), agent=int(agent)))

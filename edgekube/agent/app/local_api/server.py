@@ -211,14 +211,9 @@ async def serve(node: str, credentials: str, *, listener: int, agent: int) -> No
 
 
 def main() -> None:
-    """Run the process that serves the node's local Kubernetes API.
-
-    Any local user can cause this process to start. It is therefore configured to be killed first if memory
-    runs out.
-    """
+    """Run the process that serves the node's local Kubernetes API."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s local-api: %(message)s")
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
-    Path("/proc/self/oom_score_adj").write_text("1000")
     asyncio.run(serve(sys.argv[1], sys.argv[2], listener=int(sys.argv[3]), agent=int(sys.argv[4])))
 
 

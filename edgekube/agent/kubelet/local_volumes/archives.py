@@ -21,7 +21,7 @@ from edgekube.agent.kubelet.volumes.ownership import apply_fs_group
 from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_READY
 from edgekube.lib.aio import cancel_and_wait, open_in_thread
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, killed_message
+from edgekube.lib.process.expendable import BACKGROUND, KILLED, URGENT, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import STDERR, STDIN, STDOUT, Stream
@@ -122,16 +122,17 @@ async def _run_tar(
     )
     with closing(await open_in_thread(partial(sandbox.open_sandbox, directory, is_writable=extracts))) as box:
         tar = await asyncio.create_subprocess_exec(
-            *(*sandbox.drop_privileges(), "nice", *TAR, *ATTRIBUTES, *action),
+            *sandbox.drop_privileges(),
+            *(URGENT if extracts else BACKGROUND),
+            *("nice", *TAR, *ATTRIBUTES, *action),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={"PATH": sandbox.SEARCH_PATH, **EXPENDABLE},
+            env={"PATH": sandbox.SEARCH_PATH},
             preexec_fn=box.entry(),
         )
         waiting = asyncio.create_task(sandbox.first_errors(tar))
         try:
-            sandbox.kill_first_without_memory(tar.pid)
             result = await unless_hung(tar.pid, transfer(tar), name="tar")
             errors = await waiting
         finally:

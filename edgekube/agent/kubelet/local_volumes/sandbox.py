@@ -17,6 +17,7 @@ from pathlib import Path
 from edgekube.lib.filesystem import mounts
 from edgekube.lib.filesystem.beneath import walk_beneath
 from edgekube.lib.libc import libc
+from edgekube.lib.process.expendable import join_before_chroot
 from edgekube.lib.process.namespaces import Namespace, in_thread, unshare
 
 DATA = "/data"
@@ -43,10 +44,11 @@ class Sandbox:
     resources: contextlib.ExitStack
 
     def entry(self) -> Callable[[], None]:
-        """Return a `preexec_fn` that moves a child process into the sandbox."""
+        """Return a `preexec_fn` that moves a child process into the helpers' cgroup and the sandbox."""
         setns = libc().setns
 
         def enter() -> None:
+            join_before_chroot()
             if setns(self.network, Namespace.NET.value):
                 raise OSError
             os.fchdir(self.root)
@@ -109,12 +111,6 @@ def drop_privileges(*, keep: str = "") -> tuple[str, ...]:
         f"--bounding-set={capabilities}",
         "--inh-caps=-all",
     )
-
-
-def kill_first_without_memory(pid: int) -> None:
-    """Make the kernel kill a process instead of a pod when memory runs out."""
-    with contextlib.suppress(OSError):
-        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
 
 async def first_errors(process: asyncio.subprocess.Process) -> str:

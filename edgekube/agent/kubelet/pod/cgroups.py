@@ -146,13 +146,11 @@ class PodCgroups:
     def _set(self, path: str, resources: CgroupResources) -> str:
         if self._written.get(path) == resources:
             return ""
-        relative = path.strip("/")
         # After a failure, the next call writes again, even if it returns to the previous settings.
         self._written.pop(path, None)
         try:
-            write = _write_v2 if (self._mount / V2).exists() else _write_v1
             with timed(self.write_durations):
-                errors = write(self._mount, relative, resources)
+                errors = write_cgroup(self._mount, path, resources=resources)
         except OSError as error:
             rejection = f"cannot create the cgroup {path}: {error}"
         else:
@@ -165,6 +163,12 @@ class PodCgroups:
         if rejection:
             log.warning("%s", rejection)
         return rejection
+
+
+def write_cgroup(mount: Path, path: str, *, resources: CgroupResources) -> dict[Path, str]:
+    """Create a cgroup or raise OSError. Write its settings, and return the error of each rejected file."""
+    write = _write_v2 if (mount / V2).exists() else _write_v1
+    return write(mount, path.strip("/"), resources)
 
 
 def _write_v1(mount: Path, relative: str, resources: CgroupResources) -> dict[Path, str]:

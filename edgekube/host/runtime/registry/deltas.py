@@ -26,7 +26,7 @@ from edgekube.lib.aio import open_in_thread
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.manifests import Digest
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 
@@ -119,8 +119,7 @@ async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], m
 async def _run(
     flags: tuple[str, ...], base: IO[bytes], *, source: IO[bytes], output: IO[bytes], max_bytes: int
 ) -> None:
-    """Run xdelta3 without privileges, with a reduced CPU priority and as the OOM killer's first victim."""
-    priorities = ("-n", str(NICENESS), *LAUNCHER)
+    """Run xdelta3 without privileges, with a reduced CPU priority and as an expendable program."""
     # The soft limit sends SIGXCPU. The hard limit sends SIGKILL, as the OOM killer does.
     limits = ("--core=0", f"--fsize={max_bytes}", f"--cpu={MAX_CPU_SECONDS}:{MAX_CPU_SECONDS + 5}")
     arguments = (*flags, *COMMON_FLAGS, "-s", f"/dev/fd/{base.fileno()}")
@@ -130,13 +129,14 @@ async def _run(
     # The program opens the base again under its own user. No other user can find a file without a name.
     os.fchmod(base.fileno(), 0o444)
     process = await asyncio.create_subprocess_exec(
-        *DELTA_USER.command("nice", *priorities, "prlimit", *limits, require_program(), *arguments),
+        *URGENT,
+        *DELTA_USER.command("nice", "-n", str(NICENESS), "prlimit", *limits, require_program(), *arguments),
         stdin=source,
         stdout=output,
         stderr=asyncio.subprocess.PIPE,
         pass_fds=(base.fileno(),),
         cwd="/",
-        env=helper_environment(**EXPENDABLE),
+        env=helper_environment(),
     )
     try:
         _, message = await unless_hung(process.pid, process.communicate(), name=PROGRAM)

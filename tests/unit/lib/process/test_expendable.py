@@ -5,11 +5,14 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from edgekube.agent.app.stream_process import run_with_streams
 from edgekube.agent.kubelet.local_volumes import archives, sandbox
 from edgekube.agent.kubelet.local_volumes.disk_images import btrfs
 from edgekube.host.runtime.registry import deltas
-from edgekube.lib.process.expendable import kill_expendable
-from edgekube.lib.process.helper_users import BACKUP_USER
+from edgekube.lib.oci import saved_images
+from edgekube.lib.process import expendable
+from edgekube.lib.process.expendable import BACKGROUND, URGENT, kill_expendable
+from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
 from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.images import process as registry
@@ -25,7 +28,7 @@ def killed(tmp_path, monkeypatch):
         (folder / "root").symlink_to(tmp_path)
         (folder / "cgroup").write_text("0::/server\n")
         (folder / "oom_score_adj").write_text("1000\n" if parent else "-900\n")
-        (folder / "environ").write_text("PATH=/bin\0EDGEKUBE_EXPENDABLE=1\0")
+        (folder / "environ").write_text("PATH=/bin\0EDGEKUBE_EXPENDABLE=background\0")
         (folder / "stat").write_text(f"{name} (a) b) S {parent} {'0 ' * 17}{started_at} 0")
     (tmp_path / "40").mkdir()  # This process has just exited.
     pids = []
@@ -35,21 +38,27 @@ def killed(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("limit", "expected"), [(1, [20]), (None, [20, 30])])
 def test_newest_program_is_killed_first(tmp_path, killed, limit, expected):
-    assert kill_expendable(tmp_path, limit=limit) == len(expected)
+    assert kill_expendable(tmp_path, tmp_path / "helpers", limit=limit) == len(expected)
     assert killed == expected
+
+
+def test_urgent_program_is_killed_after_an_older_background_program(tmp_path, killed):
+    (tmp_path / "20/environ").write_text("EDGEKUBE_EXPENDABLE=urgent\0")
+    kill_expendable(tmp_path, tmp_path / "helpers", limit=None)
+    assert killed == [30, 20]
 
 
 @pytest.mark.parametrize("difference", ["20/environ", "20/oom_score_adj", "20/cgroup", "20/ns/pid", "1/root"])
 def test_processes_of_pods_and_sessions_are_spared(tmp_path, killed, difference):
     (tmp_path / difference).unlink()
     (tmp_path / difference).write_text("other")
-    kill_expendable(tmp_path, limit=None)
+    kill_expendable(tmp_path, tmp_path / "helpers", limit=None)
     assert 20 not in killed
 
 
 def test_programs_that_another_user_has_started_are_spared(tmp_path, killed, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    kill_expendable(tmp_path, limit=None)
+    kill_expendable(tmp_path, tmp_path / "helpers", limit=None)
     assert not killed
 
 
@@ -64,23 +73,29 @@ JOBS = {
     "xdelta3": lambda _, file: deltas.apply_delta(file, file, output=file, max_bytes=1),
     "docker-registry": lambda *_: registry.RegistryProcess._serve(Mock(), Mock()),
     "rclone": lambda *_: run_program(*background_command("rclone", BACKUP_USER), env=go_environment()),
+    "zstd": lambda path, _: saved_images.read_images(path / "image"),
+    "metrics": lambda _, file: run_with_streams("metrics", clients=file, node="pi", handler=Mock()),
 }
 
 
 @pytest.mark.parametrize("program", JOBS)
-async def test_background_program_has_the_marker_and_the_oom_score(program, tmp_path, monkeypatch):
-    def start(*command, env, **_options):
-        assert program in command
-        assert env["EDGEKUBE_EXPENDABLE"] == "1"
-        if "choom --adjust=1000" in " ".join(map(str, command)):
-            raise Started
-        assert program in {"btrfs", "tar"}, "only a sandbox lacks the /proc that choom needs"
-        return AsyncMock(kill=Mock(), **{"stdout.read.return_value": b"", "stderr.read.return_value": b""})
+async def test_helper_program_is_expendable(program, tmp_path, monkeypatch):
+    def start(*command, **_options):
+        line = " ".join(map(str, command))
+        launcher = BACKGROUND if program in {"btrfs", "rclone"} else URGENT
+        before, found, after = line.partition(" ".join(launcher))
+        assert found
+        assert program in map(os.path.basename, after.split())
+        assert "--reuid" not in before, "only root can join the cgroup"
+        raise Started
 
     monkeypatch.setattr("asyncio.create_subprocess_exec", AsyncMock(side_effect=start))
     monkeypatch.setattr("subprocess.run", lambda command, **options: start(*command, **options))
+    monkeypatch.setattr("subprocess.Popen", lambda command, **options: start(*command, **options))
     monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setattr(HelperUser, "is_available", True)
+    monkeypatch.setattr(expendable, "FOLDER", tmp_path)
     monkeypatch.setattr(sandbox, "open_sandbox", Mock())
-    monkeypatch.setattr(sandbox, "kill_first_without_memory", Mock(side_effect=Started))
+    (tmp_path / "image").write_bytes(b"\x28\xb5\x2f\xfd")
     with (tmp_path / "file").open("wb") as file, pytest.raises(Started):
         await JOBS[program](tmp_path, file)

@@ -18,7 +18,6 @@ from edgekube.agent.kubelet.local_volumes.sandbox import (
     Sandbox,
     drop_privileges,
     first_errors,
-    kill_first_without_memory,
     open_sandbox,
 )
 from edgekube.api.edge.backups import PACK_SIZE_MIB
@@ -27,7 +26,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem
-from edgekube.lib.process.expendable import EXPENDABLE, killed_message
+from edgekube.lib.process.expendable import BACKGROUND, URGENT, killed_message
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
 from edgekube.lib.supervisor import Component, supervise
 
@@ -49,7 +48,6 @@ class Restic:
         self.relay = relay
         # Unlike the command line, the environment of a process is hidden from other users.
         self._environment = {
-            **EXPENDABLE,
             "PATH": SEARCH_PATH,
             "RESTIC_REPOSITORY": f"rest:http://127.0.0.1:{sandbox.listener.getsockname()[1]}/",
             "RESTIC_PASSWORD": password,
@@ -80,7 +78,6 @@ class Restic:
         self.relay.error = ""
         process = await self._start(arguments, stdout)
         try:
-            kill_first_without_memory(process.pid)
             reading = run_until_event(self.relay.has_failed, first_errors(process))
             errors, _ = await race(
                 unless_hung(process.pid, reading, name="restic"), _report_stall(process.pid)
@@ -105,7 +102,9 @@ class Restic:
     async def _start(self, arguments: tuple[str, ...], stdout: int) -> asyncio.subprocess.Process:
         try:
             return await asyncio.create_subprocess_exec(
-                *(*drop_privileges(), "restic", *arguments, "--quiet"),
+                *drop_privileges(),
+                *(BACKGROUND if arguments[0] == "backup" else URGENT),
+                *("restic", *arguments, "--quiet"),
                 *(f"--pack-size={PACK_SIZE_MIB}", "--option=rest.connections=2"),
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,

@@ -30,7 +30,7 @@ from edgekube.lib.filesystem import mounts
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.filesystem.disk_usage import BLOCK_BYTES
 from edgekube.lib.filesystem.files import closing_descriptor, opened_folder, private_folder, sync_file_system
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.expendable import BACKGROUND, KILLED, URGENT, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.process.programs import run_program
 
@@ -387,10 +387,10 @@ def _subvolume(path: Path) -> _Subvolume:
 def _run(program: str, *arguments: str | Path, is_expendable: bool = False) -> str:
     try:
         result = subprocess.run(  # noqa: S603 - no shell
-            (*(LAUNCHER if is_expendable else ()), program, *arguments),
+            (*(URGENT if is_expendable else ()), program, *arguments),
             capture_output=True,
             errors="replace",
-            env={"PATH": SEARCH_PATH, **(EXPENDABLE if is_expendable else {})},
+            env={"PATH": SEARCH_PATH},
             check=False,
         )
     except FileNotFoundError as error:
@@ -414,11 +414,11 @@ async def _stream(
 ) -> None:
     """Run a subcommand of btrfs together with `relay`. Raise DiskImageError if the subcommand fails."""
     process = await asyncio.create_subprocess_exec(
-        *(*launcher, "btrfs", "--quiet", *arguments),
+        *(*launcher, *BACKGROUND, "btrfs", "--quiet", *arguments),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env={"PATH": SEARCH_PATH, **EXPENDABLE},
+        env={"PATH": SEARCH_PATH},
         preexec_fn=enter,
     )
     waiting = asyncio.create_task(sandbox.first_errors(process))
@@ -428,7 +428,6 @@ async def _stream(
         return await waiting
 
     try:
-        sandbox.kill_first_without_memory(process.pid)
         errors = await unless_hung(process.pid, finish(), name="btrfs")
     finally:
         with contextlib.suppress(ProcessLookupError):

@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.expendable import BACKGROUND, KILLED, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import TaskGroup
 
@@ -92,13 +92,13 @@ def require_rsync(role: str) -> None:
 
 async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> Exited:
     process = await asyncio.create_subprocess_exec(
-        *LAUNCHER,
+        *BACKGROUND,
         *_ISOLATED,
         *command,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env={"PATH": os.environ.get("PATH", os.defpath), "VOLUME": str(directory), **EXPENDABLE},
+        env={"PATH": os.environ.get("PATH", os.defpath), "VOLUME": str(directory)},
     )
     assert process.stdin is not None
     try:

@@ -29,7 +29,7 @@ from edgekube.lib.formats.decoding import MalformedData
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import TEMPORARY_REPOSITORY, ImageReference
 from edgekube.lib.process.children import Program, ProgramFailed, running
-from edgekube.lib.process.expendable import EXPENDABLE, LAUNCHER
+from edgekube.lib.process.expendable import URGENT
 from edgekube.lib.process.helper_users import helper_environment
 
 TIMEOUT_SECONDS = 120.0
@@ -130,13 +130,12 @@ def _program(home: Path, name: ImageReference, *, enter: Sequence[str]) -> Progr
     podman = ("podman", f"--tmpdir={home}/libpod", f"--network-config-dir={home}/networks")
     options = (f"--signature-policy={home}/policy.json", f"--authfile={home}/auth.json")
     return Program(
-        (*enter, *LAUNCHER, *podman, "pull", *options, f"docker://{name.exact}"),
+        (*enter, *URGENT, *podman, "pull", *options, f"docker://{name.exact}"),
         env=helper_environment(
             PATH=os.environ.get("PATH", os.defpath),
             HOME=str(home),
             CONTAINERS_CONF=f"{home}/containers.conf",
             CONTAINERS_STORAGE_CONF=f"{home}/storage.conf",
-            **EXPENDABLE,
         ),
         output=lambda _: None,
     )

@@ -31,7 +31,7 @@ from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE
 from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.process.children import Child, ProgramFailed, running
-from edgekube.lib.process.expendable import EXPENDABLE, KILLED, LAUNCHER, killed_message
+from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 
 T = TypeVar("T")
@@ -64,12 +64,12 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
     temporary = service.paths.temporary / name
     limit_bytes = max(MIN_LIMIT_BYTES, machine_memory_bytes() // 4)
     # Go collects its garbage more often above GOMEMLIMIT, so garbage alone does not reach the limit.
-    variables = {**EXPENDABLE, "GOMEMLIMIT": str(limit_bytes // 2)}
+    variables = {"GOMEMLIMIT": str(limit_bytes // 2)}
     async with AsyncExitStack() as stack:
         stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
         try:
             await finish_in_thread(temporary.mkdir)
-            launcher: tuple[str, ...] = LAUNCHER
+            launcher: tuple[str, ...] = URGENT
             if ignores_policy:
                 launcher += await finish_in_thread(partial(_hide_policy, temporary))
             listener = stack.enter_context(listen(socket))
@@ -122,7 +122,7 @@ async def _raise_on_exit(child: Child) -> NoReturn:
 
 
 async def _raise_above(child: Child, limit_bytes: int) -> NoReturn:
-    while _anonymous_bytes(child.pid) <= limit_bytes:  # noqa: ASYNC110 - the worker has no cgroup of its own
+    while _anonymous_bytes(child.pid) <= limit_bytes:  # noqa: ASYNC110 - other helpers share its cgroup
         await asyncio.sleep(MEMORY_POLL_SECONDS)
     raise NoMemoryForImage(
         f"unpacking the image needs more than {limit_bytes >> 20} MiB of memory. "

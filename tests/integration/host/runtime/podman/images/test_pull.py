@@ -596,7 +596,7 @@ def expendable_processes(machine):
             if (
                 (folder / "ns/pid").samefile(f"/proc/{machine.pid1}/ns/pid")
                 and (folder / "oom_score_adj").read_text() == "1000\n"
-                and b"EDGEKUBE_EXPENDABLE=1" in (folder / "environ").read_bytes()
+                and b"EDGEKUBE_EXPENDABLE=urgent" in (folder / "environ").read_bytes()
             ):
                 found[(folder / "cmdline").read_text().partition("\0")[0]] = int(folder.name)
     return found

@@ -9,13 +9,13 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes import sandbox
 from edgekube.agent.kubelet.local_volumes.backups import restic
 from edgekube.agent.kubelet.local_volumes.backups.gateway import BackupError
 from edgekube.agent.kubelet.local_volumes.backups.relay import Relay
 from edgekube.agent.kubelet.local_volumes.backups.restic import _report_stall
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import liveness
+from edgekube.lib.process.expendable import BACKGROUND
 from edgekube.lib.supervisor import Supervisor
 from tests.support.loops import breakable_loops
 from tests.support.tasks import running
@@ -56,8 +56,7 @@ async def test_stopped_restic_ends_the_backup(monkeypatch):
         await run(monkeypatch, 0)
 
 
-async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_path):
-    monkeypatch.setattr(sandbox, "Path", {"/proc/0/oom_score_adj": tmp_path / "score"}.get)
+async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch):
     await run(monkeypatch, 0)
     start = asyncio.create_subprocess_exec
     command = " ".join(start.call_args.args)
@@ -67,8 +66,7 @@ async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch, tmp_pa
         for each in ("--no-new-privs", "--pdeathsig=KILL", "--bounding-set=-all,", "--inh-caps=-all")
     )
     assert not re.search("secret|sys_chroot|sys_admin|dac_read_search", command)
-    assert (tmp_path / "score").read_text() == "1000"
-    assert start.call_args.kwargs["env"]["EDGEKUBE_EXPENDABLE"] == "1"
+    assert " ".join(BACKGROUND) in command
     start.return_value.kill.assert_called_once()
 
 

@@ -9,6 +9,7 @@ import pytest
 from edgekube.agent.kubelet.local_volumes.standby import rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Exited
 from edgekube.lib.process import liveness
+from edgekube.lib.process.expendable import BACKGROUND
 from tests.support.kubelet.copy_channel import ScriptedChannel
 
 ISOLATED = {"--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--inh-caps=-all"}
@@ -66,5 +67,4 @@ async def test_hung_rsync_is_killed(start, tmp_path, monkeypatch):
 async def test_rsync_gives_way_to_pods_and_reports_the_lack_of_memory(start, tmp_path):
     start.return_value.wait.return_value = -9
     assert "low on memory" in (await rsync.send(ScriptedChannel(Exited(12, "")), tmp_path)).output
-    assert words(start) >= {"choom", "--adjust=1000"}
-    assert start.call_args.kwargs["env"]["EDGEKUBE_EXPENDABLE"] == "1"
+    assert start.call_args.args[: len(BACKGROUND)] == BACKGROUND

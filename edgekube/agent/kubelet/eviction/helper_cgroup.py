@@ -1,0 +1,112 @@
+"""Maintains the cgroup of the expendable helper programs, and adapts its memory limit to the node's pods.
+
+The eviction manager kills these programs at the eviction threshold, but it can react too late. The limit
+makes the kernel kill them at half the threshold. It is not the threshold itself, because it also counts the
+page cache, and a program without room for its own code would keep reading it from the SD card.
+
+`edgekube.lib.process.expendable` explains how the programs join the cgroup.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from edgekube.agent.kubelet.pod.cgroups import CgroupResources, write_cgroup
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.board.base import Board
+from edgekube.host.runtime.cgroups import Cgroups
+from edgekube.lib.aio import finish_in_thread
+from edgekube.lib.process.expendable import FOLDER, LOCK_FILE
+
+log = logging.getLogger(__name__)
+
+UPDATE_SECONDS = 10.0
+STEP_BYTES = 4 << 20
+"""The limit is a multiple of this, so that small changes of the available memory cause no work."""
+MIN_LIMIT_BYTES = 16 << 20
+CPU_SHARES = 256
+"""The weight of a pod that requests 250m. With less, a pull could hold podman's locks for a long time."""
+V2_SETTINGS = {"io.weight": "10", "io.bfq.weight": "10", "memory.oom.group": "1"}
+"""The default weight is 100. If the kernel killed only the largest program, a backup could outlast pulls."""
+
+
+def plan_limit(*, held: int, available: int, threshold: int) -> int:
+    """Return the memory limit of the helpers. All values are in bytes.
+
+    Args:
+        held: The memory that the helpers use, except for the page cache, which counts as available.
+        available: The node's available memory.
+        threshold: The highest eviction threshold for the available memory.
+    """
+    return max((held + available - threshold // 2) // STEP_BYTES * STEP_BYTES, MIN_LIMIT_BYTES)
+
+
+class HelperCgroup:
+    """The cgroup `helpers` next to those of the pods, and the folder through which programs find it."""
+
+    def __init__(self, config: KubeletConfig, board: Board, *, folder: Path = FOLDER) -> None:
+        self._board = board
+        self._folder = folder
+        self._cgroups = Cgroups(config.cgroup_mount)
+        self._path = f"{config.cgroup_root}/helpers"
+        controllers = ("memory",) if self._cgroups.version == 2 else ("memory", "cpu")
+        self._links = {
+            folder / name: self._cgroups.folder(name, self._path)
+            for name in controllers
+            if config.cgroup_root and self._cgroups.folder(name, "/").is_dir()
+        }
+        memory = board.facts().memory
+        amounts = (each.amount for each in config.eviction.thresholds() if each.resource == "memory")
+        self._threshold = max((each.of(memory) for each in amounts), default=0)
+
+    async def run(self) -> None:
+        """Keep the cgroup and its limit up to date, until canceled."""
+        applied = 0
+        logged = ""
+        try:
+            while True:
+                available = self._board.stats(sensors=False).memory_available
+                limit = plan_limit(held=self._held_bytes(), available=available, threshold=self._threshold)
+                try:
+                    if limit != applied or not self._exists():
+                        # The kernel reclaims memory before it accepts a lower limit, which can take seconds.
+                        await finish_in_thread(partial(self._apply, limit))
+                        applied = limit
+                except OSError as error:
+                    if str(error) != logged:
+                        log.warning("cannot limit the memory of helper programs: %s", error)
+                    logged = str(error)
+                await asyncio.sleep(UPDATE_SECONDS)
+        finally:
+            # A server on this machine must not be held to a limit that is no longer updated.
+            for link in self._links:
+                with suppress(OSError):
+                    link.unlink()
+
+    def _exists(self) -> bool:
+        return all(each.exists() for each in (self._folder / LOCK_FILE, *self._links))
+
+    def _held_bytes(self) -> int:
+        with suppress(OSError):
+            words = (self._cgroups.folder("memory", self._path) / "memory.stat").read_text().split()
+            sizes = dict(zip(words[::2], words[1::2], strict=False))
+            return sum(int(sizes.get(name, 0)) for name in ("anon", "rss", "shmem"))  # v1 has `rss`.
+        return 0
+
+    def _apply(self, limit: int) -> None:
+        self._folder.parent.mkdir(mode=0o700, exist_ok=True)
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        (self._folder / LOCK_FILE).touch(mode=0o600)
+        if not self._links:
+            return
+        # A setting fails if the kernel lacks its controller, which the host checks report.
+        write_cgroup(self._cgroups.root, self._path, resources=CgroupResources(CPU_SHARES, memory=limit))
+        for name, value in V2_SETTINGS.items() if self._cgroups.version == 2 else ():
+            with suppress(OSError):
+                (self._cgroups.folder("", self._path) / name).write_text(value)
+        for link, target in self._links.items():
+            if not link.is_symlink() or link.readlink() != target:
+                link.unlink(missing_ok=True)
+                link.symlink_to(target)
