@@ -40,12 +40,11 @@ EVICTION_WAIT_SECONDS = 30.0
 VOLUME_WAIT_SECONDS = 90.0
 """The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
 KILL_LIMITS = (1, 1, None)
-"""The number of pull, backup and copy programs that each round kills before an eviction. None means all.
-
-The newest go first, so that the older of two jobs that do not fit together can finish.
-"""
+"""The number of helper programs that each round kills before an eviction. None means all."""
 KILL_WAIT_SECONDS = 1.0
 """The time after each round for the programs to exit, and for their files in memory to be removed."""
+MAX_KILL_WAIT_SECONDS = 10.0
+"""The same time while over half of the threshold is available. Podman's service outlasts a pull by 5 s."""
 POLL_SECONDS = 0.5
 MIN_CHECK_INTERVAL_SECONDS = 0.1
 """The minimum interval between checks, no matter how often low memory is signaled."""
@@ -116,6 +115,7 @@ class EvictionManager:
         self._request_volume_space = request_volume_space
         self._short_since = math.inf
         self._kill_times: list[float] = []
+        self._low_memory: list[Threshold] = []
         self._observed: plan.Observations = {}
         self._reclaim = reclaim
         self._changed = changed
@@ -176,9 +176,11 @@ class EvictionManager:
             return POLL_SECONDS
         if not self._state.met:
             self._logged_no_victim = False
-            if self._short_since <= now or self._is_freeing_memory(now):
+            if self._short_since <= now:
                 return POLL_SECONDS
         elif await self._relieve_pressure(self._state.met[0]):
+            return POLL_SECONDS
+        if self._is_freeing_memory(now):
             return POLL_SECONDS
         return plan.seconds_to_next_check(
             self._state, self._thresholds, observed, now=now, period=self._settings.period
@@ -230,21 +232,28 @@ class EvictionManager:
         return thresholds
 
     def _unless_copies_free_memory(self, thresholds: list[Threshold]) -> list[Threshold]:
-        """Kill pulls, backups and copies if memory is low. Omit newly met thresholds meanwhile."""
+        """Kill helper programs if memory is low. Omit newly met thresholds meanwhile."""
         now = asyncio.get_running_loop().time()
         low = [t for t in thresholds if t.condition == MEMORY and plan.is_met(t, self._observed)]
-        new = [t for t in low if t not in self._state.met_since]
-        if not new:
+        if not low or any(t not in self._low_memory for t in low):
             self._kill_times.clear()
-        rounds = len(self._kill_times)
-        may_kill = low and rounds < len(KILL_LIMITS) and not self._is_freeing_memory(now)
-        if may_kill and (count := self._board.kill_expendable(limit=KILL_LIMITS[rounds] if new else None)):
-            log.warning("memory is low: killed %d of the programs that copy data", count, extra=EXPECTED)
-            self._kill_times.append(now)
+        self._low_memory = low
+        if low and not self._has_killed(now, within=KILL_WAIT_SECONDS):
+            # Programs that keep starting are killed too, but they cannot postpone the eviction forever.
+            rounds = KILL_LIMITS[len(self._kill_times) :]
+            if count := self._board.kill_expendable(limit=rounds[0] if rounds else None):
+                log.warning("memory is low: killed %d helper programs", count, extra=EXPECTED)
+                if rounds:
+                    self._kill_times.append(now)
+        new = [t for t in low if t not in self._state.met_since]
         return [t for t in thresholds if t not in new] if self._is_freeing_memory(now) else thresholds
 
     def _is_freeing_memory(self, now: float) -> bool:
-        return any(now - at < KILL_WAIT_SECONDS for at in self._kill_times)
+        is_scarce = any(2 * self._free_memory <= t.amount.of(self._total_memory) for t in self._low_memory)
+        return self._has_killed(now, within=KILL_WAIT_SECONDS if is_scarce else MAX_KILL_WAIT_SECONDS)
+
+    def _has_killed(self, now: float, *, within: float) -> bool:
+        return any(now - at < within for at in self._kill_times)
 
     async def _relieve_pressure(self, threshold: Threshold) -> bool:
         """Free disk space or evict one pod. Return True if a pod was evicted."""
@@ -253,7 +262,10 @@ class EvictionManager:
         if self._may_free(threshold) and await self._reclaim_disk_space():
             return False
         observed = self._observe()
-        if threshold not in self._state.met:
+        now = asyncio.get_running_loop().time()
+        if threshold not in self._state.met or (
+            threshold.condition == MEMORY and self._is_freeing_memory(now)
+        ):
             return False
         victims = {v.pod.metadata.uid: v for v in self._pods() if v.active and not is_critical(v.pod)}
         measured = await self._meter.measure(
@@ -278,6 +290,7 @@ class EvictionManager:
         text = message(threshold, observed[threshold.signal], usage)
         self.evictions[threshold.signal] += 1
         await self._evict(victims[usage.pod.metadata.uid], text, grace)
+        self._kill_times.clear()
         return True
 
     def _may_free(self, threshold: Threshold) -> bool:

@@ -14,6 +14,7 @@ from edgekube.host.runtime.base import ContainerPhase, ContainerRuntimeError
 from tests.support.faults import fail_for_bad_object
 from tests.support.kubelet.kubelet_harness import USAGE
 from tests.support.kubelet.static_pods import write
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.looptime
 
@@ -467,3 +468,28 @@ async def test_exception_for_one_pod_does_not_prevent_the_eviction_of_another(
     await wait_for_phase(harness, other, "Failed")
     assert harness.reporter.last("uid-another").reason == "Evicted"
     assert {each.key.name for each in harness.reporter.events if each.reason == "ProcessingFailed"} == {"bad"}
+
+
+async def test_pod_survives_a_helper_whose_memory_returns_late(harness, pod_factory):
+    harness.start()
+    pods = await three_pods(harness, pod_factory)
+    await asyncio.sleep(15)
+    harness.board.expendable = [0]
+    harness.board.set_stats(memory_available=45 * MI)
+    await asyncio.sleep(7)
+    assert not harness.board.expendable
+    assert conditions(harness) == {"Ready"}
+    await wait_for_phase(harness, pods["hungry"], "Failed", seconds=7)
+
+
+async def test_helper_that_starts_during_memory_pressure_goes_before_the_next_pod(harness, pod_factory):
+    harness.start()
+    pods = await three_pods(harness, pod_factory)
+    harness.board.set_stats(**LOW_MEMORY)
+    await until(lambda: "Evicted" in harness.reporter.reasons(), "a pod is evicted")
+    harness.board.expendable = [0]
+    await until(lambda: not harness.board.expendable, "the helper is killed")
+    await asyncio.sleep(0.5)
+    harness.board.set_stats(memory_available=GI)
+    await asyncio.sleep(60)
+    assert [name for name in pods if harness.reporter.last(f"uid-{name}").phase == "Failed"] == ["hungry"]
