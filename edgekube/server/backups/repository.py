@@ -19,6 +19,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.fair_queue import ReportingQueue
 from edgekube.lib.process.expendable import killed_message
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import memory_file, run_program
 from edgekube.server.backups.programs import background_command, go_environment
@@ -91,7 +92,10 @@ class Repository:
         try:
             command = (*background_command("restic", BACKUP_USER), *RESTIC_OPTIONS, *arguments)
             name = f"{self._namespace}/{self._volume}" if self._namespace else self.owner
-            async with self._queue.slot(self._namespace or self.owner, name):
+            async with (
+                self._queue.slot(self._namespace or self.owner, name),
+                heavy_job(wait_seconds=URGENT_WAIT_SECONDS),
+            ):
                 with nullcontext(stdin) if isinstance(stdin, int) else memory_file(stdin) as file:
                     running = run_program(
                         *command, stdin=file, cwd="/", env=environment, max_output_bytes=limit

@@ -22,6 +22,7 @@ from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_READY
 from edgekube.lib.aio import cancel_and_wait, open_in_thread
 from edgekube.lib.filesystem.changes import fingerprint, has_changed
 from edgekube.lib.process.expendable import BACKGROUND, KILLED, URGENT, killed_message
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import time_limit
 from edgekube.protocol.base import STDERR, STDIN, STDOUT, Stream
@@ -42,7 +43,8 @@ async def export_archive(handle: NodeVolume, stream: Stream) -> None:
     await handle.verify()
     await stream.send(STDERR, ARCHIVE_READY)
     before = await asyncio.to_thread(fingerprint, handle.directory)
-    trailer = await _run_tar(handle.directory, partial(_send_output, stream), extracts=False)
+    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+        trailer = await _run_tar(handle.directory, partial(_send_output, stream), extracts=False)
     await handle.verify()
     if await asyncio.to_thread(has_changed, handle.directory, before):
         await stream.send(STDERR, ARCHIVE_CHANGED)
@@ -66,7 +68,8 @@ async def import_archive(handle: NodeVolume, scratch: Path) -> Path:
         async with time_limit(IDLE_SECONDS):
             stream, _ = await upload
         await stream.send(STDERR, ARCHIVE_READY)
-        await _run_tar(scratch, partial(_receive_input, stream), extracts=True)
+        async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+            await _run_tar(scratch, partial(_receive_input, stream), extracts=True)
     except TimeoutError as error:
         raise VolumeError(f"the import received no data for {IDLE_SECONDS:.0f} seconds") from error
     finally:

@@ -27,6 +27,7 @@ from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.oci.manifests import Digest
 from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 
@@ -105,7 +106,8 @@ async def create_delta(base: IO[bytes], layer: IO[bytes], *, output: IO[bytes], 
         DeltaError: xdelta3 is missing or has failed.
         OSError: A file cannot be written, or the program cannot be started.
     """
-    await _run(CREATE_FLAGS, base, source=layer, output=output, max_bytes=max_bytes)
+    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+        await _run(CREATE_FLAGS, base, source=layer, output=output, max_bytes=max_bytes)
 
 
 async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], max_bytes: int) -> None:
@@ -113,7 +115,8 @@ async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], m
 
     The caller must verify the result. The exceptions are those of `create_delta`.
     """
-    await _run(APPLY_FLAGS, base, source=delta, output=output, max_bytes=max_bytes)
+    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+        await _run(APPLY_FLAGS, base, source=delta, output=output, max_bytes=max_bytes)
 
 
 async def _run(

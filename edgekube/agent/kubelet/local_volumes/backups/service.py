@@ -27,6 +27,7 @@ from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.fair_queue import FairQueue, ReportingQueue
 from edgekube.lib.problems import EXPECTED
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,8 @@ EXCLUSIVE_SECONDS = 600.0
 
 An interrupted restic would read all changed files again, so a large backup might never finish.
 """
+BACKUP_WAIT_SECONDS = 300.0
+"""The time for which a backup waits for pulls, copies and other heavy jobs."""
 BACKUP_GRACE_SECONDS = 1800.0
 RESTORE_GRACE_SECONDS = 60.0
 """A waiting restore is reported sooner than a backup, because its app may be down."""
@@ -90,7 +93,8 @@ class BackupService:
         backoff = Backoff[None](first=1.0, limit=MAX_RETRY_SECONDS)
         while True:
             try:
-                async with self._backup_slot(handle):
+                slot = _slot(self._backups, handle)
+                async with _reporting_wait(handle, slot, busy_with="the backups of other volumes"):
                     request = handle.volume.spec.backup_request
                     outcome = await self._attempt_and_clean_up(handle, request)
             except _Postponed as reason:
@@ -109,27 +113,16 @@ class BackupService:
     async def restore(self, handle: VolumeHandle, scratch: Path) -> Path:
         """Implement PrepareData for the source Backup. A restore does not wait for the data budget."""
         async with _slot(self._restores, handle):
-            return await transfer.restore(await self._open_source(handle), scratch)
+            repository = await self._open_source(handle)
+            async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+                return await transfer.restore(repository, scratch)
 
     async def measure(self, handle: VolumeHandle) -> int:
         """Return the bytes that `restore` will write, or 0 if they are unknown."""
         async with _slot(self._restores, handle):
-            return await transfer.restored_bytes(await self._open_source(handle))
-
-    @asynccontextmanager
-    async def _backup_slot(self, handle: VolumeHandle) -> AsyncIterator[None]:
-        def report() -> None:
-            request = handle.volume.spec.backup_request
-            message = "the node is busy with the backups of other volumes"
-            handle.report_backup(BackupAttempt(request=request, state="Waiting", message=message))
-
-        timer = asyncio.get_running_loop().call_later(UNREPORTED_WAIT_SECONDS, report)
-        try:
-            async with _slot(self._backups, handle):
-                timer.cancel()
-                yield
-        finally:
-            timer.cancel()
+            repository = await self._open_source(handle)
+            async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+                return await transfer.restored_bytes(repository)
 
     async def _open_source(self, handle: VolumeHandle) -> Repository:
         source = handle.volume.spec.source
@@ -171,6 +164,12 @@ class BackupService:
             raise handle.space.error()
         if obstacle := self._budget_obstacle():
             raise _Postponed(obstacle)
+        # A server on this machine runs a heavy job to open the repository, so the backup's own starts later.
+        job = heavy_job(wait_seconds=BACKUP_WAIT_SECONDS)
+        async with _reporting_wait(handle, job, busy_with="a pull, a copy or another heavy job"):
+            return await self._back_up(handle, request, repository=repository)
+
+    async def _back_up(self, handle: VolumeHandle, request: str, *, repository: Repository) -> BackupAttempt:
         if any(each.is_converting for each in (handle, *handle.siblings())):
             raise _Postponed("the node is moving the pod's data into a disk image")
         handle.report_backup(BackupAttempt(request=request, state="Running"))
@@ -183,7 +182,7 @@ class BackupService:
             )
         backup = transfer.back_up(repository, directory, taken_at=taken_at, verify=handle.verify)
         backup_id = await race(backup, self._interrupt())
-        log.info("backed up the volume %s as %s", name, backup_id[:8])
+        log.info("backed up the volume %s as %s", handle.volume.metadata.name, backup_id[:8])
         return BackupAttempt(
             request=request, state="Succeeded", id=backup_id, time=format_time(taken_at or now)
         )
@@ -205,6 +204,26 @@ class BackupService:
 def _slot(queue: ReportingQueue, handle: VolumeHandle) -> AbstractAsyncContextManager[None]:
     spec = handle.volume.spec
     return queue.slot(spec.claim_namespace, f"{spec.claim_namespace}/{spec.claim_name}")
+
+
+@asynccontextmanager
+async def _reporting_wait(
+    handle: VolumeHandle, slot: AbstractAsyncContextManager[None], *, busy_with: str
+) -> AsyncIterator[None]:
+    """Enter `slot`, and report the backup as waiting if that takes long."""
+
+    def report() -> None:
+        request = handle.volume.spec.backup_request
+        message = f"the node is busy with {busy_with}"
+        handle.report_backup(BackupAttempt(request=request, state="Waiting", message=message))
+
+    timer = asyncio.get_running_loop().call_later(UNREPORTED_WAIT_SECONDS, report)
+    try:
+        async with slot:
+            timer.cancel()
+            yield
+    finally:
+        timer.cancel()
 
 
 async def _until_replaced(handle: VolumeHandle, request: str) -> None:

@@ -24,6 +24,7 @@ from edgekube.lib.aio import Signal, race, wait_for_event
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.process.heavy_jobs import heavy_job
 from edgekube.lib.supervisor import Component, LoopGroup
 
 log = logging.getLogger(__name__)
@@ -162,7 +163,11 @@ class CopyScheduler:
         copy = partial(first.sender.copy, [each.sender for each in others], on_captured=check_siblings)
         for link in group:
             copy = partial(link.within_space, copy)
-        async with self._queue.slot(first.handle.volume.spec.claim_namespace):
+        # The standby receives without waiting, so two nodes can copy to each other.
+        async with (
+            self._queue.slot(first.handle.volume.spec.claim_namespace),
+            heavy_job(wait_seconds=min(_wait_seconds(each.handle) for each in group)),
+        ):
             for link in group:
                 link.begin()
             try:
@@ -282,6 +287,17 @@ class _Link:
         data_time = "" if self.sender.is_copy_missing else self._verified_time
         self._state = StandbyCopy(node=self.node, time=data_time, error=message[:MAX_ERROR_LENGTH])
         self._report(self._state)
+
+
+def _wait_seconds(handle: VolumeHandle) -> float:
+    """Return the time for which a copy waits for other heavy jobs, which `plan_pause` leaves spare.
+
+    The copies of a move do not wait, because its pods may be stopped at any moment.
+    """
+    spec = handle.volume.spec
+    if spec.transition or spec.handover:
+        return 0
+    return min(_settings(handle)[0], DEFAULT_INTERVAL_SECONDS) / 10
 
 
 def _settings(handle: VolumeHandle) -> tuple[int, str]:

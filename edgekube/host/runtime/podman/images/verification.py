@@ -30,6 +30,7 @@ from edgekube.lib.json_types import JsonObject
 from edgekube.lib.oci.reference import TEMPORARY_REPOSITORY, ImageReference
 from edgekube.lib.process.children import Program, ProgramFailed, running
 from edgekube.lib.process.expendable import URGENT
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import helper_environment
 
 TIMEOUT_SECONDS = 120.0
@@ -71,7 +72,7 @@ async def verify_signatures(
     stored = f"signatures/{TEMPORARY_REPOSITORY}@{image.manifest_digest.replace(':', '=')}"
     files = {path: text.encode() for path, text in _configuration(home, relay, name, rules=rules).items()}
     files |= {f"{stored}/signature-{number}": each for number, each in enumerate(signatures, start=1)}
-    async with AsyncExitStack() as stack:
+    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS), AsyncExitStack() as stack:
         await finish_in_thread(partial(home.mkdir, mode=0o700))
         stack.push_async_callback(finish_in_thread, partial(remove_path, home))
         await finish_in_thread(partial(_write, home, files))

@@ -32,6 +32,7 @@ from edgekube.lib.aio import finish_in_thread, race
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.process.children import Child, ProgramFailed, running
 from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
+from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.machine_memory import machine_memory_bytes
 
 T = TypeVar("T")
@@ -58,14 +59,14 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
         ImagePullError: The worker could not start, or has crashed.
         RuntimeUnavailable: The main service does not respond.
     """
-    await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
     name = f"pull-{secrets.token_hex(3)}"
     socket = service.paths.run / name
     temporary = service.paths.temporary / name
     limit_bytes = max(MIN_LIMIT_BYTES, machine_memory_bytes() // 4)
     # Go collects its garbage more often above GOMEMLIMIT, so garbage alone does not reach the limit.
     variables = {"GOMEMLIMIT": str(limit_bytes // 2)}
-    async with AsyncExitStack() as stack:
+    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS), AsyncExitStack() as stack:
+        await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
         stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
         try:
             await finish_in_thread(temporary.mkdir)

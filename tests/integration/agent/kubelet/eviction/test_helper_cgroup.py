@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import subprocess
+import time
 from contextlib import closing
 from pathlib import Path
 
@@ -69,5 +70,6 @@ async def test_helper_has_the_cgroup_and_the_priorities_and_is_found_there(cgrou
         for name in ("proc/self", f"proc/{os.getpid()}", f"proc/{process.pid}", "run"):
             (tmp_path / name).symlink_to(f"/{name}")
         assert LinuxBoard(tmp_path).kill_expendable(limit=None) == 1
+        assert float((FOLDER / "jobs.lock").read_text()) <= time.monotonic()
         await process.communicate()
         assert process.returncode == KILLED
