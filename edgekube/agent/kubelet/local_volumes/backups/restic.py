@@ -54,9 +54,10 @@ class Restic:
             "RESTIC_CACHE_DIR": "/cache",
             "TMPDIR": "/",
             "TZ": "UTC",
-            # restic allocates buffers for each processor, and Go lets the heap double by default.
-            "GOMAXPROCS": "2",
-            "GOGC": "20",
+            # restic allocates buffers for each processor and reader, and Go lets the heap double by default.
+            "GOMAXPROCS": "1",
+            "RESTIC_READ_CONCURRENCY": "1",
+            "GOGC": "10",
         }
 
     async def size_of(self, backup: str) -> int:
