@@ -63,8 +63,8 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
     socket = service.paths.run / name
     temporary = service.paths.temporary / name
     limit_bytes = max(MIN_LIMIT_BYTES, machine_memory_bytes() // 4)
-    # Go collects its garbage more often above GOMEMLIMIT, so garbage alone does not reach the limit.
-    variables = {"GOMEMLIMIT": str(limit_bytes // 2)}
+    # Go lets the heap double by default. It collects its garbage even more often above GOMEMLIMIT.
+    variables = {"GOGC": "20", "GOMEMLIMIT": str(limit_bytes // 2)}
     async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS), AsyncExitStack() as stack:
         await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
         stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
