@@ -36,8 +36,12 @@ MAX_BASE_IMAGES = 8
 PROGRAM = "xdelta3"
 COMMON_FLAGS = ("-c", "-q", "-D", "-R")
 """Write to standard output, and never start an external program to compress or decompress the data."""
-CREATE_FLAGS = ("-e", "-A=", "-6", "-S", "lzma")
-"""`-A=` omits the file names, so that every server creates the same delta from the same layers."""
+CREATE_FLAGS = ("-e", "-A=", "-3", "-S", "lzma", "-B", str(32 << 20), "-W", str(1 << 20))
+"""`-A=` omits the file names, so that every server creates the same delta from the same layers.
+
+The level and the windows for the base (`-B`) and the layer (`-W`) determine the memory usage. xdelta3 does
+not find data that has moved by more than half of `-B`.
+"""
 APPLY_FLAGS = ("-d", "-B", str(16 << 20))
 """`-B` is the size of the cache for the base. It limits the memory usage, and does not affect the result."""
 NICENESS = 5
