@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from edgekube.client import kubeconfig
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.host.network.own_address import own_address
 from edgekube.install.local import sandbox
 from edgekube.install.local.up import Api, ProgressReporter, UpError, agent_paths
 from edgekube.lib.architecture import goarch
@@ -74,7 +75,8 @@ def run(options: UpOptions, report: ProgressReporter) -> DemoEndpoint:
     """
     api = Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,)))
     place_image(agent_paths(options).root / "images")
-    address = options.publish_address if options.sandbox else options.address
+    is_ipv6 = options.families.startswith("IPv6")
+    address = options.publish_address if options.sandbox else own_address(ipv6=is_ipv6)
     endpoint = _deploy(api, report, host_address=address, node_address=options.node_addresses[0])
     enter: Enter = list
     if not address:

@@ -4,6 +4,8 @@ from dataclasses import dataclass, field
 
 from edgekube.host.network.peer_routes import RoutingMode, gateway_of
 
+GATEWAY_INTERFACE = "ek0"
+"""The interface that holds the node's addresses in the pod network."""
 _NUMBERING_CIDR = "0.0.0.0/16"
 """The CIDR from which pods get a unique number in a cluster without IPv4."""
 

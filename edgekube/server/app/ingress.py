@@ -19,7 +19,7 @@ from edgekube.client.control.events import EventBroadcaster, InvolvedObject
 from edgekube.client.control.informer import Informer, Informers
 from edgekube.client.typed import Client
 from edgekube.config.options import ServerOptions
-from edgekube.host.network.pods.interfaces import GATEWAY_INTERFACE
+from edgekube.host.network.config import GATEWAY_INTERFACE
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.server.ingress.controller import Proxy, ensure_class, withdraw_address
 from edgekube.server.ingress.plan import CONTROLLER, is_for_this_controller

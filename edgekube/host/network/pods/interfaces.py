@@ -8,6 +8,7 @@ from pathlib import Path
 
 from edgekube.host.network import sysctl
 from edgekube.host.network.base import NetworkError
+from edgekube.host.network.config import GATEWAY_INTERFACE
 from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink, address_bits
 from edgekube.host.network.pods.repair import HostInterface
@@ -16,7 +17,6 @@ from edgekube.host.network.vxlan import DEVICE as VXLAN_DEVICE
 from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE
 from edgekube.host.network.wireguard.base import TRAP
 
-GATEWAY_INTERFACE = "ek0"
 NAME_PATTERNS = (GATEWAY_INTERFACE, VXLAN_DEVICE, TUNNEL_DEVICE, TRAP, "ek????????")
 """Shell patterns for the names of all interfaces that the agent creates."""
 LOOPBACK_INDEX = 1

@@ -23,9 +23,10 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import Any, TypeVar
 
-from edgekube.host.network import managers, netns, sysctl
+from edgekube.host.network import netns, sysctl
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
 from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.interface_changes import InterfaceChanges
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
@@ -38,10 +39,9 @@ from edgekube.host.network.nftables import (
 )
 from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
-from edgekube.host.network.pods import destination_filter, repair, route_programming, routing_rules
+from edgekube.host.network.pods import destination_filter, managers, repair, route_programming, routing_rules
 from edgekube.host.network.pods import interfaces as pod_interfaces
 from edgekube.host.network.pods import sysctls as network_sysctls
-from edgekube.host.network.pods.changes import InterfaceChanges
 from edgekube.host.network.pods.ipam import PodAddressAllocator
 from edgekube.host.network.vxlan import DEVICE
 from edgekube.host.network.wireguard.base import DEVICE as TUNNEL_DEVICE

@@ -15,11 +15,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
+from edgekube.host.network.config import GATEWAY_INTERFACE
+from edgekube.host.network.netlink.interface_changes import InterfaceChanges
 from edgekube.host.network.netlink.messages import ignoring
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.peer_routes import gateway_of
-from edgekube.host.network.pods.changes import InterfaceChanges
-from edgekube.host.network.pods.interfaces import GATEWAY_INTERFACE
 from edgekube.host.network.wireguard.base import (
     DEVICE,
     MTU,

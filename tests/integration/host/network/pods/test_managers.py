@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.host.network import managers
+from edgekube.host.network.pods import managers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
