@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 from edgekube.host.network import netns, sysctl
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
-from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.config import GATEWAY_INTERFACE, NodeNetworkConfig
 from edgekube.host.network.netlink.interface_changes import InterfaceChanges
 from edgekube.host.network.netlink.messages import NetlinkError
 from edgekube.host.network.netlink.rtnetlink import Link, Rtnetlink
@@ -470,7 +470,7 @@ class LinuxPodNetwork:
         repairs = repair.plan_repairs(desired, state)
         for name, difference in repairs.items():
             log.warning("restoring the interface %s, which another program changed: %s", name, difference)
-        if pod_interfaces.GATEWAY_INTERFACE in repairs:
+        if GATEWAY_INTERFACE in repairs:
             await self._configure_gateway(kernel)
         errors = []
         for uid, pod in self._pods.items():
@@ -569,7 +569,7 @@ class LinuxPodNetwork:
             await self._detach(kernel, uid)
         for link in await kernel.links():
             if pod_interfaces.is_pod_interface(link.name) or link.name in {
-                pod_interfaces.GATEWAY_INTERFACE,
+                GATEWAY_INTERFACE,
                 DEVICE,
                 TUNNEL_DEVICE,
             }:
@@ -600,7 +600,7 @@ class LinuxPodNetwork:
 def _gateway_interface(config: NodeNetworkConfig) -> repair.HostInterface:
     families = ((config.pod_cidr, config.service_cidr), (config.pod_cidr6, config.service_cidr6))
     return repair.HostInterface(
-        name=pod_interfaces.GATEWAY_INTERFACE,
+        name=GATEWAY_INTERFACE,
         addresses=(*config.gateways, *config.addresses),
         # Without a default route a ClusterIP would be unreachable before NAT sees the packet.
         routes={services: gateway_of(pods) for pods, services in families if pods and services},
