@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 from edgekube.host.network.base import NetworkError
 from edgekube.lib.aio import open_in_thread
@@ -42,14 +42,19 @@ def create(path: Path) -> None:
         raise NetworkError(f"cannot create the network namespace {path}: {error}") from error
 
 
-def mount_of_process(path: Path, pid: int) -> None:
-    """Mount the network namespace of a running process at `path`.
+def hold(path: Path) -> BinaryIO:
+    """Return an open file that keeps the namespace at `path` alive, but does not keep the mount busy."""
+    return run_inside(path, lambda: Path("/proc/thread-self/ns/net").open("rb", buffering=0))
+
+
+def mount_again(path: Path, source: Path) -> None:
+    """Mount an existing network namespace at `path`. `source` is a link to it in /proc.
 
     Raises:
-        OSError: The process has exited, or the namespace cannot be mounted.
+        OSError: The link no longer exists, or the namespace cannot be mounted.
     """
     make_rshared(path.parent)
-    mount_namespace(Path(f"/proc/{pid}/ns/net"), path)
+    mount_namespace(source, path)
 
 
 def one_process_of_each() -> list[int]:

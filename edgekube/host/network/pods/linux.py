@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 from edgekube.host.network import netns, sysctl
 from edgekube.host.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
@@ -140,6 +140,8 @@ class LinuxPodNetwork:
         self._changes: InterfaceChanges | None = None
         self._pods: dict[str, _Pod] = {}
         """The completely attached pods, by UID. The kubelet attaches all pods again after a restart."""
+        self._namespaces: dict[str, BinaryIO] = {}
+        """The open network namespace of each pod by UID, from which a deleted file can be restored."""
         self._has_filters = True
         """False after the kernel has rejected a `destination_filter`."""
         self._lock = asyncio.Lock()
@@ -284,7 +286,9 @@ class LinuxPodNetwork:
         self.close()
 
     def close(self) -> None:
-        """Close the rtnetlink sockets. The next call opens new ones."""
+        """Close the namespace files and the rtnetlink sockets. The next call opens new sockets."""
+        while self._namespaces:
+            self._namespaces.popitem()[1].close()
         if self._changes is not None:
             self._changes.close()
             self._changes = None
@@ -399,6 +403,8 @@ class LinuxPodNetwork:
         name = attachment.interface
         path = Path(attachment.netns)
         self._watcher().forget(name)
+        if attachment.uid not in self._namespaces:
+            self._namespaces[attachment.uid] = await self._in_thread(partial(netns.hold, path))
         sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
         async with Rtnetlink(sock) as inside:
             inner = await pod_interfaces.ensure_eth0(kernel, inside, name, netns=path, mtu=self._mtu)
@@ -442,14 +448,19 @@ class LinuxPodNetwork:
         A new namespace would not contain the running containers.
         """
         address = self._addresses.get(uid)
-        if address is None or is_namespace(self._path(uid)):
+        path = self._path(uid)
+        if address is None or is_namespace(path):
             return
+        if held := self._namespaces.get(uid):
+            await self._in_thread(partial(netns.mount_again, path, Path(f"/proc/self/fd/{held.fileno()}")))
+            return
+        # The file was deleted while the agent was stopped.
         link = await kernel.find(pod_interfaces.host_interface_name(address))
         if link is None or link.peer_namespace is None:
             return
         for pid in await self._in_thread(netns.one_process_of_each):
             if await kernel.namespace_id(pid) == link.peer_namespace:
-                await self._in_thread(partial(netns.mount_of_process, self._path(uid), pid))
+                await self._in_thread(partial(netns.mount_again, path, Path(f"/proc/{pid}/ns/net")))
                 return
 
     async def _repair(self, kernel: Rtnetlink) -> Sequence[str]:
@@ -477,8 +488,7 @@ class LinuxPodNetwork:
             name = pod.attachment.interface
             try:
                 await self._restore_namespace(kernel, uid)
-                if name not in state.links or not is_namespace(self._path(uid)):
-                    await self._in_thread(partial(netns.create, self._path(uid)))
+                if name not in state.links:
                     await self._attach(kernel, pod)
                     continue
                 await self._filter_destinations(kernel, pod.attachment, state.links[name])
@@ -498,6 +508,8 @@ class LinuxPodNetwork:
     async def _detach(self, kernel: Rtnetlink, uid: str) -> None:
         address = self._addresses.get(uid)
         self._pods.pop(uid, None)
+        if held := self._namespaces.pop(uid, None):
+            held.close()
         if address is not None:
             name = pod_interfaces.host_interface_name(address)
             self._watcher().forget(name)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import closing
@@ -161,3 +162,17 @@ async def test_routing_rules_have_the_protocol_that_systemd_networkd_does_not_de
     assert [rule["protocol"] for rule in rules] == ["kernel"]
     await network.clear()
     assert DUAL.cluster_cidr not in shell("ip rule")
+
+
+async def test_running_pod_keeps_its_namespace_when_the_file_and_the_veth_pair_are_deleted(network):
+    (pod,) = await network.list()
+    path = Path(pod.netns)
+    identity = path.stat().st_ino
+    with netns.run_inside(path, lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)):
+        netns.remove(path)
+        shell(f"ip link del {POD}")
+        await network.set_peers({})
+        assert path.stat().st_ino == identity
+    assert_reachable(pod)
+    await network.detach("uid")
+    assert f"net:[{identity}]" not in shell(f"ls -l /proc/{os.getpid()}/fd/")
