@@ -415,8 +415,10 @@ class LinuxPodNetwork:
                 )
             await self._filter_destinations(kernel, attachment, outer)
             await self._in_thread(lambda: network_sysctls.configure_pod(attachment, pod.sysctls))
+            # The alias is set after the routes. From then on, they belong to the pod, which may run a VPN.
+            gateways = () if attachment.uid in pod_interfaces.pods_of([outer]) else pod.gateways
             await pod_interfaces.configure_eth0(
-                inside, inner, attachment.addresses, pod.gateways, rate=pod.bandwidth.egress
+                inside, inner, attachment.addresses, gateways, rate=pod.bandwidth.egress
             )
         ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
         self._ipv6_addresses |= {attachment.uid: ipv6_address} if ipv6_address else {}

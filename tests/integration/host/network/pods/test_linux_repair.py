@@ -176,3 +176,14 @@ async def test_running_pod_keeps_its_namespace_when_the_file_and_the_veth_pair_a
     assert_reachable(pod)
     await network.detach("uid")
     assert f"net:[{identity}]" not in shell(f"ls -l /proc/{os.getpid()}/fd/")
+
+
+async def test_restart_keeps_the_default_route_of_a_vpn_client_in_a_pod(network, namespace, tmp_path):
+    (pod,) = await network.list()
+    inside = f"ip -netns {Path(pod.netns).name} route"
+    assert "default via" in shell(inside)
+    shell(f"{inside} replace blackhole default")
+    with closing(linux6(namespace, tmp_path)) as again:
+        await again.prepare()
+        await attach(again)
+    assert "default via" not in shell(inside)
