@@ -473,7 +473,8 @@ class LinuxPodNetwork:
         state = await repair.observe(kernel)
         desired = [_gateway_interface(config), *map(_host_end, self._pods.values())]
         current_problems().update(
-            repair.MANAGER_INTERFERES, repair.plan_problems(desired, state, config=config)
+            repair.MANAGER_INTERFERES,
+            repair.plan_problems(desired, state, config=config, has_filters=self._has_filters),
         )
         for route in repair.foreign_routes(desired, state):
             log.warning("removing another program's route to %s from the pod network", route.target)

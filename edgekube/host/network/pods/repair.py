@@ -9,7 +9,15 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
 from edgekube.host.network.config import NodeNetworkConfig
-from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, PROTOCOL, Address, Link, Route, Rtnetlink
+from edgekube.host.network.netlink.rtnetlink import (
+    KERNEL_PROTOCOL,
+    PROTOCOL,
+    Address,
+    Link,
+    Route,
+    Rtnetlink,
+    address_bits,
+)
 from edgekube.lib.problems import Problem
 
 MANAGER_INTERFERES = "NetworkManagerInterferes"
@@ -85,17 +93,29 @@ def foreign_routes(desired: Iterable[HostInterface], state: KernelState) -> list
 
 
 def plan_problems(
-    desired: Iterable[HostInterface], state: KernelState, *, config: NodeNetworkConfig
+    desired: Iterable[HostInterface], state: KernelState, *, config: NodeNetworkConfig, has_filters: bool
 ) -> list[Problem]:
     """Return a problem if another program has added an address to one of the interfaces.
 
     The address is not removed, because a network manager would add it again at once.
+
+    Args:
+        has_filters: Whether the kernel supports `destination_filter`. Its absence matters only if a network
+            manager uses the interfaces, so it is not a problem by itself.
     """
     names = _names_by_index(desired, state)
     networks = [ip_network(each) for each in (*config.cidrs, *config.gateways, *config.addresses)]
     for each in state.addresses:
-        if each.index in names and not any(ip_address(each.address) in network for network in networks):
+        if each.index not in names:
+            continue
+        # A pod that runs a DHCP server can also offer an address of the pod network.
+        is_own = each.is_permanent and each.prefix == address_bits(each.address)
+        if not (is_own and any(ip_address(each.address) in network for network in networks)):
             message = f"Another program has added the address {each.address} to {names[each.index]}."
+            if not has_filters:
+                message += (
+                    " Pods can answer its DHCP requests, because the kernel lacks sch_ingress or cls_bpf."
+                )
             return [Problem(reason=MANAGER_INTERFERES, message=message)]
     return []
 

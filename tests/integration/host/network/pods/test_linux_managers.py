@@ -1,5 +1,6 @@
 """Tests that a pod cannot configure its node through a network manager that uses the pod's interface."""
 
+import errno
 import json
 import socket
 import struct
@@ -7,12 +8,14 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from edgekube.host.network import netns
 from edgekube.host.network.base import Attachment
-from edgekube.host.network.pods import linux
+from edgekube.host.network.netlink.messages import NetlinkError
+from edgekube.host.network.pods import destination_filter, linux
 from edgekube.lib.problems import Problems
 from tests.support.network.node_namespace import linux6
 
@@ -123,3 +126,18 @@ async def test_pod_interface_is_ignored_by_avahi_and_by_the_mac_address_policy_o
     # udev replaces only random addresses (type 1). Type 3 means that a program has set the address.
     read = f"mount -t sysfs sysfs /sys && cat /sys/class/net/{pod.interface}/addr_assign_type"
     assert shell(f"unshare --mount sh -c '{read}'") == "3\n"
+
+
+async def test_lease_from_a_pod_is_reported_with_the_modules_that_would_prevent_it(network, monkeypatch):
+    problems = Problems()
+    monkeypatch.setattr(linux, "current_problems", lambda: problems)
+    missing = AsyncMock(side_effect=NetlinkError("add filter", errno.ENOENT))
+    monkeypatch.setattr(destination_filter, "add", missing)
+    pod = await network.attach("uid", "web", sysctls={})
+    await network.set_peers({})
+    assert not problems.current
+    # The pod chooses the address, so it can be one of the pod network.
+    shell(f"ip address add 10.244.9.9/32 dev {pod.interface} valid_lft 600 preferred_lft 600")
+    await network.set_peers({})
+    (problem,) = problems.current
+    assert "cls_bpf" in problem.message
