@@ -23,7 +23,7 @@ from edgekube.host.network.nftables.transaction import (
     SOCKET_BUFFER_BYTES,
     Hook,
     Transaction,
-    count_rules,
+    is_in_effect,
 )
 
 TABLE = "edgekube-firewall"
@@ -103,15 +103,14 @@ class LinuxFirewall:
 
 
 def _write_marks(traffic: ClusterTraffic | None, *, is_changed: bool) -> None:
-    """Write the tables that mark traffic if `is_changed` is true or if they have lost rules."""
+    """Write the tables that mark traffic if `is_changed` is true or if they have lost rules or elements."""
     with NetfilterSocket(buffer=SOCKET_BUFFER_BYTES) as netlink:
         for family in FAMILIES:
             table = plan_table(traffic, family)
             expected = sum(step.is_rule for step in table.steps)
             # A kernel that does not support this family has nothing to remove.
             with suppress(*(() if expected else (NetlinkError,))):
-                found = count_rules(netlink, TABLE, family=family.number)
-                if found != expected or (is_changed and expected):
+                if (is_changed and expected) or not is_in_effect(netlink, table):
                     table.commit(netlink)
 
 

@@ -9,15 +9,18 @@ from typing import TypeVar
 from edgekube.host.network.netlink.messages import (
     NetfilterSocket,
     NetlinkError,
-    attribute_list,
     attributes,
-    text,
 )
-from edgekube.host.network.nftables.transaction import SOCKET_BUFFER_BYTES, Transaction, commit, count_rules
+from edgekube.host.network.nftables.transaction import (
+    SOCKET_BUFFER_BYTES,
+    Transaction,
+    commit,
+    count_elements,
+    count_rules,
+)
 
 T = TypeVar("T")
 
-_GET_ELEMENT = 10 << 8 | 13
 _GET_GENERATION = 10 << 8 | 16
 
 TableSize = tuple[int, Mapping[str, int]]
@@ -94,12 +97,9 @@ class KernelTable:
     ) -> bool:
         if count_rules(netlink, self.table, family=family) != rules:
             return False
-        return all(self._elements(netlink, family, name) == expected for name, expected in elements.items())
-
-    def _elements(self, netlink: NetfilterSocket, family: int, name: str) -> int:
-        body = bytes([family, 0, 0, 0]) + text(1, self.table) + text(2, name)
-        return sum(
-            _count_elements(reply) for reply in netlink.dump(f"elements of {name}", _GET_ELEMENT, body)
+        return all(
+            count_elements(netlink, self.table, family=family, name=name) == expected
+            for name, expected in elements.items()
         )
 
 
@@ -107,7 +107,3 @@ def read_generation(netlink: NetfilterSocket) -> int:
     """Return the version of the nftables ruleset, which every commit of any program increases."""
     reply = netlink.get("generation", _GET_GENERATION, b"\0\0\0\0")
     return int.from_bytes(attributes(reply, 4).get(1, b""), "big")
-
-
-def _count_elements(reply: bytes) -> int:
-    return sum(1 for _ in attribute_list(attributes(reply, 4).get(3, b"")))

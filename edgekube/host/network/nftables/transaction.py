@@ -20,6 +20,8 @@ from edgekube.host.network.netlink.messages import (
     NetfilterSocket,
     NetlinkError,
     attribute,
+    attribute_list,
+    attributes,
     failure,
     ignoring,
     nest,
@@ -39,7 +41,10 @@ _NEWELEMENT = 12
 _DELELEMENT = 14
 _BEGIN = 0x10
 _END = 0x11
+_GET_TABLE = 10 << 8 | 1
 _GET_RULE = 10 << 8 | 7
+_GET_ELEMENT = 10 << 8 | 13
+_DORMANT = 1
 _SUBSYSTEM = 10
 IPV4 = 2
 IPV6 = 10
@@ -122,6 +127,8 @@ class Transaction:
     ) -> None:
         self.generation = generation
         self.steps: list[BatchMessage] = []
+        self.set_sizes: dict[str, int] = {}
+        """The number of elements in the last call of `add_elements` for each set."""
         self.family = family
         self.table = table
         self._table = text(1, table)
@@ -269,7 +276,9 @@ class Transaction:
 
     def add_elements(self, name: str, keys: Iterable[bytes]) -> None:
         """Add elements to an nftables set."""
-        self._elements(_NEWELEMENT, CREATE, name, [_element(key) for key in keys])
+        elements = [_element(key) for key in dict.fromkeys(keys)]
+        self.set_sizes[name] = len(elements)
+        self._elements(_NEWELEMENT, CREATE, name, elements)
 
     def add_verdicts(self, name: str, verdicts: Iterable[tuple[bytes, bytes]]) -> None:
         """Add elements to an nftables verdict map."""
@@ -458,13 +467,35 @@ def _comment(kind: int, comment: str) -> bytes:
 
 
 def count_rules(netlink: NetfilterSocket, table: str, *, family: int = IPV4) -> int:
-    """Return the number of rules in an nftables table, or 0 if the table does not exist.
+    """Return the number of rules in an nftables table, or 0 if the table does not exist or is dormant.
 
     Args:
         table: The name of the table.
         family: The table's address family, IPV4 or IPV6.
     """
-    return sum(1 for _rule in list_rules(netlink, table, family=family))
+    with ignoring(errno.ENOENT):
+        reply = netlink.get("table", _GET_TABLE, bytes([family, 0, 0, 0]) + text(1, table))
+        if not int.from_bytes(attributes(reply, 4).get(2, b""), "big") & _DORMANT:
+            return sum(1 for _rule in list_rules(netlink, table, family=family))
+    return 0
+
+
+def count_elements(netlink: NetfilterSocket, table: str, *, family: int, name: str) -> int:
+    """Return the number of elements in the set or map `name`. Raise NetlinkError if it does not exist."""
+    body = bytes([family, 0, 0, 0]) + text(1, table) + text(2, name)
+    replies = netlink.dump(f"elements of {name}", _GET_ELEMENT, body)
+    return sum(1 for reply in replies for _ in attribute_list(attributes(reply, 4).get(3, b"")))
+
+
+def is_in_effect(netlink: NetfilterSocket, change: Transaction) -> bool:
+    """Return whether a table has as many rules and set elements as a transaction that replaces it."""
+    rules = sum(step.is_rule for step in change.steps)
+    with ignoring(errno.ENOENT):
+        return count_rules(netlink, change.table, family=change.family) == rules and all(
+            count_elements(netlink, change.table, family=change.family, name=name) == size
+            for name, size in change.set_sizes.items()
+        )
+    return False
 
 
 def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator[bytes]:

@@ -20,14 +20,13 @@ from edgekube.host.network.nftables.transaction import (
     PREROUTING,
     Hook,
     Transaction,
-    count_rules,
+    is_in_effect,
 )
 from edgekube.host.network.vxlan import PORT, VNI
 
 TABLE = "edgekube-vxlan"
 NODES = "nodes"
 _RAW = -300
-_RULES = 2
 
 
 def program(nodes: Collection[str]) -> None:
@@ -52,11 +51,13 @@ def program(nodes: Collection[str]) -> None:
 def ensure(nodes: Collection[str]) -> None:
     """Recreate the nftables rules that accept VXLAN packets only from the given nodes.
 
-    Nothing is changed unless rules are missing, for example because another program flushed them.
+    Nothing is changed unless rules or nodes are missing, for example because another program flushed them.
     """
     if nodes:
+        expected = Transaction(TABLE, family=family_of(next(iter(nodes))).number)
+        _write(expected, nodes)
         with NetfilterSocket() as netlink:
-            if count_rules(netlink, TABLE, family=family_of(next(iter(nodes))).number) == _RULES:
+            if is_in_effect(netlink, expected):
                 return
         program(nodes)
 
