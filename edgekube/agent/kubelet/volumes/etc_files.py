@@ -38,13 +38,28 @@ class EtcFiles:
     def __init__(self, config: KubeletConfig) -> None:
         self._config = config
         self._host = read_host_files(config)
+        self._written: dict[str, dict[str, str]] = {}
+        """The text that was last written to each file, by pod UID and file name."""
 
-    def write(self, pod: core_v1.Pod, addresses: str) -> None:
-        """Create or correct a pod's files. `addresses` are its IP addresses, separated by commas."""
+    def write(self, pod: core_v1.Pod, addresses: str, *, is_refresh: bool) -> None:
+        """Create or correct a pod's files.
+
+        Args:
+            addresses: The pod's IP addresses, separated by commas.
+            is_refresh: Whether to keep what a container, such as a VPN client, has written to a file whose
+                generated text has not changed.
+        """
+        written = self._written.setdefault(pod.metadata.uid, {})
         for name, text in self._texts(pod, addresses, host=self._host).items():
             path = PodFolder.of(self._config.pods_dir, pod).etc(name)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            _write_in_place(path, text)
+            if not (is_refresh and written.get(name) == text and path.exists()):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                _write_in_place(path, text)
+                written[name] = text
+
+    def forget(self, uid: str) -> None:
+        """Discard the record of a pod's files."""
+        self._written.pop(uid, None)
 
     def set_host_files(self, host: HostFiles, pods: Iterable[core_v1.Pod]) -> list[core_v1.Pod]:
         """Update those existing files of `pods` that a change of the node's files affects.
@@ -65,7 +80,9 @@ class EtcFiles:
                     path = PodFolder.of(self._config.pods_dir, pod).etc(name)
                     if text != before[name] and path.exists():
                         _write_in_place(path, text)
+                        self._written.get(pod.metadata.uid, {})[name] = text
             except OSError:
+                self.forget(pod.metadata.uid)
                 failed.append(pod)
         return failed
 

@@ -153,7 +153,7 @@ class VolumeManager:
             except (VolumeError, NotLoaded) as error:
                 raise _setup_error(volume.name, str(error)) from error
             refresh_at = min(refresh_at, mounted.refresh_at)
-        self.etc_files.write(pod, placement.pod_ips or placement.pod_ip)
+        self.etc_files.write(pod, placement.pod_ips or placement.pod_ip, is_refresh=is_refresh)
         await self._add_to_kubelet_layout(pod)
         if self._tmpfs:
             # A hostname that is too long is reported when the container is created.
@@ -406,6 +406,7 @@ class VolumeManager:
         """
         target = folder.root if everything else folder.volumes
         self._certificates.forget(folder.uid)
+        self.etc_files.forget(folder.uid)
         try:
             if self._network is not None:
                 await on_disk(self._disks, folder.root, partial(self._sub_paths.remove, folder.uid))
