@@ -231,6 +231,8 @@ class NodeAddress(NamedTuple):
     """Whether a default route uses this interface."""
     may_be_virtual: bool = False
     """Whether this is a static /32 or /128 address on a LAN interface, as keepalived and kube-vip add."""
+    is_leased: bool = False
+    """Whether the address has a lifetime, as one from DHCP or a router advertisement has."""
 
 
 class HostAddresses(Protocol):

@@ -6,7 +6,7 @@ another one, so that unplugging a cable or restarting the router does not change
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
@@ -97,6 +97,29 @@ def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, 
     return best.address if best else ""
 
 
+def static_beside_lease(addresses: Sequence[NodeAddress], address: str) -> frozenset[str]:
+    """Return the static addresses on the interface of `address`, if that address is a lease."""
+    interfaces = {item.interface for item in addresses if item.address == address and item.is_leased}
+    return frozenset(
+        item.address for item in addresses if item.interface in interfaces and not item.is_leased
+    )
+
+
+def without_virtual(addresses: Sequence[NodeAddress], suspects: Collection[str]) -> list[NodeAddress]:
+    """Remove the addresses that existed beside a lease, which keepalived may add with the LAN's prefix.
+
+    One of them stays if the owner has replaced DHCP with it. Its interface then has a default route, but no
+    lease of the same IP family.
+    """
+    leased = {(item.interface, ":" in item.address) for item in addresses if item.is_leased}
+    return [
+        item
+        for item in addresses
+        if item.address not in suspects
+        or (item.default and (item.interface, ":" in item.address) not in leased)
+    ]
+
+
 def _is_lan(item: NodeAddress) -> bool:
     is_local = item.interface.startswith(_LOCAL_INTERFACE_PREFIXES) and not item.default
     return not (is_local or item.interface.startswith(_VPN_INTERFACE_PREFIXES))
@@ -143,6 +166,8 @@ class NodeAddressLoop:
         self._primary, self._secondary = initial
         self._dual = dual
         self._ipv6 = ipv6
+        self._suspects = frozenset[str]()
+        """The result of `static_beside_lease` when the primary address last existed."""
 
     async def run(self) -> None:
         """Track changes of the node's IP addresses until the task is canceled.
@@ -164,7 +189,10 @@ class NodeAddressLoop:
         except NetworkError as error:
             log.warning("cannot read this node's IP addresses: %s", error)
             return
-        primary = choose_address(addresses, self._preference, current=self._primary, ipv6=self._ipv6)
+        candidates = without_virtual(addresses, self._suspects)
+        primary = choose_address(candidates, self._preference, current=self._primary, ipv6=self._ipv6)
+        if any(item.address == primary for item in addresses):
+            self._suspects = static_beside_lease(addresses, primary)
         secondary = (
             choose_secondary_address(addresses, primary, current=self._secondary) if self._dual else ""
         )

@@ -82,6 +82,7 @@ class LinuxHostAddresses:
                 may_be_virtual=links[item.index].is_broadcast
                 and item.is_permanent
                 and item.prefix == address_bits(item.address),
+                is_leased=not item.is_permanent,
             )
             for item in ranked
         ]

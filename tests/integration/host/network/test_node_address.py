@@ -1,11 +1,17 @@
 """Tests the selection of the node's address with the real kernel, in a separate network namespace."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
-from edgekube.host.network.node_address import AddressPreference, choose_address, choose_secondary_address
+from edgekube.host.network.node_address import (
+    AddressPreference,
+    NodeAddressLoop,
+    choose_address,
+    choose_secondary_address,
+)
 
 VIRTUAL = "address add 192.168.1.250/32 dev eth0"
 LEASE = "address add 192.168.1.10/24 dev eth0 valid_lft 600 preferred_lft 600"
@@ -56,3 +62,27 @@ async def test_virtual_ipv6_address_is_not_the_secondary_address(lan):
     ip(LEASE, "address add fd00::10/64 dev eth0 nodad", "address add fd00::250/128 dev eth0 nodad")
     for current in ("", "fd00::250"):
         assert choose_secondary_address(await addresses(), "192.168.1.10", current=current) == "fd00::10"
+
+
+@pytest.mark.parametrize(
+    ("afterward", "expected"),
+    [
+        ((), "192.168.1.10"),
+        ((LEASE.replace(".10/", ".11/"), GATEWAY), "192.168.1.11"),
+        # The owner has replaced DHCP with a static address.
+        ((GATEWAY,), "192.168.1.250"),
+        (("address add 10.0.0.7/24 dev eth0",), "10.0.0.7"),
+    ],
+)
+async def test_virtual_address_with_the_prefix_of_the_lan_does_not_replace_a_lease(lan, afterward, expected):
+    reported = ["192.168.1.10"]
+    Path("/proc/sys/net/ipv4/conf/eth0/promote_secondaries").write_text("1")
+    ip(LEASE, GATEWAY, "address add 192.168.1.250/24 dev eth0")
+    async with LinuxHostAddresses() as host:
+        loop = NodeAddressLoop(
+            host, AddressPreference(), lambda found, _: reported.append(found), initial=(reported[0], "")
+        )
+        for commands in ((), ("route del default", "address del 192.168.1.10/24 dev eth0"), afterward):
+            ip(*commands)
+            await loop._check()
+    assert reported == list(dict.fromkeys(["192.168.1.10", expected]))
