@@ -1,13 +1,21 @@
 """Find the network interfaces that connect to a LAN, using psutil."""
 
 import contextlib
+import re
 import socket
 from ipaddress import IPv4Interface, IPv6Interface
 
 import psutil
 
-INTERNAL = ("ek", "br-", "cni", "docker", "flannel", "kube", "lxc", "lxdbr", "podman", "veth", "wwan")
-"""The name prefixes of interfaces that connect to pods, containers or a mobile network."""
+_INTERNAL = re.compile(r"ek|br-[0-9a-f]{12}|cni|docker|flannel|kube|lxc|lxdbr|podman|veth|wwan")
+
+
+def is_internal(name: str) -> bool:
+    """Return whether an interface connects to pods, containers or a mobile network.
+
+    Docker names a bridge after the ID of its network. A name such as `br-lan` belongs to the owner's bridge.
+    """
+    return _INTERNAL.match(name) is not None
 
 
 def lan_interfaces() -> dict[int, tuple[IPv4Interface | IPv6Interface, ...]]:
@@ -16,7 +24,7 @@ def lan_interfaces() -> dict[int, tuple[IPv4Interface | IPv6Interface, ...]]:
     interfaces: dict[int, tuple[IPv4Interface | IPv6Interface, ...]] = {}
     for name, addresses in psutil.net_if_addrs().items():
         flags = set(states[name].flags.split(",")) if name in states else set()
-        if name.startswith(INTERNAL) or ":" in name or not {"up", "broadcast", "multicast"} <= flags:
+        if is_internal(name) or ":" in name or not {"up", "broadcast", "multicast"} <= flags:
             continue
         ipv4 = [
             IPv4Interface(f"{each.address}/{each.netmask}")

@@ -14,7 +14,7 @@ from edgekube.api.edge.board_annotations import MAX_SUBNETS
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.board.interfaces import INTERNAL
+from edgekube.host.board.interfaces import is_internal
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
 from edgekube.host.network.neighbors.lan_interfaces import read_interfaces
 from edgekube.lib.problems import Problem, Problems, Subject
@@ -49,7 +49,7 @@ def read_subnets(*, ipv6: bool) -> list[str]:
                 str(route.network)
                 for route in interfaces.routes
                 if route.interface in interfaces.running
-                and not (route.interface.startswith(INTERNAL) or route.network.is_link_local)
+                and not (is_internal(route.interface) or route.network.is_link_local)
             )
     return sorted(found, key=lambda subnet: (":" in subnet, subnet))[:MAX_SUBNETS]
 
