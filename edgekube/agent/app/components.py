@@ -141,7 +141,7 @@ class Agent:
         # The network.
         yield until_done("address", partial(network.follow_address, kubelet, self.transport))
         yield Component("host-files", partial(host_files.follow, self.config, self._host_files_changed))
-        yield until_done("subnets", partial(network.follow_subnets, kubelet))
+        yield until_done("subnets", partial(network.follow_subnets, self._report_subnets))
         yield until_done("pod-network", network.wait_until_open)
         yield after_network("routes", self._follow_nodes)
         yield after_network("proxy", self.proxy.run)
@@ -178,6 +178,10 @@ class Agent:
     async def _follow_nodes(self) -> None:
         parts = AgentParts(link=self.link, transport=self.transport, proxy=self.proxy)
         await self.network.follow_nodes(self.kubelet, parts)
+
+    def _report_subnets(self, subnets: list[str]) -> None:
+        self.kubelet.set_subnets(subnets)
+        self.server_search.set_subnets(subnets)
 
     def _host_files_changed(self, files: HostFiles) -> None:
         if servers := host_files.upstream_servers(files, self.config.cluster_dns):

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_network
@@ -212,9 +212,9 @@ class NodeNetwork:
                 ipv6=self._facts.ipv6_first,
             ).run()
 
-    async def follow_subnets(self, kubelet: Kubelet) -> None:
-        """Update the kubelet whenever the node joins or leaves a subnet, until canceled."""
-        await address_announcer.follow_subnets(kubelet.set_subnets, ipv6=bool(self._facts.cluster_cidr6))
+    async def follow_subnets(self, report: Callable[[list[str]], None]) -> None:
+        """Pass the node's current subnets to `report` at regular intervals, until canceled."""
+        await address_announcer.follow_subnets(report, ipv6=bool(self._facts.cluster_cidr6))
 
     def rules_changed(self) -> None:
         """Recheck the pod network's nftables rules after another program has changed the ruleset."""

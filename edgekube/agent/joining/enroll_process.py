@@ -10,7 +10,7 @@ import logging
 import os
 import random
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -22,7 +22,7 @@ from edgekube.config.options import API_PORT, AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.host.board.facts import serial_number
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.lib.aio import race, run_until_event
+from edgekube.lib.aio import race, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import FatalError
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
@@ -229,6 +229,8 @@ class ServerSearch:
         self._disconnected = asyncio.Event()
         self._unverified_host = ""
         self._has_unverified_broker = asyncio.Event()
+        self._subnets = frozenset[str]()
+        self._has_joined_subnet = asyncio.Event()
         transport.on_connection_change(self._connection_changed)
         transport.on_unverified_broker(self._broker_unverified)
 
@@ -243,6 +245,12 @@ class ServerSearch:
             if self._uses_new_server():
                 await self.refresh(self._options.server)
             await self._disconnected.wait()
+
+    def set_subnets(self, subnets: Collection[str]) -> None:
+        """Search sooner if the node has joined a subnet, because the server may have a new lease too."""
+        if not self._subnets.issuperset(subnets):
+            self._has_joined_subnet.set()
+        self._subnets = frozenset(subnets)
 
     def _uses_new_server(self) -> bool:
         """Return whether a changed `--server` has led to a server whose settings the node has not saved."""
@@ -284,7 +292,12 @@ class ServerSearch:
         pause = FIRST_SEARCH_SECONDS
         while True:
             # Add jitter, because all nodes lose their server at the same time.
-            await asyncio.sleep(pause * random.uniform(1, 1.5))  # noqa: S311
+            jitter = random.uniform(1, 1.5)  # noqa: S311
+            # The shortest pause always applies, so that an unstable connection cannot cause more searches.
+            await asyncio.sleep(FIRST_SEARCH_SECONDS * jitter)
+            if await wait_for_event(self._has_joined_subnet, (pause - FIRST_SEARCH_SECONDS) * jitter):
+                self._has_joined_subnet.clear()
+                pause = FIRST_SEARCH_SECONDS
             pause = min(2 * pause, MAX_SEARCH_SECONDS)
             await self.refresh()
 
