@@ -17,7 +17,12 @@ FOLDER = Path(sys.prefix) / "share/edgekube-tests"
 HELM = FOLDER / "helm-4.3.1"
 DEFINITIONS = FOLDER / f"kubernetes-{KUBERNETES_VERSION}.json"
 """Kubernetes' JSON schemas."""
-GPIO_LIBRARIES = {"rpi-lgpio": "0.6", "Adafruit-PlatformDetect": "3.91.0", "Adafruit-Blinka": "10.4.0"}
+GPIO_LIBRARIES = {
+    "gpiozero": "2.0.1.post3",
+    "rpi-lgpio": "0.6",
+    "Adafruit-PlatformDetect": "3.91.0",
+    "Adafruit-Blinka": "10.4.0",
+}
 
 
 def download_wheel(requirement: str, folder: str) -> Path:

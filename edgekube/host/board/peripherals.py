@@ -49,8 +49,8 @@ def find_peripherals(files: SystemFiles) -> list[Peripheral]:
     """Return the connected peripherals, sorted by name."""
     found = [*_console(files), *_video(files), *_serial_ports(files), *_usb_corals(files)]
     for kind, patterns in SHARED_NODES.items():
-        # Raspberry Pi OS links gpiochip4 to gpiochip0. In a container, the link would become a second device
-        # file, and Blinka refuses to choose between two controllers for the same pins.
+        # Raspberry Pi OS links gpiochip4 to gpiochip0. The link must not become a second device file in a
+        # container, because Blinka refuses to choose between two controllers for the same pins.
         nodes = tuple(node for node in _nodes(files, patterns) if not files.path(node).is_symlink())
         if nodes and nodes != ("/dev/snd/timer",):
             found.append(Peripheral(kind, kind, nodes, {}))

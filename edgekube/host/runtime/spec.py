@@ -39,6 +39,8 @@ class Device:
     """If true, `source` names a Container Device Interface (CDI) device that is defined in /etc/cdi or
     /var/run/cdi.
     """
+    links: tuple[str, ...] = ()
+    """The names of symbolic links to `target` to create in the container's /dev. Docker cannot do that."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -85,15 +85,21 @@ class BoardDevices:
                 continue
             # Also expose each device under its host path, because libraries find that name in /sys.
             targets = {**{node: node for node in nodes}, f"{STABLE_FOLDER}/{stable}": nodes[0]}
-            devices += [
-                Device(source=str(self._files.path(node)), target=target, permissions="rw")
-                for target, node in targets.items()
-            ]
+            devices += [self._device(node, target) for target, node in targets.items()]
         mounts += self._descriptions({self._present[name].kind for name in names.values()})
         # Leave out the root group, which would grant access to much more than the device.
         return DeviceAllocation(
             devices=tuple(devices), mounts=tuple(mounts), groups=tuple(sorted(groups - {0}))
         )
+
+    def _device(self, node: str, target: str) -> Device:
+        # On a Raspberry Pi 5, gpiozero and older libraries open the link gpiochip4 to reach the pin header.
+        links = tuple(
+            each.name
+            for each in self._files.glob("/dev/gpiochip*")
+            if each.is_symlink() and f"/dev/{each.readlink().name}" == target
+        )
+        return Device(source=str(self._files.path(node)), target=target, permissions="rw", links=links)
 
     def _descriptions(self, kinds: Collection[str]) -> Iterator[Mount]:
         if not UDEV_KINDS.isdisjoint(kinds) and self._files.exists(UDEV_DATA):

@@ -27,6 +27,7 @@ from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.kubernetes_defaults import read_node_defaults
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
+from edgekube.host.runtime.podman.device_links import create_links
 from edgekube.host.runtime.podman.errors import to_runtime_error
 from edgekube.host.runtime.podman.exec.oci_exec import OciExecutor
 from edgekube.host.runtime.podman.images.mounts import ImageMounts
@@ -113,6 +114,8 @@ class PodmanContainers:
 
         Nothing else starts these containers.
         """
+        self._device_links: dict[str, Mapping[str, str]] = {}
+        """The links that each unstarted container needs in its /dev, by container ID."""
         self._reported_oom: dict[str, bool] = {}
         """Whether podman itself reports an OOM kill, by the ID of the exited container."""
 
@@ -127,7 +130,10 @@ class PodmanContainers:
         except (ValueError, KeyError) as error:
             raise InvalidContainerSpec(str(error)) from error
         async with self._locks.reserve(spec):
-            return await self._create_or_replace(spec, body)
+            container_id = await self._create_or_replace(spec, body)
+        if links := {name: device.target for device in spec.devices for name in device.links}:
+            self._device_links[container_id] = links
+        return container_id
 
     async def _create_or_replace(self, spec: ContainerSpec, body: JsonObject) -> str:
         try:
@@ -172,6 +178,8 @@ class PodmanContainers:
         try:
             preparations = [] if is_initialized else [self._post(container_id, "init")]
             await gather(*preparations, *([before_run()] if before_run else []))
+            if links := self._device_links.pop(container_id, None):
+                await asyncio.to_thread(create_links, self._cgroups.processes(path), links)
             self._cgroup_paths[container_id] = path
             self._ooms.arm(container_id, path)
             await self._post(container_id, "start")
@@ -483,6 +491,7 @@ class PodmanContainers:
     def _forget(self, container: str) -> None:
         self._cgroup_paths.pop(container, None)
         self._unstarted.pop(container, None)
+        self._device_links.pop(container, None)
         self._reported_oom.pop(container, None)
         self._writable_folders.pop(container, None)
         self._users.pop(container, None)

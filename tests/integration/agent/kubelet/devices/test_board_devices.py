@@ -18,8 +18,9 @@ __all__ = ["node", "pi"]
 pytestmark = pytest.mark.root
 
 GROUP = 997
-IDENTIFY_BOARD = """
-import builtins, io, json, sys, types
+HEADER_MINOR = 3
+SIMULATE_BOARD = """
+import builtins, io, json, os, sys, types
 
 # Only a kernel with a device tree has the link /proc/device-tree, and this one has the wrong /proc/cpuinfo.
 def open_on_board(name, *arguments, real_open=io.open, **options):
@@ -31,12 +32,34 @@ builtins.open = io.open = open_on_board
 lgpio = sys.modules["lgpio"] = types.ModuleType("lgpio")
 lgpio.__getattr__ = lambda name: 0
 lgpio.gpiochip_open = lambda number: number
-
+"""
+IDENTIFY_BOARD = """
 from RPi import GPIO
 GPIO.setmode(GPIO.BCM)
 from adafruit_blinka.agnostic import board_id, chip_id
 from adafruit_blinka.microcontroller.generic_linux.lgpio_pin import CHIP
 print(json.dumps([GPIO.RPI_INFO["TYPE"], GPIO._chip, board_id, chip_id, CHIP]))
+"""
+OPEN_HEADER = f"""
+from unittest.mock import MagicMock
+
+def minor(path):
+    return os.minor(os.stat(path).st_rdev)
+
+def open_chip(path):
+    label = "pinctrl-rp1" if minor(path) == {HEADER_MINOR} else "other"
+    return MagicMock(get_info=lambda: types.SimpleNamespace(label=label, num_lines=54))
+
+lgpio.gpiochip_open = lambda number: minor("/dev/gpiochip%d" % number)
+sys.modules["gpiod"] = MagicMock(__version__="2.2", Chip=open_chip)
+sys.modules["colorzero"] = MagicMock()
+
+from RPi import GPIO
+GPIO.setmode(GPIO.BCM)
+from gpiozero.pins.lgpio import LGPIOFactory
+from adafruit_blinka.microcontroller.generic_linux.raspberry_pi_pin import _find_chip
+chips = [GPIO._chip, LGPIOFactory()._handle, lgpio.gpiochip_open(_find_chip(17))]
+print(json.dumps([GPIO.RPI_INFO["TYPE"], *chips]))
 """
 
 
@@ -56,20 +79,38 @@ def restricted(allocation, *mounts):
     return {"devices": allocation.devices, "mounts": (*allocation.mounts, *mounts), "security": security}
 
 
-async def test_gpio_libraries_identify_the_board_and_its_gpio_controller(node, pi):
-    file_trees.device_tree(pi)
-    plug(pi, "gpiochip2", 1, 3)
+async def run_with_libraries(node, pi, script):
+    """Return the output of a Python script in a container that has the GPIO device."""
     allocation = board_devices_of(pi).prepare({"gpio0": "gpio"})
     folders = {name: name for name in ("/usr", "/lib", "/lib64") if Path(name).exists()}
     libraries = {f"/opt/{name}": library_folder(name) for name in GPIO_LIBRARIES}
     folders |= libraries | {"/sys/bus": pi / "sys/bus"}
     mounts = (Mount(source=str(source), target=target, read_only=True) for target, source in folders.items())
     _, output = await node.run_to_exit(
-        *("/usr/bin/python3", "-c", IDENTIFY_BOARD),
+        *("/usr/bin/python3", "-c", SIMULATE_BOARD + script),
         env={"PYTHONPATH": ":".join(libraries)},
         **restricted(allocation, *mounts),
     )
+    return output
+
+
+async def test_gpio_libraries_identify_the_board_and_its_gpio_controller(node, pi):
+    file_trees.device_tree(pi)
+    plug(pi, "gpiochip2", 1, 3)
+    output = await run_with_libraries(node, pi, IDENTIFY_BOARD)
     assert output == json.dumps(["Pi 4 Model B", 2, "RASPBERRY_PI_4B", "BCM2XXX", 2]) + "\n", output
+
+
+async def test_gpio_libraries_open_the_pin_header_of_a_pi_5_whose_controller_has_a_link(node, pi):
+    file_trees.device_tree(pi)
+    tree = pi / "sys/firmware/devicetree/base"
+    (tree / "system/linux,revision").write_bytes(bytes.fromhex("00d04170"))
+    (tree / "soc/gpio@7e200000/compatible").write_text("raspberrypi,rp1-gpio\0")
+    plug(pi, "gpiochip0", 1, 5)
+    plug(pi, "gpiochip2", 1, HEADER_MINOR)
+    (pi / "dev/gpiochip4").symlink_to("gpiochip2")
+    output = await run_with_libraries(node, pi, OPEN_HEADER)
+    assert output == json.dumps(["Pi 5 Model B", *[HEADER_MINOR] * 3]) + "\n", output
 
 
 async def test_ordinary_mount_does_not_remove_the_mask_of_the_firmware_directory(node, pi):
