@@ -31,6 +31,7 @@ from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier
 from edgekube.lib.aio import race
+from edgekube.lib.filesystem import wide_stat
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
 from edgekube.lib.supervisor import Component, supervise
@@ -80,6 +81,7 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     # A pod's files must be readable by any user in its containers. The private parent directory protects them
     # from other users of the machine.
     os.umask(0o022)
+    wide_stat.install()
     create_private_directories(options.data_dir, options.run_dir)
     notifier = ServiceNotifier.from_environment()
     report_repairs(repair_credentials(paths), problems)

@@ -226,7 +226,7 @@ def _entries(current: int, device: int) -> Generator[Found, None, list[str]]:
         with os.scandir(current) as entries:
             for entry in entries:
                 try:
-                    info = entry.stat(follow_symlinks=False)
+                    info = os.lstat(entry.name, dir_fd=current)  # `wide_stat` does not cover entry.stat.
                 except OSError:
                     continue
                 if info.st_dev != device:
@@ -273,8 +273,14 @@ def remove_tree(folder: Path) -> None:
     with contextlib.closing(walk_beneath(folder)) as found:
         small = len(tuple(itertools.islice(found, SMALL_TREE))) < SMALL_TREE
     if small:
-        shutil.rmtree(folder)
-        return
+        try:
+            shutil.rmtree(folder)
+        except OSError as error:
+            # With a 32-bit time_t, only rm can enter a directory whose date is after 2038.
+            if error.errno != errno.EOVERFLOW:
+                raise
+        else:
+            return
     command = ("rm", "-rf", "--", str(folder))
     with subprocess.Popen(command, stderr=subprocess.PIPE) as process:  # noqa: S603 - no shell
         assert process.stderr is not None

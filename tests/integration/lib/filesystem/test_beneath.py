@@ -1,6 +1,7 @@
 """Tests that file operations stay inside a folder despite mounts, deep nesting and concurrent changes."""
 
 import contextlib
+import errno
 import os
 import subprocess
 import sys
@@ -97,4 +98,14 @@ def test_directory_walk_and_recursive_removal_handle_very_deep_nesting(folder):
     make_deep(folder, 5000)
     assert sum(1 for _ in walk_beneath(folder)) == 5003
     remove_tree(folder)
+    assert not folder.exists()
+
+
+def test_tree_is_removed_if_a_date_is_too_late_for_a_32_bit_python(folder, monkeypatch):
+    def overflow(_folder):
+        raise OSError(errno.EOVERFLOW, "too late")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", overflow)
+        remove_tree(folder)
     assert not folder.exists()
