@@ -39,8 +39,7 @@ class ConsoleDevices:
         if namespace := await self._objects.find(NAMESPACES, Key("", name)):
             if not self._pod_security.is_confined(namespace):
                 return
-            allowed = (namespace["metadata"].get("annotations") or {}).get(CONSOLE_ANNOTATION, "")
-            if kinds <= {each.strip() for each in allowed.split(",")}:
+            if kinds <= allowed_kinds(namespace):
                 return
         raise attributes.forbid(
             f"{' and '.join(map(resource_name, sorted(kinds)))} would give access to the node's console. "
@@ -48,6 +47,12 @@ class ConsoleDevices:
             f"{CONSOLE_ANNOTATION}={','.join(sorted(kinds))}",
             cause="PodSecurityViolated",
         )
+
+
+def allowed_kinds(namespace: JsonObject) -> set[str]:
+    """Return the kinds of console devices that a Namespace's annotation allows."""
+    listed = (namespace["metadata"].get("annotations") or {}).get(CONSOLE_ANNOTATION, "")
+    return {each.strip() for each in listed.split(",")}.intersection(CONSOLE_KINDS)
 
 
 def _new_kinds(attributes: Attributes) -> set[str]:

@@ -20,6 +20,7 @@ from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, ROLE_BINDINGS
 from edgekube.api.podsecurity.policy import PREFIX, Standard, violations
 from edgekube.api.resource import Key
 from edgekube.api.types.rbac_v1 import RoleRef
+from edgekube.apiserver.admission.console_devices import allowed_kinds
 from edgekube.apiserver.admission.podsecurity.plugin import TEMPLATE_PATHS, PodSecurity
 from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
@@ -84,9 +85,13 @@ class NamespaceAccess:
                 attributes.warnings.append(_warning(home, "its ServiceAccounts get this role"))
 
     def _check_level(self, attributes: Attributes, namespace: JsonObject, *, people: set[str]) -> None:
-        if not people or self._pod_security.is_confined(namespace):
+        if not people:
             return
         name = namespace["metadata"]["name"]
+        if self._pod_security.is_confined(namespace):
+            if allowed_kinds(namespace):
+                attributes.warnings.append(_warning(name, "its pods may use the console of a node"))
+            return
         if users.NAMESPACE in people and not _has_level(namespace) and name != "kube-system":
             raise attributes.forbid(
                 f"without a Pod Security level, the users of the namespace {name} could get root access to "

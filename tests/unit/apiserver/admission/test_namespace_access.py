@@ -126,3 +126,14 @@ async def test_namespace_that_serves_an_admission_webhook_does_not_confine_its_u
     found = await warnings(api, BINDINGS, binding(ANN))
     assert f"does not confine its users, because it serves the {kind}WebhookConfiguration injector" in found
     assert not await warnings(api, BINDINGS, binding(ANN, "view"))
+
+
+async def test_namespace_that_may_use_a_console_does_not_confine_its_users(api):
+    await api.patch(NAMESPACE, level("restricted"))
+    assert not await warnings(api, BINDINGS, binding(ANN))
+    kiosk = level("restricted")
+    kiosk["metadata"]["annotations"] = {"edgekube.io/console-devices": "input"}
+    expected = "does not confine its users, because its pods may use the console"
+    assert expected in await warnings(api, NAMESPACE, kiosk, "PUT")
+    assert expected in await warnings(api, BINDINGS, binding(JOE))
+    assert not await warnings(api, BINDINGS, binding(JOE, "view"))
