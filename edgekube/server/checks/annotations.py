@@ -15,6 +15,7 @@ SETTINGS: Mapping[str, tuple[str, ...]] = {
     "allow-external-names": ("IngressClass",),
     "balance": ("Service",),
     "connection": ("Node",),
+    "console-devices": ("Namespace",),
     "copies": ("PersistentVolumeClaim",),
     "copy-interval": ("PersistentVolumeClaim",),
     "data-budget": ("Node",),
@@ -61,5 +62,8 @@ def _intended_setting(key: str) -> str:
     domain, _, name = key.lower().rpartition("/")
     if not get_close_matches(domain, [DOMAIN], cutoff=0.75):
         return ""
-    shortened = (each for each in SETTINGS if name in each.split("-") and not each.startswith("for-"))
+    # The short forms `node`, `site` and `devices` have meanings of their own.
+    shortened = (
+        each for each in SETTINGS if name in each.split("-") and not each.startswith(("for-", "console-"))
+    )
     return next(iter(get_close_matches(name, SETTINGS, cutoff=0.75) or shortened), "")
