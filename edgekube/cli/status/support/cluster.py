@@ -12,6 +12,8 @@ from edgekube.client.errors import Unreachable
 MAX_OBJECTS = 500
 PAGE_OBJECTS = 50
 MAX_EVENTS = 300
+MAX_EVENT_CHARACTERS = 1500
+"""The limit for the line of one event, which any user of a namespace can create."""
 MAX_NODE_LOGS = 5
 LOG_LINES = 300
 MAX_LOG_BYTES = 256 << 10
@@ -102,7 +104,9 @@ def _events(session: Session, path: str) -> str:
         message = "" if reason in APP_OUTPUT_REASONS else " ".join(event.get("message", "").split())
         time = event.get("lastTimestamp") or event["metadata"].get("creationTimestamp", "")
         name = "/".join(filter(None, (subject.get(key) for key in ("kind", "namespace", "name"))))
-        lines.append(f"{time} {event.get('type', '')} {reason} {name} ({event.get('count', 1)}) {message}")
+        line = f"{time} {event.get('type', '')} {reason} {name} ({event.get('count', 1)}) {message}"
+        # Drop the word that is cut, because the filter recognizes a URL's password only by the `@` after it.
+        lines.append(f"{line} "[:MAX_EVENT_CHARACTERS].rpartition(" ")[0])
     return "\n".join(sorted(lines)[-MAX_EVENTS:])
 
 

@@ -19,15 +19,15 @@ from edgekube.api.edge.failure_causes import PROBE_FAILED
 MASK = "***"
 TOKEN = r"\w+(?:[.+-]+\w+)*"  # noqa: S105 - a pattern
 """A word, a number or a name. It is kept or removed as a whole."""
-ADDRESS = r"(?<![\w.\]])(?:\d{1,3}(?:\.\d{1,3}){3}|(?:[0-9a-f]{0,4}:){2,7}[0-9a-f]{0,4})(?!\w)"
+ADDRESS = r"(?<![\w.\]])(?:\d{1,3}(?:\.\d{1,3}){3}|(?:[0-9a-f]{0,4}:){2,7}[0-9a-f]{0,4}(?!\.\d))(?!\w)"
 TIME = r"\d{4}-\d\d-\d\d(?:T\d\d:\d\d:\d\d(?:\.\d{1,9})?(?:Z|[+-]\d\d:?\d\d)?)?(?!\w)"
 NUMBER = r"v?\d{1,5}(?:\.\d{1,6}){0,2}(?:[kmgt]i?b?|[mun]?s|[hd])?"
 """A port, an amount or a version. A longer number could be a PIN or a Wi-Fi key."""
 KERNEL_WORDS = "under-voltage undervoltage normalised over-current ext4-fs oom-kill brcmfmac"
 """The words of important kernel messages. Listing them here adds them to the source code."""
 PRIVATE_PARTS = (
-    # The user, the password, the path and the query of a URL.
-    r"(?<=://)\S+(?=@)",
+    # The user, the password, the path and the query of a URL. Each word is searched once, in linear time.
+    r"(?<!\S)(?P<kept>(?>\S*?://))\S+(?=@)",
     r"(?P<kept>://[^\s/?#]+[/?#])[^\s\"']+",
     # The rest of a line that announces a credential or the output of an app.
     r"(?P<kept>(?:pass(?:word|wd|phrase)?|pwd|psk|secret|token|key|auth(?:orization)?)[\"']?\s*[=:]\s*).+",

@@ -55,7 +55,12 @@ def plant_secrets(config):
         create(
             "deployments", "apis/apps/v1", spec={"selector": {"matchLabels": labels}, "template": template}
         )
-        for reason, message in (("Unhealthy", CANARY), ("Failed", f"the registry refused {RANDOM_CANARY}")):
+        messages = {
+            "Unhealthy": CANARY,
+            "Failed": f"the registry refused {RANDOM_CANARY}",
+            "Flood": "again " * 10_000,
+        }
+        for reason, message in messages.items():
             create(
                 "events",
                 metadata={"name": reason.lower()},
@@ -80,6 +85,7 @@ async def test_bundle_from_a_laptop_has_the_objects_but_none_of_their_secrets(cl
     text = file.read_text()
     for secret in (CANARY, base64.b64encode(CANARY.encode()).decode(), RANDOM_CANARY, "admin-token"):
         assert secret not in text
+    assert 100 < text.count("again") < 1000
     for part in (
         '"image": "registry.lan/shop:1"',
         '"exitCode": 3',

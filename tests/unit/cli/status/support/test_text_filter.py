@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.cli.status.support.text_filter import TextFilter, read_vocabulary
+from edgekube.cli.status.support.text_filter import TextFilter, read_vocabulary, without_public_addresses
 
 
 @pytest.fixture(scope="module")
@@ -45,3 +45,8 @@ def test_secret_is_removed(text_filter, line, expected):
 )
 def test_explanation_is_kept(text_filter, line):
     assert text_filter.apply(line) == line
+
+
+def test_public_ipv4_address_is_removed_from_an_ipv6_socket_address():
+    assert "184" not in without_public_addresses("[::ffff:93.184.216.34]:22")
+    assert "192.168.1.21]:22" in without_public_addresses("[::ffff:192.168.1.21]:22")
