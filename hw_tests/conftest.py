@@ -119,6 +119,9 @@ def pytest_configure(config):
     config.addinivalue_line(
         "markers", "needs(*permissions): run the test only if --allow grants these permissions"
     )
+    if config.option.report:
+        # A longer traceback shows the values of variables, which include the sudo password.
+        vars(config.option).update(tbstyle="short", showlocals=False, fulltrace=False)
     config.stash[REPORT] = Report(
         config.option.report, heading=describe_run(config), private=private_texts(config)
     )

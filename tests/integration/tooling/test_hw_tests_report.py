@@ -50,6 +50,8 @@ def test_report_has_the_results_until_the_run_ended(tmp_path, signal, state, has
         "--report=report.md",
         "--power-off=false {host} zq8Canary",
         "--power-on=true",
+        "--showlocals",
+        "--tb=long",
     ]
     command = [sys.executable, "-m", "pytest", "hw_tests", "--disable-plugin-autoload", *flags]
     environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "TMPDIR": str(tmp_path)}
