@@ -15,8 +15,9 @@ from tests.support.ports import free_port
 
 __all__ = ["cluster"]
 
-CANARY = "open the door"
+CANARY = "open the first window"
 """The text filter knows these words, so only the selection of fields can keep them out."""
+REVERSED_CANARY = " ".join(reversed(CANARY.split()))
 RANDOM_CANARY = "zq8Canary"
 
 
@@ -59,6 +60,7 @@ def plant_secrets(config):
             "Unhealthy": CANARY,
             "Failed": f"the registry refused {RANDOM_CANARY}",
             "Flood": "again " * 10_000,
+            "Control": REVERSED_CANARY,
         }
         for reason, message in messages.items():
             create(
@@ -89,6 +91,7 @@ async def test_bundle_from_a_laptop_has_the_objects_but_none_of_their_secrets(cl
     for part in (
         '"image": "registry.lan/shop:1"',
         '"exitCode": 3',
+        REVERSED_CANARY,
         '"replicas": 1',
         "Failed Pod/default/shop-7d9f (1) the registry refused ***",
         "Unhealthy Pod/default/shop-7d9f",
