@@ -24,6 +24,10 @@ from edgekube.protocol.base import Stream
 log = logging.getLogger(__name__)
 
 MAX_HEAD_BYTES = 16 * 1024
+MAX_INPUT_BYTES = 4 * MAX_HEAD_BYTES
+"""A connection is closed if its client sends more than this between two successful responses."""
+WRITE_BUFFER_BYTES = 64 * 1024
+"""Writing pauses when this many bytes are unsent. The default for TLS is 512 KiB."""
 REQUEST_SECONDS = 90.0
 """The time within which a client must send its next request."""
 
@@ -63,6 +67,29 @@ class StreamedResponse:
 Handler = Callable[[Request], Awaitable[Response | StreamedResponse]]
 
 
+class _LimitedReader(asyncio.StreamReader):
+    """Closes a connection that sends too much. asyncio would pause it, which hides a disconnect."""
+
+    def __init__(self) -> None:
+        super().__init__(MAX_INPUT_BYTES)
+        self._allowed_bytes = MAX_INPUT_BYTES
+        self._connection: asyncio.BaseTransport | None = None
+
+    def renew_allowance(self) -> None:
+        self._allowed_bytes = MAX_INPUT_BYTES
+
+    def set_transport(self, transport: asyncio.BaseTransport) -> None:
+        super().set_transport(transport)
+        self._connection = transport
+
+    def feed_data(self, data: Any) -> None:
+        self._allowed_bytes -= len(data)
+        if self._allowed_bytes >= 0:
+            super().feed_data(data)
+        else:
+            abort(cast("asyncio.Transport", self._connection))
+
+
 async def serve_connections(
     listener: socket.socket, handler: Handler, *, limits: ConnectionLimits, context: ssl.SSLContext | None
 ) -> None:
@@ -73,7 +100,7 @@ async def serve_connections(
             group.create_task(_serve_connection(reader, writer, handler=handler))
 
         def new_protocol() -> asyncio.Protocol:
-            return asyncio.StreamReaderProtocol(asyncio.StreamReader(MAX_HEAD_BYTES), connected)
+            return asyncio.StreamReaderProtocol(_LimitedReader(), connected)
 
         await Listener(new_protocol, limits).run([listener], context)
 
@@ -83,6 +110,7 @@ async def _serve_connection(
 ) -> None:
     connection = ServerConnection(reader, writer, max_head_bytes=MAX_HEAD_BYTES)
     try:
+        writer.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
         # A disconnect cancels the handler, so that waiting requests cannot outnumber the connections.
         await race(_serve_requests(connection, handler), writer.wait_closed())
     except Exception as error:  # noqa: BLE001 - a client must not end the process, which resets its limits
@@ -102,7 +130,9 @@ async def _serve_requests(connection: ServerConnection, handler: Handler) -> Non
             await _relay(response, connection)
             return
         headers = {"Content-Type": response.content_type}
-        if response.status != HTTPStatus.OK:
+        if response.status == HTTPStatus.OK:
+            cast("_LimitedReader", connection.reader).renew_allowance()
+        else:
             headers["Connection"] = "close"
         await connection.respond(response.status, headers, response.body)
         del response

@@ -42,11 +42,13 @@ def port(tmp_path):
 
     @asynccontextmanager
     async def serving(handler):
-        async def exchange(data):
+        async def exchange(data, then=None):
             reader, writer = await asyncio.open_connection(*listener.getsockname(), ssl=client_context)
             received = b""
             try:
                 writer.write(data)
+                if then:
+                    await then(writer)
                 with suppress(ConnectionError):
                     while chunk := await reader.read(4096):
                         received += chunk
@@ -80,10 +82,34 @@ async def test_connection_is_reused_only_after_a_success_and_the_port_survives(p
         assert (await exchange(LAST)).startswith(b"HTTP/1.1 200")
 
 
+async def test_successful_requests_do_not_use_up_the_input_limit(port):
+    large = get(b"/200", b"X: %b\r\n" % (b"a" * 15_000))
+    responded = asyncio.Semaphore(0)
+
+    async def respond(_request):
+        responded.release()
+        return Response(body=b"body")
+
+    async def send_more(writer):
+        for request in (*[large] * 9, LAST):
+            await responded.acquire()
+            writer.write(request)
+
+    async with port(respond) as exchange:
+        assert (await exchange(large, then=send_more)).count(b"\r\n\r\nbody") == 11
+
+
 @pytest.mark.attack("pod", "disconnects from a kubelet port to pile up waiting requests")
-async def test_disconnect_cancels_the_handler(port):
+@pytest.mark.parametrize("unread_bytes", [0, 1 << 20])
+async def test_disconnect_cancels_the_handler(port, unread_bytes):
     started = asyncio.Event()
     canceled = asyncio.Event()
+    sent = asyncio.Event()
+
+    async def send_unread_data(writer):
+        await started.wait()
+        writer.write(bytes(unread_bytes))
+        sent.set()
 
     async def wait_forever(_request):
         started.set()
@@ -93,8 +119,8 @@ async def test_disconnect_cancels_the_handler(port):
             canceled.set()
 
     async with port(wait_forever) as exchange:
-        async with running(exchange(LAST)):
-            await started.wait()
+        async with running(exchange(LAST, then=send_unread_data)):
+            await sent.wait()
         await canceled.wait()
 
 
