@@ -79,7 +79,7 @@ RuntimeDirectoryMode=0700
 ProtectHome=read-only
 PrivateTmp=yes
 PrivateDevices=yes
-# ProtectControlGroups is off, because restic, rclone and xdelta3 join the cgroup of the agent's helpers.
+ProtectControlGroups=yes
 ProtectHostname=yes
 ProtectKernelLogs=yes
 ProtectKernelModules=yes

@@ -5,7 +5,7 @@ low I/O priority, an oom_score_adj of 1000 and a marker in its environment. The 
 the kernel's OOM killer acts, so it kills these programs itself. It finds them in /proc.
 
 The agent creates `FOLDER`. Its path is fixed, because a server on the same board uses it too. On a machine
-without an agent, the programs stay in their parent's cgroup.
+without an agent, the programs stay in their parent's cgroup. So do those of a server that systemd confines.
 """
 
 import os
