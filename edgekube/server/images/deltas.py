@@ -4,8 +4,8 @@ A node names the manifest that it needs and the images that it has. `plan` pairs
 layer that it most likely replaces. One background task then creates one delta at a time, so that a fleet that
 updates at once costs the server no more than one node.
 
-Deltas are a cache. They are deleted after a day and when the server restarts, and the same layers always give
-the same delta again. `edgekube.host.runtime.registry.deltas` describes the protocol.
+Deltas are a cache. They are deleted after a day and when the server restarts, and the same layers give the
+same delta again unless memory is short. `edgekube.host.runtime.registry.deltas` describes the protocol.
 """
 
 import asyncio

@@ -30,18 +30,21 @@ from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
 from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
+from edgekube.lib.process.machine_memory import machine_memory_bytes
 
 MAX_BASE_IMAGES = 8
 """The maximum number of images that a node offers as bases."""
 PROGRAM = "xdelta3"
 COMMON_FLAGS = ("-c", "-q", "-D", "-R")
 """Write to standard output, and never start an external program to compress or decompress the data."""
-CREATE_FLAGS = ("-e", "-A=", "-3", "-S", "lzma", "-B", str(32 << 20), "-W", str(1 << 20))
-"""`-A=` omits the file names, so that every server creates the same delta from the same layers.
-
-The level and the windows for the base (`-B`) and the layer (`-W`) determine the memory usage. xdelta3 does
-not find data that has moved by more than half of `-B`.
-"""
+CREATE_FLAGS = ("-e", "-A=", "-S", "lzma")
+"""`-A=` omits the file names, so that servers of the same size create the same delta from the same layers."""
+THOROUGH_FLAGS = ("-6",)
+"""With its default windows, xdelta3 needs about 170 MiB. It finds data that has moved by up to 32 MiB."""
+FRUGAL_FLAGS = ("-3", "-B", str(32 << 20), "-W", str(1 << 20))
+"""With these windows for the base and the layer, it needs about 60 MiB and searches half as far."""
+THOROUGH_MEMORY_BYTES = 768 << 20
+"""The memory from which a machine uses THOROUGH_FLAGS. A board with 1 GB has more than this."""
 APPLY_FLAGS = ("-d", "-B", str(16 << 20))
 """`-B` is the size of the cache for the base. It limits the memory usage, and does not affect the result."""
 NICENESS = 5
@@ -56,6 +59,10 @@ class DeltaError(EdgekubeError):
 
 class LimitExceeded(DeltaError):
     """A delta needs too much space or CPU time, so another attempt would also fail."""
+
+
+class _Killed(DeltaError):
+    """xdelta3 was killed, probably for lack of memory."""
 
 
 class Delta(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -110,8 +117,18 @@ async def create_delta(base: IO[bytes], layer: IO[bytes], *, output: IO[bytes], 
         DeltaError: xdelta3 is missing or has failed.
         OSError: A file cannot be written, or the program cannot be started.
     """
-    async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
-        await _run(CREATE_FLAGS, base, source=layer, output=output, max_bytes=max_bytes)
+
+    async def create(flags: tuple[str, ...]) -> None:
+        async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
+            await _run((*CREATE_FLAGS, *flags), base, source=layer, output=output, max_bytes=max_bytes)
+
+    if machine_memory_bytes() >= THOROUGH_MEMORY_BYTES:
+        with contextlib.suppress(_Killed):
+            await create(THOROUGH_FLAGS)
+            return
+        await asyncio.to_thread(os.ftruncate, output.fileno(), 0)
+        os.lseek(output.fileno(), 0, os.SEEK_SET)
+    await create(FRUGAL_FLAGS)
 
 
 async def apply_delta(base: IO[bytes], delta: IO[bytes], *, output: IO[bytes], max_bytes: int) -> None:
@@ -158,7 +175,7 @@ async def _run(
     if exit_code == -signal.SIGXCPU:
         raise LimitExceeded(f"{PROGRAM} needs more than {MAX_CPU_SECONDS} s of CPU time")
     if exit_code == KILLED:
-        raise DeltaError(killed_message(PROGRAM, "machine"))
+        raise _Killed(killed_message(PROGRAM, "machine"))
     if exit_code:
         reason = message.decode(errors="replace").partition("\n")[0]
         raise DeltaError(f"{PROGRAM} failed with exit code {exit_code}: {reason}")
