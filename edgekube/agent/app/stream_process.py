@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from edgekube.lib.aio import race
 from edgekube.lib.process.children import python_module, running
-from edgekube.lib.process.expendable import URGENT
+from edgekube.lib.process.expendable import SERVICE
 from edgekube.protocol.base import StreamHandler
 from edgekube.protocol.pipe import PipeTransport
 from edgekube.protocol.streams import StreamServer
@@ -24,7 +24,7 @@ async def run_with_streams(
     with agent_socket, child_socket:
         files = (clients.fileno(), child_socket.fileno())
         program = python_module(module, *arguments, *files, files=files)
-        async with running(replace(program, command=(*URGENT, *program.command))) as child:
+        async with running(replace(program, command=(*SERVICE, *program.command))) as child:
             child_socket.close()
             pipe = PipeTransport(*await asyncio.open_connection(sock=agent_socket))
             streams = StreamServer(pipe, Topics(node), node, handler)

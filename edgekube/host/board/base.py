@@ -97,7 +97,7 @@ class Board(Protocol):
         ...
 
     def kill_expendable(self, *, limit: int | None) -> int:
-        """Kill the `limit` least urgent helper programs, or all if it is None. Return their number."""
+        """Kill the `limit` least needed helper programs, or all jobs if it is None. Return how many."""
         ...
 
     def condition_failures(self) -> Sequence[Problem]:

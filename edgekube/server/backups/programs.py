@@ -3,12 +3,12 @@
 import shutil
 
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.process.expendable import BACKGROUND
+from edgekube.lib.process.expendable import BACKGROUND, SERVICE
 from edgekube.lib.process.helper_users import HelperUser, helper_environment
 from edgekube.server.backups.settings import BackupError
 
 
-def background_command(program: str, user: HelperUser) -> list[str]:
+def background_command(program: str, user: HelperUser, *, is_service: bool = False) -> list[str]:
     """Return the command that runs a program at a low priority, and as an expendable program.
 
     Raises:
@@ -18,7 +18,7 @@ def background_command(program: str, user: HelperUser) -> list[str]:
         raise BackupError(
             f"backups need the program {program}. Install it on each server: {install_command(program)}"
         )
-    return [*BACKGROUND, *user.command("nice", path)]
+    return [*(SERVICE if is_service else BACKGROUND), *user.command("nice", path)]
 
 
 def go_environment(**variables: str) -> dict[str, str]:

@@ -328,7 +328,7 @@ async def _start(backend: Backend, password: str, *, log: _RcloneLog, stack: Asy
     variables = {f"RCLONE_{backend.type}_{name}".upper(): value for name, value in options.items()}
     remote = f":{backend.type}:{backend.path}"
     program = Program(
-        (*background_command("rclone", user), "serve", "restic", *ARGUMENTS, remote),
+        (*background_command("rclone", user, is_service=True), "serve", "restic", *ARGUMENTS, remote),
         cwd=Path("/"),
         env=go_environment(RCLONE_USER="edgekube", RCLONE_PASS=password, **variables),
         files=tuple(files.values()),

@@ -21,7 +21,7 @@ from edgekube.lib.aio import race
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.beneath import open_beneath
 from edgekube.lib.process.children import Child, Program, ProgramFailed, running
-from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
+from edgekube.lib.process.expendable import KILLED, SERVICE, killed_message
 from edgekube.lib.process.helper_users import REGISTRY_USER
 from edgekube.lib.process.liveness import probe_connection
 from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
@@ -114,7 +114,7 @@ class RegistryProcess:
             )
         try:
             program = Program(
-                (*URGENT, *REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)),
+                (*SERVICE, *REGISTRY_USER.command(PROGRAM, "serve", CONFIGURATION_FILE)),
                 cwd=self._folder,
                 output=lambda _: None,  # The registry logs every request for a missing layer.
             )

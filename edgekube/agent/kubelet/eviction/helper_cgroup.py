@@ -4,6 +4,9 @@ The eviction manager kills these programs at the eviction threshold, but it can 
 makes the kernel kill them at half the threshold. It is not the threshold itself, because it also counts the
 page cache, and a program without room for its own code would keep reading it from the SD card.
 
+The cgroup has one child for background programs and one for urgent programs. The second has a limit of its
+own, so that the kernel kills a pull that does not fit, and not a larger backup next to it.
+
 `edgekube.lib.process.expendable` explains how the programs join the cgroup.
 """
 
@@ -18,7 +21,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.lib.aio import finish_in_thread
-from edgekube.lib.process.expendable import FOLDER, LOCK_FILE
+from edgekube.lib.process.expendable import BACKGROUND_GROUP, FOLDER, LOCK_FILE, URGENT_GROUP
 
 log = logging.getLogger(__name__)
 
@@ -28,8 +31,8 @@ STEP_BYTES = 4 << 20
 MIN_LIMIT_BYTES = 16 << 20
 CPU_SHARES = 256
 """The weight of a pod that requests 250m. With less, a pull could hold podman's locks for a long time."""
-V2_SETTINGS = {"io.weight": "10", "io.bfq.weight": "10", "memory.oom.group": "1"}
-"""The default weight is 100. If the kernel killed only the largest program, a backup could outlast pulls."""
+V2_SETTINGS = {"io.weight": "10", "io.bfq.weight": "10"}
+"""The default weight is 100."""
 
 
 def plan_limit(*, held: int, available: int, threshold: int) -> int:
@@ -63,17 +66,16 @@ class HelperCgroup:
 
     async def run(self) -> None:
         """Keep the cgroup and its limit up to date, until canceled."""
-        applied = 0
+        applied = (0, 0)
         logged = ""
         try:
             while True:
-                available = self._board.stats(sensors=False).memory_available
-                limit = plan_limit(held=self._held_bytes(), available=available, threshold=self._threshold)
+                limits = self._measure_limits()
                 try:
-                    if limit != applied or not self._exists():
+                    if limits != applied or not self._exists():
                         # The kernel reclaims memory before it accepts a lower limit, which can take seconds.
-                        await finish_in_thread(partial(self._apply, limit))
-                        applied = limit
+                        await finish_in_thread(partial(self._apply, *limits))
+                        applied = limits
                 except OSError as error:
                     if str(error) != logged:
                         log.warning("cannot limit the memory of helper programs: %s", error)
@@ -86,23 +88,33 @@ class HelperCgroup:
                     link.unlink()
 
     def _exists(self) -> bool:
-        return all(each.exists() for each in (self._folder / LOCK_FILE, *self._links))
+        children = (link / group for link in self._links for group in (BACKGROUND_GROUP, URGENT_GROUP))
+        return all(each.exists() for each in (self._folder / LOCK_FILE, *children))
 
-    def _held_bytes(self) -> int:
+    def _measure_limits(self) -> tuple[int, int]:
+        """Return the limit of all helpers, and that of the urgent ones, which is reached one step earlier."""
+        available = self._board.stats(sensors=False).memory_available
+        plan = partial(plan_limit, available=available, threshold=self._threshold)
+        urgent = self._held_bytes(URGENT_GROUP)
+        return plan(held=urgent + self._held_bytes(BACKGROUND_GROUP)), plan(held=urgent - STEP_BYTES)
+
+    def _held_bytes(self, group: str) -> int:
         with suppress(OSError):
-            words = (self._cgroups.folder("memory", self._path) / "memory.stat").read_text().split()
+            words = (self._cgroups.folder("memory", self._path) / group / "memory.stat").read_text().split()
             sizes = dict(zip(words[::2], words[1::2], strict=False))
             return sum(int(sizes.get(name, 0)) for name in ("anon", "rss", "shmem"))  # v1 has `rss`.
         return 0
 
-    def _apply(self, limit: int) -> None:
+    def _apply(self, limit: int, urgent_limit: int) -> None:
         self._folder.parent.mkdir(mode=0o700, exist_ok=True)
         self._folder.mkdir(mode=0o700, exist_ok=True)
         (self._folder / LOCK_FILE).touch(mode=0o600)
         if not self._links:
             return
         # A setting fails if the kernel lacks its controller, which the host checks report.
-        write_cgroup(self._cgroups.root, self._path, resources=CgroupResources(CPU_SHARES, memory=limit))
+        for group, memory in ((URGENT_GROUP, urgent_limit), (BACKGROUND_GROUP, None), ("", limit)):
+            resources = CgroupResources(CPU_SHARES, memory=memory)
+            write_cgroup(self._cgroups.root, f"{self._path}/{group}", resources=resources)
         for name, value in V2_SETTINGS.items() if self._cgroups.version == 2 else ():
             with suppress(OSError):
                 (self._cgroups.folder("", self._path) / name).write_text(value)

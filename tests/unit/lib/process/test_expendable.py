@@ -11,7 +11,7 @@ from edgekube.agent.kubelet.local_volumes.disk_images import btrfs
 from edgekube.host.runtime.registry import deltas
 from edgekube.lib.oci import saved_images
 from edgekube.lib.process import expendable
-from edgekube.lib.process.expendable import BACKGROUND, URGENT, kill_expendable
+from edgekube.lib.process.expendable import BACKGROUND, SERVICE, URGENT, kill_expendable
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
 from edgekube.server.backups.programs import background_command, go_environment
@@ -48,6 +48,25 @@ def test_urgent_program_is_killed_after_an_older_background_program(tmp_path, ki
     assert killed == [30, 20]
 
 
+@pytest.mark.attack("user", "keeps pulling an image that never fits, to kill another namespace's backup")
+def test_background_program_gives_way_only_once_a_day(tmp_path, killed, monkeypatch):
+    (tmp_path / "20/environ").write_text("EDGEKUBE_EXPENDABLE=urgent\0")
+    (tmp_path / "helpers").mkdir()
+    for now in (100, 110, 200, 500, 80_000, 90_000):
+        monkeypatch.setattr(expendable, "time", Mock(monotonic=Mock(return_value=now)))
+        kill_expendable(tmp_path, tmp_path / "helpers", limit=1)
+    assert killed == [30, 30, 20, 20, 20, 30]
+
+
+def test_service_is_killed_only_if_no_job_runs(tmp_path, killed):
+    (tmp_path / "20/environ").write_text("EDGEKUBE_EXPENDABLE=service\0")
+    kill_expendable(tmp_path, tmp_path / "helpers", limit=None)
+    assert killed == [30]
+    (tmp_path / "30/environ").unlink()
+    kill_expendable(tmp_path, tmp_path / "helpers", limit=None)
+    assert killed == [30, 20]
+
+
 @pytest.mark.parametrize("difference", ["20/environ", "20/oom_score_adj", "20/cgroup", "20/ns/pid", "1/root"])
 def test_processes_of_pods_and_sessions_are_spared(tmp_path, killed, difference):
     (tmp_path / difference).unlink()
@@ -72,7 +91,8 @@ JOBS = {
     "tar": lambda path, _: archives._run_tar(path, AsyncMock(), extracts=True),
     "xdelta3": lambda _, file: deltas.apply_delta(file, file, output=file, max_bytes=1),
     "docker-registry": lambda *_: registry.RegistryProcess._serve(Mock(), Mock()),
-    "rclone": lambda *_: run_program(*background_command("rclone", BACKUP_USER), env=go_environment()),
+    "rclone": lambda *_: run_program(*background_command("rclone", BACKUP_USER, is_service=True)),
+    "restic": lambda *_: run_program(*background_command("restic", BACKUP_USER), env=go_environment()),
     "zstd": lambda path, _: saved_images.read_images(path / "image"),
     "metrics": lambda _, file: run_with_streams("metrics", clients=file, node="pi", handler=Mock()),
 }
@@ -82,7 +102,9 @@ JOBS = {
 async def test_helper_program_is_expendable(program, tmp_path, monkeypatch):
     def start(*command, **_options):
         line = " ".join(map(str, command))
-        launcher = BACKGROUND if program in {"btrfs", "rclone"} else URGENT
+        launcher = BACKGROUND if program in {"btrfs", "restic"} else URGENT
+        if program in {"docker-registry", "rclone", "metrics"}:
+            launcher = SERVICE
         before, found, after = line.partition(" ".join(launcher))
         assert found
         assert program in map(os.path.basename, after.split())

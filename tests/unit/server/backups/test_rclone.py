@@ -55,7 +55,7 @@ async def test_local_destination_is_flushed_and_a_failure_is_reported(monkeypatc
 async def test_rclone_listens_only_locally_and_requires_a_random_password(monkeypatch, tmp_path):
     start = Mock(side_effect=OSError("not started"))
     monkeypatch.setattr(rclone, "running", start)
-    monkeypatch.setattr(rclone, "background_command", lambda *_: [])
+    monkeypatch.setattr(rclone, "background_command", lambda *_, **_options: [])
     monkeypatch.setattr(rclone, "Program", lambda command, **options: (command, options["env"]))
     for folder, message in (("absent", "has no directory"), ("", "not started"), ("", "not started")):
         with pytest.raises(BackupError, match=message):

@@ -5,7 +5,7 @@ import os
 import shutil
 import subprocess
 import time
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from edgekube.agent.kubelet.eviction.helper_cgroup import HelperCgroup
 from edgekube.agent.kubelet.local_volumes import sandbox
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.linux import LinuxBoard
-from edgekube.lib.process.expendable import BACKGROUND, FOLDER, KILLED, URGENT
+from edgekube.lib.process.expendable import BACKGROUND, FOLDER, KILLED, SERVICE, URGENT
 from edgekube.lib.process.helper_users import BACKUP_USER
 from edgekube.lib.process.programs import run_program
 from edgekube.testing.board import FakeBoard
@@ -25,30 +25,59 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.root
 
 
-@pytest.fixture
-async def cgroup(tmp_path):
-    """Maintain the cgroup for a node on which the helpers may use 32 MiB, and yield its path."""
-    root = f"/helpers-{os.getpid()}"
+async def allocate(launcher, mebibytes):
+    command = ("dd", "if=/dev/zero", "of=/dev/null", f"bs={mebibytes}M", "count=1")
+    return (await run_program(*launcher, *command)).exit_code
+
+
+@asynccontextmanager
+async def limited(root, mebibytes):
+    """Maintain the cgroup for a node on which the helpers may use this much more memory."""
     board = FakeBoard()
-    board.set_stats(memory_available=57 << 20)
-    config = KubeletConfig(node_name="pi", node_ip="", data_dir=tmp_path, cgroup_root=root)
+    board.set_stats(memory_available=(25 + mebibytes) << 20)
+    config = KubeletConfig(node_name="pi", node_ip="", data_dir=Path("/unused"), cgroup_root=root)
     async with running(HelperCgroup(config, board).run()):
         await until((FOLDER / "memory").exists)
-        yield f"{root}/helpers"
+        for pattern in ("memory/memory.swap.max", "memory/*/memory.swappiness", "memory/memory.swappiness"):
+            for swap in FOLDER.glob(pattern):
+                swap.write_text("0")
+        yield
+
+
+@pytest.fixture
+def root():
+    path = f"/helpers-{os.getpid()}"
+    yield path
     shutil.rmtree(FOLDER)
-    remove_cgroups(root)
+    remove_cgroups(path)
+
+
+@pytest.fixture
+async def cgroup(root):
+    async with limited(root, 32):
+        yield f"{root}/helpers"
 
 
 @pytest.mark.usefixtures("cgroup")
 async def test_kernel_kills_a_helper_above_the_limit():
-    for swap in (FOLDER / "memory/memory.swap.max", FOLDER / "memory/memory.swappiness"):
-        if swap.exists():
-            swap.write_text("0")
-    results = [
-        await run_program(*BACKGROUND, "dd", "if=/dev/zero", "of=/dev/null", f"bs={size}", "count=1")
-        for size in ("16M", "48M")
-    ]
-    assert [each.exit_code for each in results] == [0, KILLED]
+    assert [await allocate(BACKGROUND, size) for size in (16, 48)] == [0, KILLED]
+
+
+@pytest.mark.usefixtures("cgroup")
+async def test_service_runs_on_a_node_that_has_no_room_for_jobs():
+    assert [await allocate(launcher, 48) for launcher in (URGENT, SERVICE)] == [KILLED, 0]
+
+
+async def test_kernel_kills_a_pull_and_not_the_larger_backup_next_to_it(root):
+    async with limited(root, 96):
+        backup = await asyncio.create_subprocess_exec(
+            *(*BACKGROUND, "dd", "if=/dev/zero", "bs=64M", "count=1", "status=none"), stdout=subprocess.PIPE
+        )
+        await backup.stdout.read(1)
+    async with limited(root, 32):
+        assert [await allocate(URGENT, size) for size in (16, 48)] == [0, KILLED]
+    await backup.communicate()
+    assert backup.returncode == 0
 
 
 @pytest.mark.parametrize("is_sandboxed", [False, True])
@@ -64,7 +93,10 @@ async def test_helper_has_the_cgroup_and_the_priorities_and_is_found_there(cgrou
             preexec_fn=box.entry() if is_sandboxed else None,
         )
         assert await process.stdout.readline() == (b"idle\n" if is_sandboxed else b"best-effort: prio 7\n")
-        assert f":{cgroup}\n" in await asyncio.to_thread(Path(f"/proc/{process.pid}/cgroup").read_text)
+        group = "background" if is_sandboxed else "urgent"
+        assert f":{cgroup}/{group}\n" in await asyncio.to_thread(
+            Path(f"/proc/{process.pid}/cgroup").read_text
+        )
         # This board sees only the processes that are linked here.
         (tmp_path / "proc").mkdir()
         for name in ("proc/self", f"proc/{os.getpid()}", f"proc/{process.pid}", "run"):

@@ -41,9 +41,10 @@ async def test_limit_follows_the_available_memory_and_returns_after_a_removal(
 
     async with maintain(tmp_path, board):
         await until(lambda: has_limit(100))
-        (link / "memory.stat").write_text(f"{stat} {16 * MI}\nshmem {4 * MI}\nfile {90 * MI}\n")
+        (link / "background/memory.stat").write_text(f"{stat} {16 * MI}\nshmem {4 * MI}\nfile {90 * MI}\n")
         board.set_stats(memory_available=65 * MI)
         await until(lambda: has_limit(60))
+        assert (link / "urgent" / limit).read_text() == str(36 * MI)
         link.resolve().rename(tmp_path / "removed")
         await until(lambda: has_limit(40))
     assert not link.is_symlink()
