@@ -44,7 +44,6 @@ from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.podman.service import PodmanService
 from edgekube.lib.aio import Loop
 from edgekube.lib.health_checks import keep_reporting
-from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.lib.supervisor import Component, Restart
 from edgekube.protocol.mqtt import MqttTransport
@@ -124,6 +123,7 @@ class Agent:
             yield Component("podman", self.podman.run)
         if isinstance(self.runtime, PodmanRuntime):
             yield until_done("image-store", partial(self.runtime.maintain, kubelet.wait_for_apps))
+            yield Component("apparmor", partial(keep_reporting, self.runtime.find_problems, self.problems))
         yield Component("helper-cgroup", self.helper_cgroup)
         yield Component("hardware", self.hardware.run)
         yield Component("offline", partial(self.offline.run, kubelet.workers, kubelet.budget))

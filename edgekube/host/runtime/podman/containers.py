@@ -26,6 +26,7 @@ from edgekube.host.runtime.base import (
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.engine.connection import EngineApiError
 from edgekube.host.runtime.kubernetes_defaults import read_node_defaults
+from edgekube.host.runtime.podman.apparmor import is_unconfined
 from edgekube.host.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.host.runtime.podman.device_links import create_links
 from edgekube.host.runtime.podman.errors import to_runtime_error
@@ -34,7 +35,7 @@ from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.locks import LockShares
 from edgekube.host.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.host.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
-from edgekube.host.runtime.podman.private_files.bundles import read_user
+from edgekube.host.runtime.podman.private_files.bundles import read_process, read_user
 from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon
 from edgekube.host.runtime.podman.private_files.event_log import ACTIONS, EventLog, PodmanEvent
 from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
@@ -53,6 +54,7 @@ from edgekube.host.runtime.podman.translate import (
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.filesystem.disk_usage import disk_usage
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.process.apparmor import loaded_profiles
 from edgekube.lib.tasks import gather
 
 CHANGE_TIMEOUT_SECONDS = 60.0
@@ -162,6 +164,8 @@ class PodmanContainers:
             before_run: Work that must finish before the process runs. Podman mounts the container's files
                 and creates its cgroup in the meantime.
         """
+        if self._executor is not None:
+            await self._executor.apparmor.load()
         container_id = container
         path = self._unstarted.pop(container, "")
         is_initialized = False
@@ -265,6 +269,23 @@ class PodmanContainers:
         """Return the containers of all pods, using at most one list request to podman."""
         found = [await self._info(item) for item in await self._list_items()]
         self._prune({info.id for info in found if info.phase is ContainerPhase.RUNNING})
+        return found
+
+    async def find_unconfined(self) -> Sequence[ContainerInfo]:
+        """Return the running containers whose AppArmor profile another program has unloaded.
+
+        They stay unconfined until they restart, even if the profile is loaded again.
+        """
+        if self._storage is None or loaded_profiles() is None:
+            return ()
+        found = []
+        for info in await self.list():
+            path = self._cgroup_paths.get(info.id)
+            if path and any(map(is_unconfined, self._cgroups.processes(path)[:1])):
+                with contextlib.suppress(ContainerNotFound):
+                    profile = read_process(self._storage, info.id).get("apparmorProfile", "unconfined")
+                    if profile != "unconfined":
+                        found.append(info)
         return found
 
     async def _list_items(self) -> Sequence[JsonObject]:

@@ -1,11 +1,12 @@
 """Implements the container runtime interface with a podman service."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.host.runtime.base import ContainerManager, RuntimeInfo
+from edgekube.host.runtime.base import ContainerManager, ContainerRuntimeError, RuntimeInfo
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
@@ -23,7 +24,12 @@ from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.service import IDLE_SECONDS
 from edgekube.lib.aio import Loop
-from edgekube.lib.problems import Problems
+from edgekube.lib.problems import Problem, Problems
+
+PROFILE_UNLOADED = Problem(
+    reason="AppArmorProfileUnloaded",
+    message="Another program has unloaded the AppArmor profile of running containers.",
+)
 
 
 class PodmanRuntime:
@@ -74,6 +80,7 @@ class PodmanRuntime:
             event_log=EventLog(socket) if data else None,
         )
         self.containers: ContainerManager = containers
+        self._find_unconfined = containers.find_unconfined
         self.sessions = PodmanSessions(
             PodmanSocket(socket, timeout=timeout, idle_seconds=idle_seconds), executor
         )
@@ -96,6 +103,13 @@ class PodmanRuntime:
         """Save, verify and repair the images in the background, until canceled. See `ImageKeeper.run`."""
         if self.keeper is not None:
             await self.keeper.run(wait_for_apps)
+
+    async def find_problems(self) -> list[Problem]:
+        """Return a problem if running containers have lost their AppArmor profile."""
+        with suppress(ContainerRuntimeError):  # Other checks report a runtime that fails.
+            if await self._find_unconfined():
+                return [PROFILE_UNLOADED]
+        return []
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version, taken from the response headers of its `/_ping` endpoint.

@@ -23,6 +23,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from edgekube.host.runtime.base import RuntimeUnavailable
+from edgekube.host.runtime.podman import apparmor
 from edgekube.host.runtime.podman.connection import PodmanSocket
 from edgekube.host.runtime.podman.private_files.conmon import conmon_paths
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore, skip_overlay_test
@@ -54,6 +55,8 @@ default_capabilities = [
   "NET_BIND_SERVICE", "SYS_CHROOT", "KILL", "AUDIT_WRITE",
 ]
 http_proxy = false
+# Podman ignores this for privileged containers, and on a node without AppArmor.
+apparmor_profile = "{apparmor}"
 seccomp_profile = {seccomp}
 [engine]
 cgroup_manager = "cgroupfs"
@@ -279,6 +282,7 @@ class PodmanService:
         text = _CONFIGURATION.format(
             files=_limit(resource.RLIMIT_NOFILE, OPEN_FILES),
             processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
+            apparmor=apparmor.NAME,
             seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
             monitors=f"conmon_path = {json.dumps(conmon)}" if conmon else "",
         )

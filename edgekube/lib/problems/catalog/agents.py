@@ -7,6 +7,7 @@ from edgekube.lib.problems.entry import (
     LOCAL_STATUS,
     LOG_COMMAND,
     READ_LOG,
+    REBOOT,
     Entry,
     Fix,
 )
@@ -17,6 +18,14 @@ ENTRIES = {
         remedy="Move the pool to unused addresses outside your router's DHCP range:",
         command=EDIT_POOLS,
         docs="network.md#a-load-balancer-address-does-not-respond",
+    ),
+    "AppArmorProfileUnloaded": Entry(
+        is_external=True,
+        severity="Warning",
+        summary="runs containers that AppArmor no longer confines",
+        remedy="A container gets its profile back when it restarts. Restart the node's pods, or reboot it:",
+        command=REBOOT,
+        docs="nodes.md#containers-have-lost-their-apparmor-profile",
     ),
     "VolumeDiskLow": Entry(
         is_external=True,

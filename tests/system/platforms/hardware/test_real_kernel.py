@@ -1,7 +1,10 @@
-"""Runs kernel_checks.py, which boots a virtual machine with a failing NVMe drive and a USB serial adapter."""
+"""Runs the checks that need a real kernel in virtual machines."""
+
+import subprocess
 
 import pytest
 
+from tests.support.paths import REPO_ROOT
 from tests.system.platforms.hardware import kernel_checks
 
 
@@ -10,3 +13,13 @@ from tests.system.platforms.hardware import kernel_checks
 def test_nvme_drive_failures_and_usb_serial_adapters_are_detected(monkeypatch):
     monkeypatch.setenv("VM_MEMORY", "1024")
     assert kernel_checks.run_on_host() == 0
+
+
+@pytest.mark.timeout(0)
+def test_containers_and_the_broker_work_with_apparmor():
+    debian13 = REPO_ROOT / "tools/debian13"
+    subprocess.run([debian13, "make", ".venv/test.stamp"], check=True)
+    checks = ".venv/bin/pytest --noconftest --timeout 600 tests/system/platforms/hardware/apparmor_checks.py"
+    subprocess.run(
+        [debian13, "env", "VM_PACKAGES=apparmor", "VM_MEMORY=1536", "tools/vm", checks], check=True
+    )

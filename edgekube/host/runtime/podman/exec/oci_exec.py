@@ -24,9 +24,11 @@ from edgekube.host.runtime.base import (
     ExecResult,
     RuntimeUnavailable,
 )
+from edgekube.host.runtime.podman.apparmor import DefaultProfile
 from edgekube.host.runtime.podman.private_files.bundles import read_process
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.process.apparmor import RUN_NEXT_UNCONFINED
 
 DRAIN_SECONDS = 0.1
 """The time to wait for more output after the command exits. One of its children may keep the pipe open."""
@@ -35,8 +37,12 @@ DISCARD_SECONDS = 0.01
 """The pause between reads once the output limit is reached, so that a probe with endless output cannot keep
 the agent busy.
 """
-WITH_OOM_SCORE = ("/bin/sh", "-c", 'echo "$0" 2>/dev/null >/proc/self/oom_score_adj; exec "$@"')
-"""A command prefix that sets the OOM score.
+LAUNCHER = (
+    "/bin/sh",
+    "-c",
+    f'echo "$0" 2>/dev/null >/proc/self/oom_score_adj; {RUN_NEXT_UNCONFINED}; exec "$@"',
+)
+"""A command prefix that sets the OOM score, and gives the command the container's own AppArmor label.
 
 Without it, the command would inherit the agent's protection from the OOM killer.
 """
@@ -89,6 +95,7 @@ class OciExecutor:
     def __init__(self, runtime: Sequence[str], storage: Path) -> None:
         self._runtime = tuple(runtime)
         self._storage = storage
+        self.apparmor = DefaultProfile()
         self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
@@ -137,6 +144,7 @@ class OciExecutor:
             ContainerNotFound: The container does not exist.
             RuntimeUnavailable: The OCI runtime could not be started.
         """
+        await self.apparmor.load()
         try:
             process = read_process(self._storage, container)
             process.update(args=command, terminal=tty)
@@ -148,9 +156,10 @@ class OciExecutor:
                 file.flush()
                 transport, _ = await asyncio.get_running_loop().subprocess_exec(
                     lambda: watcher,
-                    *WITH_OOM_SCORE,
+                    *self._runtime[:-1],
+                    *LAUNCHER,
                     str(process.get("oomScoreAdj", 0)),
-                    *self._runtime,
+                    self._runtime[-1],
                     "exec",
                     *flags,
                     "--process",

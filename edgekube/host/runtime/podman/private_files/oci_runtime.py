@@ -13,6 +13,10 @@ The script also corrects two settings in a new container's config.json that podm
 Each correction overwrites one byte in place, so the script needs no JSON parser. Before the container's
 program runs, the script verifies the capabilities in /proc, which does not depend on podman's formats. It
 also refuses annotations that configure the runtime, wherever podman has taken them from.
+
+The runtime runs without the AppArmor profile that Debian 13 and Ubuntu attach to it, which restricts nothing.
+crun would stack that profile with the profile of a container that may not gain privileges. The rules that
+let the container's processes signal each other would then no longer match.
 """
 
 import contextlib
@@ -21,6 +25,7 @@ import shutil
 from pathlib import Path
 
 from edgekube.lib.filesystem.files import write_changed, write_unsynced
+from edgekube.lib.process.apparmor import RUN_NEXT_UNCONFINED
 
 RUNTIMES = ("crun", "runc")
 BUNDLES = Path("storage", "overlay-containers")
@@ -58,6 +63,7 @@ _ANNOTATIONS_PATTERN = r'(^|[{,])\s*"(run\.oci\.|org\.criu\.|module\.wasm\.)([^"
 
 _SCRIPT = """\
 #!/bin/sh
+{unconfined}
 for argument; do
     case "$container" in --bundle) config="$argument/config.json" ;; --pid-file) pidfile=$argument ;; esac
     container=$argument
@@ -77,7 +83,8 @@ case " $* " in
     if grep -qE '{annotations}' "$config" || [ $? != 1 ]; then
         echo "the container has an annotation that configures the runtime" >&2; exit 1
     fi
-    timeout --foreground --verbose --signal KILL {seconds} {program} "$@" || exit
+    timeout --foreground --verbose --signal KILL {seconds} \\
+        /bin/sh -c '{unconfined}; exec "$@"' sh {program} "$@" || exit
     read -r pid <"$pidfile"
     if facts=$(cat "/proc/$pid/status" "/proc/$pid/mountinfo" 2>/dev/null); then
         printf '%s\\n' "$facts" | awk '{verification}' >&2 && exit 0
@@ -130,6 +137,7 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     bundles = shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
     text = _SCRIPT.format(
+        unconfined=RUN_NEXT_UNCONFINED,
         program=program,
         bundles=bundles,
         seconds=CREATE_TIMEOUT_SECONDS,

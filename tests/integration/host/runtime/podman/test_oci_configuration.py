@@ -87,7 +87,7 @@ def configuration(node: Node, container: str) -> dict:
     process["rlimits"] = {limit["type"]: (limit["soft"], limit["hard"]) for limit in process["rlimits"]}
     process["user"]["additionalGids"] = set(process["user"].get("additionalGids", ()))
     # Each runtime has its own default profile, which it uses if the node has AppArmor.
-    assert process.pop("apparmorProfile", "containers-default").startswith("containers-default")
+    assert process.pop("apparmorProfile", "edgekube-default") == "edgekube-default"
     linux["namespaces"] = {each["type"]: each.get("path", "") for each in linux["namespaces"]}
     for name in ("maskedPaths", "readonlyPaths"):
         linux[name] = set(linux.get(name, ()))
