@@ -20,6 +20,7 @@ from pathlib import Path
 
 from edgekube.lib.filesystem.files import has_content, private_folder, write_atomic, write_changed
 from edgekube.lib.libc import libc
+from edgekube.lib.process.apparmor import without_attached_profile
 
 FIRST_UNPRIVILEGED_PORT = 1024
 PR_SET_NO_NEW_PRIVS = 38
@@ -62,7 +63,7 @@ class HelperUser:
             kept = ",".join(("-all", *(f"+{name}" for name in capabilities)))
             command += (f"--reuid={self.id}", f"--regid={self.id}", "--clear-groups")
             command += (f"--inh-caps={kept}", f"--ambient-caps={kept}")
-        return [*command, _find(program), *arguments]
+        return [*command, *without_attached_profile(_find(program)), *arguments]
 
     def become(self) -> None:
         """Switch the current process to this user permanently.
