@@ -26,6 +26,8 @@ ANNOUNCED_BY_ANNOTATION = "edgekube.io/announced-by"
 """The node that announces a Service's load balancer address on the LAN."""
 CONFINED_ANNOTATION = "edgekube.io/confined"
 """Marks a Service whose namespace may not use hostPorts. Only the API server can set or remove it."""
+APPARMOR_PREFIX = "container.apparmor.security.beta.kubernetes.io/"
+"""The prefix of the deprecated annotations that set a container's AppArmor profile."""
 
 
 def annotations_of(tree: JsonObject) -> dict[str, str]:

@@ -3,8 +3,8 @@
 Each check returns a Violation, or None if the pod passes.
 """
 
+from edgekube.api.helpers.annotations import APPARMOR_PREFIX
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
-from edgekube.api.validation.pods.pod_annotations import APPARMOR
 
 CAPABILITIES = frozenset(
     {
@@ -69,7 +69,7 @@ def apparmor(pod: Pod) -> Violation | None:
     forbidden = sorted(
         f'"{name}"="{value}"'
         for name, value in annotations.items()
-        if name.startswith(APPARMOR)
+        if name.startswith(APPARMOR_PREFIX)
         and value not in {"", "runtime/default"}
         and not value.startswith("localhost/")
     )

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from edgekube.api import names
-from edgekube.api.validation.pods.pod_annotations import APPARMOR
+from edgekube.api.helpers.annotations import APPARMOR_PREFIX
 from edgekube.api.warnings.addresses import address
 from edgekube.api.warnings.data_sources import dropped_source
 from edgekube.api.warnings.fractional_bytes import fraction, fractions
@@ -191,8 +191,8 @@ def _annotations(spec: JsonObject, annotations: JsonObject, prefix: str) -> Iter
         name = container.get("name", "")
         if CONTAINER_SECCOMP + name in annotations and not context.get("seccompProfile"):
             yield f"{field_path}[{CONTAINER_SECCOMP}{name}]: {SECCOMP_FIELD}"
-        if prefix and APPARMOR + name in annotations and not context.get("appArmorProfile"):
-            yield f"{field_path}[{APPARMOR}{name}]: {APPARMOR_FIELD}"
+        if prefix and APPARMOR_PREFIX + name in annotations and not context.get("appArmorProfile"):
+            yield f"{field_path}[{APPARMOR_PREFIX}{name}]: {APPARMOR_FIELD}"
 
 
 def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:

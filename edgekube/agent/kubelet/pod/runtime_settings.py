@@ -12,6 +12,7 @@ from edgekube.agent.kubelet.common.pod_spec import is_sidecar, qos_class
 from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.agent.kubelet.pod.allocation import effective_resources, requests_of
 from edgekube.api import quantity
+from edgekube.api.helpers.annotations import APPARMOR_PREFIX
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ImageInfo
 from edgekube.host.runtime.spec import ContainerSecurityContext, ResourceLimits
@@ -142,7 +143,11 @@ def security_of(
         cap_add=cap_add,
         cap_drop=cap_drop,
         seccomp=_seccomp(None if container_context.privileged else seccomp, profiles),
-        apparmor=_apparmor(container_context.app_armor_profile or pod_context.app_armor_profile),
+        apparmor=_apparmor(
+            container_context.app_armor_profile
+            or _annotated_apparmor(pod, container)
+            or pod_context.app_armor_profile
+        ),
         # Network sysctls are set when the pod's network namespace is created.
         sysctls={
             name: s.value
@@ -176,6 +181,15 @@ def _group_of(image: ImageInfo) -> int:
     """
     text = image.user.partition(":")[2]
     return int(text) if re.fullmatch(r"[0-9]{1,10}", text) else 0
+
+
+def _annotated_apparmor(pod: core_v1.Pod, container: core_v1.Container) -> core_v1.AppArmorProfile | None:
+    """Return the profile that a container's deprecated annotation selects, which many charts still use."""
+    text = pod.metadata.annotations.get(APPARMOR_PREFIX + container.name, "")
+    if text.startswith("localhost/"):
+        return core_v1.AppArmorProfile(type="Localhost", localhost_profile=text.removeprefix("localhost/"))
+    kind = {"runtime/default": "RuntimeDefault", "unconfined": "Unconfined"}.get(text)
+    return core_v1.AppArmorProfile(type=kind) if kind else None
 
 
 def _apparmor(profile: core_v1.AppArmorProfile | None) -> str:

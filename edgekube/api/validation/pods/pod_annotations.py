@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 
 from edgekube.api.field_errors import FieldErrors
-from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.annotations import APPARMOR_PREFIX, MIRROR_ANNOTATION
 from edgekube.api.validation.common.containers import all_containers
 from edgekube.api.validation.common.edge_annotations import offline_policy
 from edgekube.api.validation.common.embedded_json import objects_in
@@ -15,8 +15,6 @@ from edgekube.api.validation.pods.pod_spec import tolerations
 from edgekube.api.validation.pods.volumes import relative_path
 from edgekube.lib.json_types import JsonObject
 
-APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
-"""The prefix of the annotations that set a container's AppArmor profile."""
 CONTAINER_SECCOMP = "container.seccomp.security.alpha.kubernetes.io/"
 POD_SECCOMP = "seccomp.security.alpha.kubernetes.io/pod"
 DELETION_COST = "controller.kubernetes.io/pod-deletion-cost"
@@ -50,8 +48,8 @@ def pod_annotations(
             tolerations(objects_in(text, item_path, errors), item_path, errors)
         elif key == POD_SECCOMP or key.startswith(CONTAINER_SECCOMP):
             _seccomp(text, item_path, errors)
-        elif key.startswith(APPARMOR):
-            if (name := key.removeprefix(APPARMOR)) not in container_names:
+        elif key.startswith(APPARMOR_PREFIX):
+            if (name := key.removeprefix(APPARMOR_PREFIX)) not in container_names:
                 errors.invalid(item_path, name, "container not found")
             if text not in {"", "runtime/default", "unconfined"} and not text.startswith(_LOCALHOST):
                 errors.invalid(item_path, text, f'invalid AppArmor profile name: "{text}"')
@@ -68,7 +66,7 @@ def profiles_match(
     pairs = [(path, spec, "seccompProfile", POD_SECCOMP)]
     for item_path, container in all_containers(spec, path):
         pairs.append((item_path, container, "seccompProfile", CONTAINER_SECCOMP + container["name"]))
-        pairs.append((item_path, container, "appArmorProfile", APPARMOR + container["name"]))
+        pairs.append((item_path, container, "appArmorProfile", APPARMOR_PREFIX + container["name"]))
     for owner_path, owner, field, key in pairs:
         profile = owner.get("securityContext", {}).get(field)
         if profile is not None and key in annotations and profile != _profile(annotations[key]):
@@ -86,7 +84,7 @@ def unchanged(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """
     current, before = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
     for key in sorted({key for key, _ in current.items() ^ before.items()}):
-        if key == MIRROR_ANNOTATION or key.startswith(APPARMOR):
+        if key == MIRROR_ANNOTATION or key.startswith(APPARMOR_PREFIX):
             action = "remove or update" if key in before else "add"
             subject = "mirror pod annotation" if key == MIRROR_ANNOTATION else "AppArmor annotations"
             errors.forbidden(f"metadata.annotations[{key}]", f"may not {action} {subject}")

@@ -109,6 +109,24 @@ def test_container_cannot_run_as_the_user_of_a_helper_program(
         assert security(pod_factory, context, pod_context, image_user).user == str(allowed)
 
 
+@pytest.mark.parametrize(
+    ("name", "annotation", "expected"),
+    [
+        ("main", "localhost/strict", "strict"),
+        ("main", "unconfined", "unconfined"),
+        ("main", "runtime/default", ""),
+        ("other", "unconfined", "of-pod"),
+    ],
+)
+def test_apparmor_annotation_overrides_the_profile_of_the_pod(pod_factory, name, annotation, expected):
+    context = {"appArmorProfile": {"type": "Localhost", "localhostProfile": "of-pod"}}
+    pod = pod_factory({"securityContext": context, "containers": [{"name": "main"}]})
+    annotations = {f"container.apparmor.security.beta.kubernetes.io/{name}": annotation}
+    pod = msgspec.structs.replace(pod, metadata=meta_v1.ObjectMeta(annotations=annotations))
+    image = ImageInfo(id="i", names=())
+    assert security_of(pod, pod.spec.containers[0], image, profiles=PROFILES).apparmor == expected
+
+
 def test_localhost_apparmor_profile_named_unconfined_is_rejected(pod_factory):
     with pytest.raises(ConfigError):
         security(pod_factory, {"appArmorProfile": {"type": "Localhost", "localhostProfile": "unconfined"}})
