@@ -69,14 +69,19 @@ class Rotation:
         self._max_files = max_files
 
     async def sweep(self, containers: Iterable[ContainerInfo], now: float) -> None:
-        """Rotate the logs of running containers that have grown too large."""
+        """Rotate the logs of running containers that have grown too large, and recreate deleted ones."""
         for info in containers:
             path = Path(info.labels.get(container_labels.LOG_PATH, ""))
-            if info.phase is ContainerPhase.RUNNING and size_of(path) > self._max_bytes:
-                try:
+            if info.phase is not ContainerPhase.RUNNING:
+                continue
+            try:
+                if size_of(path) > self._max_bytes:
                     await self._rotate(info, path, now)
-                except (ContainerRuntimeError, OSError) as error:
-                    log.warning("cannot rotate the container log %s: %s", path, error)
+                elif _prepare_replacement(path):
+                    # The writer would fill the disk with a deleted file that is never rotated.
+                    await self._sessions.reopen_log(info.id)
+            except (ContainerRuntimeError, OSError) as error:
+                log.warning("cannot rotate the container log %s: %s", path, error)
 
     async def _rotate(self, container: ContainerInfo, path: Path, now: float) -> None:
         stamp = datetime.fromtimestamp(now, UTC).strftime("%Y%m%d-%H%M%S.%f")
@@ -91,6 +96,14 @@ class Rotation:
         if oldest := generations(path)[: -self._max_files]:
             await _remove(oldest)
             self._dropped(container)
+
+
+def _prepare_replacement(path: Path) -> bool:
+    """Return whether a log is missing although its pod's directory exists. If so, create its directory."""
+    if path.exists() or not path.parent.parent.is_dir():
+        return False
+    path.parent.resolve().mkdir(parents=True, exist_ok=True)
+    return True
 
 
 def _rename(path: Path, rotated: Path) -> None:

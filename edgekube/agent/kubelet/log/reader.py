@@ -165,6 +165,10 @@ class LogReader:
 
     def _records(self) -> list[bytes]:
         """Return the next complete lines of the container log file that is currently open."""
+        if self._file is not None and os.fstat(self._file.fileno()).st_size < self._offset:
+            # Another program has truncated the file, as logrotate and the cleanup jobs of boards do.
+            self._offset = self._file.seek(0)
+            self._in_partial_line.clear()
         records: list[bytes] = []
         size = 0
         limit = BLOCK_BYTES

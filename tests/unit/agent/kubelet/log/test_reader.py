@@ -1,6 +1,7 @@
 """Test log rotation and the reading of container logs across rotated files and partial lines."""
 
 import asyncio
+import shutil
 from unittest import mock
 
 import pytest
@@ -207,3 +208,26 @@ async def test_failed_log_rotation_keeps_original_file(tmp_path):
     await Rotation(FakeSessions(writer, fail=True), max_bytes=100, max_files=3).sweep([info(path)], 1.0)
     assert generations(path) == [path]
     writer.close()
+
+
+async def test_deleted_log_of_a_running_container_is_created_again(tmp_path):
+    path = tmp_path / "main/0.log"
+    path.parent.mkdir()
+    writer = CriLogWriter(path)
+    writer.write(1, b"lost\n", 0.0)
+    shutil.rmtree(path.parent)
+    await Rotation(FakeSessions(writer), max_bytes=100, max_files=3).sweep([info(path)], 1.0)
+    writer.write(1, b"kept\n", 0.0)
+    assert await read(path) == b"kept\n"
+    writer.close()
+
+
+def test_followed_log_continues_after_another_program_truncates_it(tmp_path):
+    path = tmp_path / "0.log"
+    path.write_bytes(record(1, "a long first line"))
+    follower = reader.LogReader(path, LogOptions(follow=True))
+    list(follower.seek())
+    assert follower.read() == [(1, b"a long first line\n")]
+    path.write_bytes(record(2, "next"))
+    assert follower.read() == [(1, b"next\n")]
+    follower.close()
