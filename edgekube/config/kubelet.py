@@ -9,6 +9,7 @@ from edgekube.api.edge import node_ssh
 from edgekube.config.eviction_settings import EvictionSettings
 from edgekube.lib.version import package_version
 
+POD_LOGS_DIR = Path("/var/log/pods")
 MOUNT_RECORDS = "network-volumes"
 PODS = "pods"
 
@@ -124,6 +125,11 @@ class KubeletConfig:
     def mount_records_dir(self) -> Path:
         """The directory that records which network volumes are mounted."""
         return self.data_dir / MOUNT_RECORDS
+
+    @property
+    def moved_logs_dir(self) -> Path | None:
+        """The directory that holds the logs of pods if /var/log cannot. None if the owner has chosen one."""
+        return self.data_dir / "logs" if self.pod_logs_dir == POD_LOGS_DIR else None
 
     @property
     def seccomp_dir(self) -> Path:

@@ -14,7 +14,7 @@ from edgekube.api import quantity
 from edgekube.api.edge.reserved_ports import KUBELET
 from edgekube.api.helpers.node_labels import HOSTNAME, ZONE, forbidden_labels
 from edgekube.config.eviction_settings import BadThreshold, EvictionSettings, parse_amount
-from edgekube.config.kubelet import ImageGcSettings
+from edgekube.config.kubelet import POD_LOGS_DIR, ImageGcSettings
 from edgekube.lib.formats.duration import parse_option_duration
 from edgekube.lib.formats.integers import MAX_PORT, parse_unsigned
 
@@ -30,7 +30,7 @@ SERVER_RESERVED_MIB = 112
 SYSTEM_RESERVED: Mapping[str, str] = {"memory": "96Mi", "pid": "1000"}
 """The default reservation for the operating system."""
 KUBELET_DEFAULTS: Mapping[str, Any] = {
-    "pod_logs_dir": Path("/var/log/pods"),
+    "pod_logs_dir": POD_LOGS_DIR,
     "root_dir": Path("/var/lib/kubelet"),
     "system_pods": ("kube-dns", "metrics-server"),
     "port": KUBELET,

@@ -22,6 +22,7 @@ MS_PRIVATE = 1 << 18
 MS_SLAVE = 1 << 19
 MS_SHARED = 1 << 20
 FSTAB = Path("/etc/fstab")
+SMALL_BYTES = 1 << 30
 MNT_DETACH = 2
 UMOUNT_NOFOLLOW = 8
 PROPAGATION = {"private": MS_PRIVATE, "rslave": MS_SLAVE}
@@ -174,6 +175,23 @@ def source_of(folder: Path) -> str:
     """Return the device that is mounted at `folder`, or "" if that is not a mount point."""
     sources = {_unescaped(fields[4]): fields[-2] for fields in _mountinfo()}
     return os.fsdecode(sources.get(os.fsencode(folder.resolve()), b""))
+
+
+def is_small_or_in_memory(path: Path, *, unlike: Path) -> bool:
+    """Return whether `path` is on a file system that is unsuitable for logs, and not on that of `unlike`.
+
+    Neither path has to exist. Raise OSError if a file system cannot be examined.
+    """
+    folder, other = (next(filter(Path.exists, (each, *each.absolute().parents))) for each in (path, unlike))
+    device = folder.stat().st_dev
+    if device == other.stat().st_dev:
+        return False
+    number = b"%d:%d" % (os.major(device), os.minor(device))
+    space = os.statvfs(folder)
+    return space.f_blocks * space.f_frsize < SMALL_BYTES or any(
+        fields[2] == number and (fields[-3] == b"tmpfs" or fields[-2].startswith(b"/dev/zram"))
+        for fields in _mountinfo()
+    )
 
 
 def is_mounted(path: Path) -> bool:

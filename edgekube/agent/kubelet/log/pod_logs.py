@@ -3,18 +3,78 @@
 The files are in /var/log/pods/<namespace>_<pod>_<uid>/<container>/, because a collector mounts only /var/log.
 Symlinks to these files exist in /var/log/containers and in the pod's own directory, which also contains the
 pod's Secrets. See "Logging Architecture" in the Kubernetes documentation.
+
+Armbian, DietPi and log2ram keep a small /var/log in memory. On such a node, /var/log/pods and
+/var/log/containers are symlinks into the data directory. Bind mounts would not help, because these systems
+truncate the files that they find below /var/log, or copy them into memory at boot.
 """
 
+import asyncio
+import fcntl
 import logging
+import os
+import shutil
+from collections.abc import Iterable
 from pathlib import Path
 
 from edgekube.agent.kubelet.common.pod_folder import MAX_FILE_NAME, PodFolder
 from edgekube.api.types import core_v1
+from edgekube.config.kubelet import KubeletConfig
+from edgekube.host.runtime.spec import Mount
 from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.lib.filesystem.mounts import is_small_or_in_memory
 
 log = logging.getLogger(__name__)
 
 LINKS = "containers"
+
+
+async def move_logs_to_disk(config: KubeletConfig) -> None:
+    """Replace the log directories with symlinks if /var/log is too small. Raise OSError if that fails."""
+    logs = config.pod_logs_dir
+    target = config.moved_logs_dir
+    if logs and target and _must_move(logs, target):
+        await asyncio.to_thread(_move, logs, target)
+
+
+def _must_move(logs: Path, target: Path) -> bool:
+    if logs.is_symlink() or os.path.ismount(logs):
+        return False
+    return is_small_or_in_memory(logs.parent, unlike=target)
+
+
+def _move(logs: Path, target: Path) -> None:
+    target.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        # Several pods start at once after a boot. The link `logs` comes last, because it marks the end.
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        for folder in (logs.with_name(LINKS), logs):
+            _replace_with_link(folder, target.absolute() / folder.name)
+    finally:
+        os.close(descriptor)
+
+
+def _replace_with_link(folder: Path, target: Path) -> None:
+    if folder.is_symlink() or os.path.ismount(folder):
+        return
+    target.mkdir(exist_ok=True)
+    if folder.is_dir():
+        for entry in folder.iterdir():
+            # An entry that was moved before is an old copy, which the system has restored at boot.
+            if not os.path.lexists(target / entry.name):
+                shutil.move(entry, target / entry.name)
+        remove_tree(folder)
+    folder.symlink_to(target)
+
+
+def collector_mounts(config: KubeletConfig, mounts: Iterable[Mount]) -> tuple[Mount, ...]:
+    """Return the mount that lets a container follow the symlinks of moved logs, if it has mounted them."""
+    logs = config.pod_logs_dir
+    target = config.moved_logs_dir
+    if not (logs and target and any(logs.is_relative_to(each.source) for each in mounts) and target.is_dir()):
+        return ()
+    return (Mount(source=str(target.absolute()), target=str(target.absolute()), read_only=True),)
 
 
 def make_log_folder(logs: Path | None, folder: PodFolder, container: str) -> None:
@@ -46,7 +106,7 @@ def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file:
     link = logs.with_name(LINKS) / f"{name[: MAX_FILE_NAME - len('.log')]}.log"
     target = logs.joinpath(*file.parts[-3:])
     try:
-        link.parent.mkdir(exist_ok=True)
+        link.parent.resolve().mkdir(exist_ok=True)
         for old in _links_into(logs, target.parent):
             if old == link or not old.exists() or old.readlink() == target:
                 old.unlink(missing_ok=True)

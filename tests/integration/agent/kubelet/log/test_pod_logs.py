@@ -1,0 +1,72 @@
+"""Tests where the logs of pods are stored on a board that keeps a small /var/log in memory."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from edgekube.lib.filesystem.mounts import mount_tmpfs
+
+pytestmark = [pytest.mark.root, pytest.mark.looptime]
+
+VAR_LOG = Path("/var/log")
+LINE = "2024-01-01T00:00:00.000000000Z stdout F hello\n"
+
+
+@pytest.fixture(autouse=True)
+def small_var_log(harness):
+    """Hide /var/log in the mount namespace of this test's worker."""
+    harness.settings["pod_logs_dir"] = VAR_LOG / "pods"
+    mount_tmpfs(VAR_LOG, size=1 << 20)
+    yield
+    subprocess.run(["umount", "--lazy", VAR_LOG], check=True)
+
+
+async def run_pod(harness, pod):
+    """Start a pod, and return the runtime's spec of its container."""
+    harness.start()
+    harness.put(pod)
+    await harness.until(lambda: harness.reporter.statuses and harness.reporter.last().phase == "Running")
+    [container] = harness.machine.containers.values()
+    return container.spec
+
+
+async def test_logs_do_not_fill_var_log_and_its_cleanup_jobs_do_not_reach_them(harness, pod_factory):
+    spec = await run_pod(harness, pod_factory())
+    spec.log_path.write_text(LINE * 50_000)
+    assert shutil.disk_usage(VAR_LOG).used < 1 << 16
+    # DietPi truncates all files, and Armbian everything that is named *.log, including links.
+    subprocess.run(
+        f"find {VAR_LOG} -type f -o -name '*.log' | xargs -r truncate -s 0", shell=True, check=True
+    )
+    [link] = VAR_LOG.glob("containers/web_default_main-*.log")
+    assert link.read_text() == (VAR_LOG / "pods/default_web_uid-web/main/0.log").read_text() == LINE * 50_000
+
+
+@pytest.mark.parametrize(("path", "is_collector"), [("/var/log", True), ("/var/tmp", False)])
+async def test_only_a_container_that_mounts_the_logs_gets_the_target_of_the_links(
+    harness, pod_factory, path, is_collector
+):
+    main = {"name": "main", "volumeMounts": [{"name": "logs", "mountPath": path}]}
+    pod = pod_factory({"containers": [main], "volumes": [{"name": "logs", "hostPath": {"path": path}}]})
+    spec = await run_pod(harness, pod)
+    covering = [each for each in spec.mounts if spec.log_path.resolve().is_relative_to(each.target)]
+    assert [(each.source == each.target, each.read_only) for each in covering] == [
+        (True, True)
+    ] * is_collector
+
+
+async def test_logs_that_were_restored_into_memory_at_boot_are_kept(harness, pod_factory):
+    old = VAR_LOG / "pods/default_old_uid/main/0.log"
+    old.parent.mkdir(parents=True)
+    old.write_text(LINE)
+    await run_pod(harness, pod_factory())
+    assert old.read_text() == LINE
+    assert old.resolve().is_relative_to(harness.folder)
+
+
+async def test_directory_that_the_owner_has_chosen_is_used_even_in_memory(harness, pod_factory):
+    harness.settings["pod_logs_dir"] = VAR_LOG / "chosen"
+    spec = await run_pod(harness, pod_factory())
+    assert spec.log_path.resolve().is_relative_to(VAR_LOG / "chosen")
