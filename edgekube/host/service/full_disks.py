@@ -1,10 +1,11 @@
-"""Finds the full file systems among those to which a server or an agent writes."""
+"""Finds the full or unsuitable file systems among those to which a server or an agent writes."""
 
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from edgekube.lib.filesystem.mounts import is_small_or_in_memory
 from edgekube.lib.problems import Problem
 
 MIN_FREE_BYTES = 64 << 20
@@ -28,6 +29,15 @@ def find_full_disks(data_dir: Path, others: Iterable[Path | None], *, skip_data:
                 message = f"The file system of {folder} has almost no free {resource}."
                 yield Problem(reason="DiskFull", message=message, values={"path": str(folder)})
             seen.add(device)
+
+
+def find_endangered_audit_log(path: Path | None, data_dir: Path) -> Iterator[Problem]:
+    """Yield a problem if the audit log is on a file system that fills up or is cleared, such as log2ram's."""
+    with suppress(OSError):
+        if path is not None and is_small_or_in_memory(path, unlike=data_dir):
+            message = f"{path} is on a file system that is in memory or smaller than 1 GiB."
+            values = {"path": str(data_dir / "logs/audit.log")}
+            yield Problem(reason="AuditLogAtRisk", message=message, values=values)
 
 
 def _exhausted(disk: os.statvfs_result) -> str:

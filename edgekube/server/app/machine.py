@@ -17,7 +17,7 @@ from edgekube.host.board.checks import system
 from edgekube.host.board.checks.inputs import CheckInputs
 from edgekube.host.board.interfaces import lan_interfaces, own_addresses
 from edgekube.host.board.linux import LinuxBoard
-from edgekube.host.service.full_disks import find_full_disks
+from edgekube.host.service.full_disks import find_endangered_audit_log, find_full_disks
 from edgekube.host.service.health_socket import FOLDER, HealthFiles
 from edgekube.host.service.upgrade_status import find_rollbacks
 from edgekube.lib import pki
@@ -111,6 +111,7 @@ async def check_machine(options: ServerOptions, problems: Problems) -> None:
     def find() -> Iterator[Problem]:
         others = (store, options.audit_log_path, FOLDER)
         yield from find_full_disks(options.data_dir, others, skip_data=problems.has("StoreNotWritable"))
+        yield from find_endangered_audit_log(options.audit_log_path, options.data_dir)
         has_agent = HealthFiles("agent", options.data_dir.parent / "agent").socket_file.exists()
         if not has_agent:
             yield from find_rollbacks()

@@ -65,6 +65,14 @@ ENTRIES = {
         command='sudo du -xh -d 2 "$(sudo stat -c %m {path})" | sort -h | tail',
         docs="nodes.md#a-disk-is-full",
     ),
+    "AuditLogAtRisk": Entry(
+        is_external=True,
+        severity="Warning",
+        summary="keeps its audit log where events get lost",
+        remedy="Move the log to the disk:",
+        command="sudo edgekube config set audit-log-path={path}",
+        docs="nodes.md#a-disk-is-full",
+    ),
     "DiskHanging": Entry(
         is_external=True,
         summary="has a disk that does not respond",
