@@ -25,6 +25,7 @@ RestartSec=60
 UNIT
     mkdir -p /etc/systemd/system/multi-user.target.wants
     ln -sf ../$unit /etc/systemd/system/multi-user.target.wants/
+    set_wifi_defaults
     if ! grep -q systemd.unit=kernel-command-line.target /proc/cmdline; then
         systemctl start --no-block $unit
         return
@@ -46,6 +47,11 @@ set_name() {
     sed -i -e "\$a 127.0.1.1 $NAME" -e '/^127\.0\.1\.1[[:space:]]/d' /etc/hosts
 }
 
+set_wifi_defaults() {
+    [ -e "$here/wifi-defaults.conf" ] && [ -d /etc/NetworkManager ] || return 0
+    install -D -m 644 "$here/wifi-defaults.conf" /etc/NetworkManager/conf.d/zz-edgekube-wifi.conf
+}
+
 set_wifi() (
     umask 077
     if [ -d /etc/NetworkManager ]; then
@@ -63,7 +69,7 @@ set_wifi() (
 # Raspberry Pi OS keeps Wi-Fi disabled until the country is set.
 unblock_wifi() {
     ! command -v raspi-config > /dev/null || raspi-config nonint do_wifi_country "$WIFI_COUNTRY" || true
-    ! command -v nmcli > /dev/null || nmcli radio wifi on || true
+    ! command -v nmcli > /dev/null || { nmcli general reload conf; nmcli radio wifi on; } || true
 }
 
 # Add the SSH keys for the first user, or for root if there is no user who can log in.
@@ -143,7 +149,7 @@ finish() {
     fi
     rm -f "$here/first-boot.env"
     sync
-    rm -rf "$here/bundle" "$here/prepared-at" "$here/installed" \
+    rm -rf "$here/bundle" "$here/prepared-at" "$here/installed" "$here/wifi-defaults.conf" \
         /etc/systemd/system/$unit /etc/systemd/system/*.wants/$unit
     echo "done"
 }

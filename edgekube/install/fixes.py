@@ -4,7 +4,8 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from edgekube.host.board.checks import kernel
+from edgekube.host.board.checks import kernel, network
+from edgekube.install.firmware import wifi
 from edgekube.install.settings import DATA_DIR, below
 from edgekube.install.steps import ProvisionError, Step, UndoLog, plan_file
 from edgekube.lib.problems import Problem
@@ -32,20 +33,27 @@ def undo_log(root: Path) -> UndoLog:
     return UndoLog(below(root, UNDO_FILE), root)
 
 
+def needs_reboot(failures: Iterable[Problem]) -> bool:
+    """Return whether the fix of one of these failures takes effect only after a reboot."""
+    return any(each.reason in EDITS and "line" in each.values for each in failures)
+
+
 def plan_fixes(failures: Iterable[Problem], root: Path) -> list[Step]:
-    """Return the steps that fix failed checks by editing a line in a file.
+    """Return the steps that fix failed checks by editing a boot file or by adding the Wi-Fi defaults.
 
     Failures that need any other remedy are skipped.
 
     Raises:
         OSError: A file cannot be read.
     """
-    steps = []
+    steps: list[Step] = []
     for failure in failures:
         if failure.reason in EDITS and "line" in failure.values:
             file = below(root, Path(failure.values["file"]))
             content = EDITS[failure.reason](file.read_bytes(), failure.values["line"].encode())
             steps += plan_file(file, content, mode=file.stat().st_mode & 0o777)
+        elif failure.reason == network.WIFI_UNRELIABLE:
+            steps += wifi.plan_defaults(root)
     return steps
 
 

@@ -89,6 +89,8 @@ class RunCommand:
     """A provisioning step that runs a command."""
 
     argv: tuple[str, ...]
+    may_fail: bool = False
+    """Whether to ignore a failure, because the command only anticipates what the next boot does."""
 
     @property
     def summary(self) -> str:
@@ -101,7 +103,11 @@ class RunCommand:
 
     def apply(self) -> None:
         """Run the command, and raise ProvisionError if it fails."""
-        output_of(self.argv)
+        try:
+            output_of(self.argv)
+        except ProvisionError:
+            if not self.may_fail:
+                raise
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from edgekube.cli.parsing import UsageError, add_dry_run, add_root, describe
 from edgekube.cli.progress import Progress
 from edgekube.host.board.boot_folder import is_boot_folder
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.install.firmware import card, catalog, running_board
+from edgekube.install.firmware import card, catalog, running_board, wifi
 from edgekube.install.firmware.preparation import Preparation
 
 POLL_SECONDS = 0.3
@@ -55,7 +55,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     features = catalog.features()
-    parts = [running_board.FIRMWARE, *running_board.PARTS]
+    parts = [running_board.FIRMWARE, *running_board.PARTS, wifi.PART]
     parser.add_argument(
         "--features",
         type=lambda text: _parse_choices(text, features),

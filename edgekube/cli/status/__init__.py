@@ -67,8 +67,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--fix",
         action="store_true",
         help=(
-            "turn on the memory cgroup and 4 KiB pages in this board's boot files if necessary, without "
-            "rebooting. The exit code is 0 after a change"
+            "turn on the memory cgroup and 4 KiB pages in this board's boot files, and make its Wi-Fi "
+            "reconnect reliably. This does not reboot. The exit code is 0 after a change"
         ),
     )
     parser.add_argument("--undo", action="store_true", help="revert the changes that --fix has made")

@@ -1,4 +1,4 @@
-"""Check this machine and its edgekube services, and fix its boot files. This requires Linux and root."""
+"""Check this machine and its edgekube services, and fix its settings. This requires Linux and root."""
 
 import argparse
 import shlex
@@ -81,16 +81,19 @@ def plan_problems(
 
 
 def fix_machine(report: StatusReport, options: argparse.Namespace) -> bool:
-    """Apply or undo the changes to the boot files. Return whether there were any."""
+    """Apply or undo the changes to the boot files and the Wi-Fi defaults. Return whether there were any."""
     root = installation.ROOT
     if options.undo:
         steps = fixes.plan_undo(root)
+        needs_reboot = True
     else:
-        steps = fixes.plan_fixes(preflight.failures_of(settings.in_effect(), BEFORE_UP, remember=False), root)
+        failures = preflight.failures_of(settings.in_effect(), BEFORE_UP, remember=False)
+        steps = fixes.plan_fixes(failures, root)
+        needs_reboot = fixes.needs_reboot(failures)
     if steps:
         apply_steps(steps if options.undo else logged(steps, fixes.undo_log(root)), options)
     report.rows["To change" if options.dry_run else "Changed"] = (
-        f"{', '.join(step.summary for step in steps)} (takes effect after a reboot)"
+        ", ".join(step.summary for step in steps) + (" (takes effect after a reboot)" if needs_reboot else "")
         if steps
         else "nothing on this machine. For another node, run this command after: edgekube node ssh NODE"
     )

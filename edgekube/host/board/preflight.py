@@ -28,11 +28,18 @@ BY_AGENT: Sequence[CheckFunction] = (
     system.file_system,
     system.free_space,
     system.swap,
+    network.wifi,
 )
 """The checks that the agent repeats. They only read files, and no Node condition covers them."""
 BY_SERVER: Sequence[CheckFunction] = (*BY_AGENT, system.clock, system.disk, system.watchdog)
 """The checks that a server repeats if its machine has no agent."""
-BEFORE_UP: Sequence[CheckFunction] = (*CONDITIONS, programs.installed, programs.podman_version, *_KERNEL)
+BEFORE_UP: Sequence[CheckFunction] = (
+    *CONDITIONS,
+    programs.installed,
+    programs.podman_version,
+    *_KERNEL,
+    network.wifi,
+)
 BEFORE_INSTALL: Sequence[CheckFunction] = (
     *CONDITIONS,
     *BY_AGENT,

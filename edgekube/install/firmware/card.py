@@ -14,7 +14,7 @@ from edgekube.install.firmware.boot_config_edits import ENCODING, value_of
 from edgekube.install.firmware.boot_files import FIRST_BOOT_WORDS, text_of
 from edgekube.install.firmware.copying import plan_folder
 from edgekube.install.firmware.preparation import Preparation, logged, remove_empty
-from edgekube.install.firmware.wifi import Wifi
+from edgekube.install.firmware.wifi import NETWORK_MANAGER_DEFAULTS, PART, Wifi, default_files
 from edgekube.install.steps import ProvisionError, Step, UndoLog, plan_file
 
 SETTINGS = "first-boot.env"
@@ -182,6 +182,11 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
     )
     for name, text in secrets.items():
         steps += plan_file(edgekube_dir / name, text.encode() or None, mode=0o600, secret=True)
+    # The first boot connects to Wi-Fi before it installs edgekube, so it needs a copy of the defaults.
+    defaults = (
+        default_files()[NETWORK_MANAGER_DEFAULTS] if settings.wifi and PART not in settings.skip else None
+    )
+    steps += plan_file(edgekube_dir / "wifi-defaults.conf", defaults)
     # With this marker of an earlier first boot, the board would skip the installation.
     steps += plan_file(edgekube_dir / "installed", None)
     lines = (f"{name}={shlex.quote(value)}\n" for name, value in variables.items())

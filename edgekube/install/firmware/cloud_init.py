@@ -87,7 +87,7 @@ def plan_network_config(boot: Path, wifi: Wifi) -> list[Step]:
             "Convert the file to version 2, or delete it"
         )
     radios = _part(path, network, key="wifis", default={})
-    radio = _part(path, radios, key="wlan0", default={"dhcp4": True, "optional": True})
+    radio = _part(path, radios, key="wlan0", default={"dhcp4": True, "dhcp6": True, "optional": True})
     radio["regulatory-domain"] = wifi.country
     _part(path, radio, key="access-points", default={}).update(wifi.access_point())
     return [] if desired == current else [FileChange(path, before, yaml.dump(desired).encode(), secret=True)]

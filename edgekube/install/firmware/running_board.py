@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edgekube.host.board.boot_folder import find_boot_folder
 from edgekube.host.board.system_files import SystemFiles
-from edgekube.install.firmware import boot_files, catalog
+from edgekube.install.firmware import boot_files, catalog, wifi
 from edgekube.install.firmware.boot_config_edits import with_block, with_words, words_of
 from edgekube.install.firmware.card import plan_card_undo
 from edgekube.install.firmware.preparation import Preparation, logged, remove_empty
@@ -67,7 +67,7 @@ def plan_board(
     Args:
         root: The directory at which the machine's file system is mounted.
         features: The hardware features to enable, or None to keep the current ones.
-        skip: The groups of settings to leave unchanged. Each is a key of PARTS or "firmware".
+        skip: The groups of settings to leave unchanged. Each is a key of PARTS, "firmware" or "wifi".
 
     Raises:
         ProvisionError: The operating system is too old, or the boot partition cannot be used.
@@ -90,6 +90,8 @@ def plan_board(
         for path, content in catalog.file_tree(f"system/{part}", {"SECONDS": seconds}).items():
             steps += plan_file(root / path, content)
     commands = [_systemctl(words) for words in _activations(files, steps)]
+    if wifi.PART not in skip:
+        steps += wifi.plan_defaults(root)
     return Preparation(
         [*firmware.steps, *logged(steps, _undo_log(root)), *commands], notes, firmware.reboot_required
     )
@@ -105,8 +107,9 @@ def plan_board_undo(root: Path) -> Preparation:
     calls = _activations(SystemFiles(root), steps)
     stop = [_systemctl(("stop", ZRAM)) for words in calls if ZRAM in words]
     if steps:
-        # The directories directly below /etc belong to Debian's packages.
-        folders = [step.path.parent for step in steps if isinstance(step, FileChange)]
+        # The directories directly below /etc belong to Debian's packages, and so do those of the Wi-Fi files.
+        folders = {step.path.parent for step in steps if isinstance(step, FileChange)}
+        folders -= {root / path.parent for path in wifi.default_files()}
         steps.append(remove_empty(each for each in folders if each.parent != root / "etc"))
     firmware = plan_card_undo(boot).steps if boot else []
     reloads = [_systemctl(words) for words in calls if ZRAM not in words]

@@ -1,11 +1,22 @@
-"""Write a Wi-Fi network's configuration for netplan, NetworkManager and wpa_supplicant."""
+"""Write a Wi-Fi network's configuration for netplan, NetworkManager and wpa_supplicant.
+
+Unlimited retries and disabled power saving are not part of a network's configuration. They are defaults of
+the system, in firmware_config/system/wifi/, so they also apply to networks that other tools have configured.
+"""
 
 import hashlib
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Self
 
-from edgekube.install.steps import ProvisionError
+from edgekube.host.board.checks.network import NETWORK_MANAGER_STATE, connected_wifi_interfaces
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.install.firmware import catalog
+from edgekube.install.steps import ProvisionError, RunCommand, Step, plan_file
+
+PART = "wifi"
+NETWORK_MANAGER_DEFAULTS = Path("etc/NetworkManager/conf.d/zz-edgekube-wifi.conf")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +58,11 @@ class Wifi:
         return {self.ssid: {"password": self.key} if self.key else {}}
 
     def keyfile(self) -> str:
-        """Return a NetworkManager keyfile for this network (nm-settings-keyfile(5)).
-
-        The connection retries without a limit and has power saving disabled.
-        """
+        """Return a NetworkManager keyfile for this network (nm-settings-keyfile(5))."""
         ssid = "".join(f"{byte};" for byte in self.ssid.encode())
         return (
-            "[connection]\nid=edgekube\ntype=wifi\nautoconnect-retries=0\nauth-retries=0\n"
-            f"[wifi]\nssid={ssid}\npowersave=2\n[ipv4]\nmethod=auto\n[ipv6]\nmethod=auto\n"
+            "[connection]\nid=edgekube\ntype=wifi\n"
+            f"[wifi]\nssid={ssid}\n[ipv4]\nmethod=auto\n[ipv6]\nmethod=auto\n"
         ) + (f"[wifi-security]\nkey-mgmt=wpa-psk\npsk={self.key}\n" if self.key else "")
 
     def supplicant_conf(self) -> str:
@@ -63,3 +71,34 @@ class Wifi:
         return (
             f"country={self.country}\nnetwork={{\n    ssid={self.ssid.encode().hex()}\n    {security}\n}}\n"
         )
+
+
+def default_files() -> dict[Path, bytes]:
+    """Return the files with the system's Wi-Fi defaults, keyed by their path below the root directory."""
+    return catalog.file_tree(f"system/{PART}", {})
+
+
+def plan_defaults(root: Path) -> list[Step]:
+    """Return the steps that install the Wi-Fi defaults on the machine at `root`, and activate them.
+
+    A file is omitted if its directory is missing, because its program is then not installed.
+    """
+    files = {root / path: content for path, content in default_files().items()}
+    steps = [
+        step for path, content in files.items() if path.parent.is_dir() for step in plan_file(path, content)
+    ]
+    return [*steps, *plan_activation(SystemFiles(root))] if steps and root == Path("/") else steps
+
+
+def plan_activation(files: SystemFiles) -> list[Step]:
+    """Return the commands that apply the Wi-Fi defaults to a running machine without disconnecting it.
+
+    NetworkManager sets power saving only when it connects, so iw(8) changes the current connection.
+    """
+    interfaces = connected_wifi_interfaces(files)
+    commands: list[tuple[str, ...]] = []
+    if files.exists(NETWORK_MANAGER_STATE):
+        commands.append(("nmcli", "general", "reload", "conf"))
+    if files.exists("/usr/sbin/iw"):
+        commands += [("iw", "dev", name, "set", "power_save", "off") for name in interfaces]
+    return [RunCommand(each, may_fail=True) for each in commands]

@@ -1,4 +1,4 @@
-"""Check the machine's ports, firewall rules, DNS and connection to the MQTT broker."""
+"""Check the machine's ports, firewall rules, Wi-Fi, DNS and connection to the MQTT broker."""
 
 import re
 import socket
@@ -13,6 +13,8 @@ from edgekube.lib.problems import Problem
 TIMEOUT_SECONDS = 3.0
 RESOLV_CONF = "/etc/resolv.conf"
 MAX_NAMESERVERS = 3
+WIFI_UNRELIABLE = "WifiUnreliable"
+NETWORK_MANAGER_STATE = "/run/NetworkManager/devices"
 ROOT_QUERY = bytes.fromhex("656b 0100 0001 0000 0000 0000  00 0002 0001")
 """A DNS query for the name servers of the root zone (RFC 1035). Any response counts as success."""
 
@@ -37,6 +39,31 @@ def packet_filters(inputs: CheckInputs) -> Iterator[Problem]:
 def has_default_route(files: SystemFiles) -> bool:
     """Return whether the machine has an IPv4 default route."""
     return bool(re.search(r"(?m)^\S+\t00000000\t", files.text("/proc/net/route")))
+def connected_wifi_interfaces(files: SystemFiles) -> list[str]:
+    """Return the names of the Wi-Fi interfaces that are connected to a network."""
+    interfaces = (radio.parent for radio in files.glob("/sys/class/net/*/phy80211"))
+    return [each.name for each in interfaces if read(each / "operstate") == "up"]
+
+
+def wifi(inputs: CheckInputs) -> Iterator[Problem]:
+    """Warn if NetworkManager connects a board to Wi-Fi with the defaults for a laptop.
+
+    The owner's own settings also count, both in a profile and as defaults.
+    """
+    files = inputs.files
+    is_board = not inputs.is_container and files.text("/proc/device-tree/model")
+    if not (is_board and files.exists(NETWORK_MANAGER_STATE) and connected_wifi_interfaces(files)):
+        return
+    patterns = (
+        f"{top}/NetworkManager/{name}"
+        for top in ("/etc", "/run", "/usr/lib")
+        for name in ("*.conf", "conf.d/*.conf", "system-connections/*")
+    )
+    text = "\n".join(read(file) for pattern in patterns for file in files.glob(pattern))
+    settings = (r"(connection\.)?auth-retries *= *0", r"(wifi\.)?powersave *= *2")
+    if not all(re.search(rf"(?m)^{each} *$", text) for each in settings):
+        message = "NetworkManager limits its attempts to reconnect, or leaves Wi-Fi power saving on."
+        yield Problem(reason=WIFI_UNRELIABLE, message=message)
 
 
 def dns(inputs: CheckInputs) -> Iterator[Problem]:

@@ -161,6 +161,13 @@ ENTRIES = {
         docs="nodes.md#an-sd-card-is-failing",
         variants={"SwapService": Fix("Turn off swap:", "sudo systemctl disable --now dphys-swapfile")},
     ),
+    "WifiUnreliable": Entry(
+        severity="Warning",
+        summary="may lose its Wi-Fi connection permanently",
+        remedy="Enable unlimited retries and turn off power saving. The board stays connected:",
+        command="sudo edgekube status --fix",
+        docs="nodes.md#the-wi-fi-settings-are-unreliable",
+    ),
     "UnsuitableFileSystem": Entry(
         severity="Warning",
         summary="has its data on a file system that is unsuitable for containers",

@@ -51,6 +51,7 @@ def test_board_prepare_writes_cloud_init_files_join_token_and_install_bundle_for
     assert network["network"]["ethernets"]["eth0"]["dhcp4"]
     assert network["network"]["wifis"]["wlan0"]["access-points"] == {"IEEE": {"password": WIFI_KEY}}
     assert network["network"]["wifis"]["wlan0"]["regulatory-domain"] == "NO"
+    assert network["network"]["wifis"]["wlan0"]["dhcp6"]
     script = '. ./first-boot.env; echo "$SSH_KEYS"; cat token'
     assert (
         subprocess.check_output(["sh", "-c", script], cwd=boot / "edgekube", text=True) == f"{KEY}\n{TOKEN}\n"

@@ -10,7 +10,9 @@ from edgekube.host.board.checks import network
 from edgekube.host.board.checks.cgroups import with_memory
 from edgekube.host.board.linux import LinuxBoard
 from edgekube.host.board.preflight import ALL
+from edgekube.host.board.system_files import SystemFiles
 from edgekube.install import fixes
+from edgekube.install.firmware import wifi
 from edgekube.install.local.preflight import run_checks
 from edgekube.install.steps import ProvisionError
 from tests.support.boards import file_trees
@@ -151,3 +153,49 @@ def test_network_checks_detect_port_in_use_and_unreachable_broker():
         listener.listen()
         [taken] = (*network.ports(inputs), *network.broker(inputs))
         assert f"(pid {os.getpid()})" in taken.message
+
+
+ON_WIFI = {"sys/class/net/wlan0/phy80211/name": "phy0", "sys/class/net/wlan0/operstate": "up"}
+IMAGER_PROFILE = "[connection]\ntype=wifi\n[wifi]\nssid=home\n"
+
+
+@pytest.mark.parametrize(
+    "profile",
+    [
+        "etc/NetworkManager/system-connections/preconfigured.nmconnection",
+        "run/NetworkManager/system-connections/netplan-wlan0-home.nmconnection",
+    ],
+)
+def test_fix_makes_the_wifi_of_raspberry_pi_imager_reliable_without_changing_its_profile(tmp_path, profile):
+    file_trees.pi4(tmp_path)
+    file_trees.write(tmp_path, {**ON_WIFI, "run/NetworkManager/devices/3": "", profile: IMAGER_PROFILE})
+    (tmp_path / "etc/NetworkManager/conf.d").mkdir(parents=True)
+    assert [each.reason for each in check(tmp_path)] == ["WifiUnreliable"]
+    fix(tmp_path)
+    assert check(tmp_path) == []
+    assert (tmp_path / profile).read_text() == IMAGER_PROFILE
+    for step in fixes.plan_undo(tmp_path):
+        step.apply()
+    assert [each.reason for each in check(tmp_path)] == ["WifiUnreliable"]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"sys/class/net/wlan0/operstate": "down"},
+        {"proc/device-tree/model": ""},
+        {"etc/NetworkManager/system-connections/own": "[connection]\nauth-retries=0\n[wifi]\npowersave=2"},
+    ],
+)
+def test_wifi_check_ignores_unused_wifi_laptops_and_the_owners_equivalent_settings(tmp_path, files):
+    file_trees.pi4(tmp_path)
+    file_trees.write(tmp_path, {**ON_WIFI, "run/NetworkManager/devices/3": "", **files})
+    assert check(tmp_path) == []
+
+
+def test_wifi_settings_are_activated_without_reconnecting(tmp_path):
+    file_trees.write(tmp_path, {**ON_WIFI, "run/NetworkManager/devices/3": "", "usr/sbin/iw": ""})
+    assert [step.summary for step in wifi.plan_activation(SystemFiles(tmp_path))] == [
+        "nmcli general reload conf",
+        "iw dev wlan0 set power_save off",
+    ]
