@@ -26,6 +26,11 @@ def confirm(options: argparse.Namespace, warning: str, *, hint: str = "Add --yes
         return
     if not sys.stdin.isatty():
         raise UsageError(f"{warning} {hint}")
-    print(f"{escape_controls(warning)} Continue? [y/N] ", end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+    if not agrees(f"{warning} Continue?"):
         raise UsageError("the command was canceled, and nothing was changed")
+
+
+def agrees(question: str) -> bool:
+    """Prompt on standard error, and return whether the user answers yes. The default is no."""
+    print(f"{escape_controls(question)} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}

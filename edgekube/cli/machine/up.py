@@ -13,13 +13,14 @@ from edgekube.cli.hints import pasteable, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import up_services
 from edgekube.cli.machine.cluster_flags import add_cluster, up_options
 from edgekube.cli.machine.host import add_setting, need_root
+from edgekube.cli.machine.up_fixes import offer_fixes
 from edgekube.cli.parsing import add_duration, describe
 from edgekube.cli.progress import Progress
 from edgekube.client.errors import KubeconfigError
 from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.config.settings import server
-from edgekube.install.local import up, user_kubeconfig
+from edgekube.install.local import installation, up, user_kubeconfig
 from edgekube.install.local.preflight import check
 from edgekube.lab import demo
 
@@ -64,7 +65,7 @@ def run(options: argparse.Namespace) -> None:
     cluster = up_options(options)
     cluster = replace(cluster, timeout_seconds=options.timeout, settings={**cluster.settings, **given})
     up.check_settings(cluster, ())
-    check(print)
+    reboot_advice = offer_fixes(check(print), installation.ROOT)
     is_default = cluster.data_dir == UpOptions().data_dir
     data_dir_flags = () if is_default else ("--data-dir", str(cluster.data_dir))
     with report_interruption(sudo_command_line("down", *data_dir_flags)):
@@ -90,6 +91,8 @@ def run(options: argparse.Namespace) -> None:
         )
     if endpoint is not None and (cluster.publish_address or not cluster.sandbox):
         print_demo_url(endpoint)
+    if reboot_advice:
+        print(f"\n{reboot_advice}")
 
 
 @contextlib.contextmanager

@@ -22,10 +22,10 @@ class PreflightError(EdgekubeError):
     """The machine failed a required system check, so edgekube cannot start."""
 
 
-def check(report: Callable[[str], None]) -> None:
+def check(report: Callable[[str], None]) -> Sequence[Problem]:
     """Run the preflight checks for `edgekube up` or `edgekube lab up` on this machine.
 
-    Each warning is passed to `report`.
+    Each warning is passed to `report`, and the warnings are returned.
 
     Raises:
         PreflightError: A check failed that prevents the node from starting.
@@ -35,6 +35,7 @@ def check(report: Callable[[str], None]) -> None:
         if not failure.fails_gate:
             report(describe(failure))
     raise_if_fatal(failures)
+    return failures
 
 
 def describe(problem: Problem) -> str:
