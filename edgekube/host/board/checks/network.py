@@ -39,6 +39,8 @@ def packet_filters(inputs: CheckInputs) -> Iterator[Problem]:
 def has_default_route(files: SystemFiles) -> bool:
     """Return whether the machine has an IPv4 default route."""
     return bool(re.search(r"(?m)^\S+\t00000000\t", files.text("/proc/net/route")))
+
+
 def connected_wifi_interfaces(files: SystemFiles) -> list[str]:
     """Return the names of the Wi-Fi interfaces that are connected to a network."""
     interfaces = (radio.parent for radio in files.glob("/sys/class/net/*/phy80211"))
