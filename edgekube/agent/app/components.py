@@ -44,6 +44,7 @@ from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.podman.service import PodmanService
 from edgekube.lib.aio import Loop
 from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.problems import Problems
 from edgekube.lib.process import single_heap
 from edgekube.lib.supervisor import Component, Restart
 from edgekube.protocol.mqtt import MqttTransport

@@ -490,12 +490,13 @@ def count_elements(netlink: NetfilterSocket, table: str, *, family: int, name: s
 def is_in_effect(netlink: NetfilterSocket, change: Transaction) -> bool:
     """Return whether a table has as many rules and set elements as a transaction that replaces it."""
     rules = sum(step.is_rule for step in change.steps)
+    if count_rules(netlink, change.table, family=change.family) != rules:
+        return False
+    sizes: dict[str, int] = {}
     with ignoring(errno.ENOENT):
-        return count_rules(netlink, change.table, family=change.family) == rules and all(
-            count_elements(netlink, change.table, family=change.family, name=name) == size
-            for name, size in change.set_sizes.items()
-        )
-    return False
+        for name in change.set_sizes:
+            sizes[name] = count_elements(netlink, change.table, family=change.family, name=name)
+    return sizes == change.set_sizes
 
 
 def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator[bytes]:
