@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "d93d3bddc4328e0c22066e2b99923f794b55eb73"
+BASELINE = "aec556b4f2d0f0f4ded8dbf11b8f921b58e4706e"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
