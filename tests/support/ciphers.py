@@ -8,7 +8,7 @@ EITHER_SIDE = pytest.mark.parametrize(
     ("is_client_slow", "is_server_slow", "expected"),
     [(False, False, "AES"), (True, False, "CHACHA20"), (False, True, "CHACHA20"), (True, True, "CHACHA20")],
 )
-"""Which side lacks AES instructions, and the cipher that the connection must use."""
+"""The sides that lack AES instructions, and the cipher that the connection must use."""
 
 
 def created_on(create, *, is_slow):

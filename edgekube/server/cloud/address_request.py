@@ -57,7 +57,7 @@ class AddressRequest:
 
 
 def read_request(balancer: LoadBalancer) -> AddressRequest:
-    """Return what a Service requests. Of several annotations for one setting, the first in its list wins."""
+    """Return a Service's request. If several annotations have one meaning, the first in our list wins."""
     annotations = balancer.annotations
     listed = _first(annotations, ADDRESS_KEYS) or balancer.requested_ip
     addresses = tuple(map(_canonical, listed[:MAX_VALUE_CHARACTERS].replace(",", " ").split()))
