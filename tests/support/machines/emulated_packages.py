@@ -39,4 +39,4 @@ def emulated_python(package: Path, folder: Path, *, release: str) -> list[str]:
 
     root = cached(f"libraries-{release}-{architecture}", depends, unpack)
     run("dpkg-deb", "--extract", package, folder)
-    return [EMULATORS[architecture], "-L", str(root), str(folder / INTERPRETER)]
+    return [f"/usr/bin/{EMULATORS[architecture]}", "-L", str(root), str(folder / INTERPRETER)]
