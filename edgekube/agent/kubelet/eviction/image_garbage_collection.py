@@ -24,7 +24,7 @@ from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.eviction.signals import image_disk
 from edgekube.agent.kubelet.images.handovers import Handovers
 from edgekube.agent.kubelet.images.imported import ImportedImages
-from edgekube.agent.kubelet.images.memory_share import COLLECTED_MEMORY_SHARE, plan_keepers
+from edgekube.agent.kubelet.images.memory_share import COLLECTED_MEMORY_SHARE, plan_counts, plan_keepers
 from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.agent.kubelet.images.pushed import PushedImages, pinned_reference
 from edgekube.api.edge.image_pins import ImagePin, pod_images_of
@@ -369,7 +369,7 @@ class ImageGc:
             pulled = self._pulled.at(image.id)
             record = previous_records.get(image.id, ImageRecord(now if pulled is None else min(pulled, now)))
             self._records[image.id] = ImageRecord(record.first, now if image.id in used else record.used)
-        await self._pulled.count_for(keepers)
+        await self._pulled.count_for(plan_counts(self._pulled.counted_for(), keepers))
         await self._pulled.keep(images)
         pulled_ids = {image.id for image in images if self._is_pulled(image)}
         return removable_images(

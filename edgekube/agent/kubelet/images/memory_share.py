@@ -60,6 +60,19 @@ def plan_keepers(
     return keepers
 
 
+def plan_counts(
+    counted_for: Mapping[str, frozenset[str]], keepers: Mapping[str, frozenset[str]]
+) -> dict[str, frozenset[str]]:
+    """Return the namespaces for which each pulled image counts from now on, by image ID.
+
+    An unneeded image counts for only one of its last users, so that deleted namespaces do not accumulate.
+    """
+    return {
+        identity: keepers.get(identity) or frozenset(sorted(namespaces)[:1])
+        for identity, namespaces in counted_for.items()
+    }
+
+
 def _plan_refusal(namespace: str, images: Iterable[ImageInfo], *, node_bytes: int) -> str:
     """Return why a namespace with these images must not add another one, or ""."""
     used_bytes = sum(image.memory_bytes for image in images)
