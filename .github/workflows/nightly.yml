@@ -37,6 +37,7 @@ jobs:
           - system-test SUITE=platforms/debian13
           - system-test SUITE=platforms/cgroup_v2
           - system-test SUITE=platforms/adapters
+          - system-test SUITE=platforms/armhf
           - system-test SUITE=platforms/hardware
           - system-test SUITE=platforms/emulated_board
     uses: ./.github/workflows/make.yml

@@ -499,7 +499,7 @@ class TestHostAddresses:
         host_addresses = netns.run_inside(a.namespace, LinuxHostAddresses)
 
         async def addresses() -> list[tuple[str, str, bool]]:
-            return [tuple(item) for item in await host_addresses.addresses()]
+            return [tuple(item)[:3] for item in await host_addresses.addresses()]
 
         try:
             assert await addresses() == [("eth0", "10.60.1.10", True)]

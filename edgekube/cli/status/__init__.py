@@ -83,7 +83,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help=(
             "write the status, versions, settings, logs and summaries of objects to this file, without "
-            "Secrets. With `-`, print them. The exit code is 0 if the file was written"
+            "Secrets. With `-`, print them. The exit code is 0 if the file was written (default: no bundle)"
         ),
     )
     add_cluster_dir(parser)

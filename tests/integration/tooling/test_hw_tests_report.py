@@ -55,7 +55,8 @@ def test_report_has_the_results_until_the_run_ended(tmp_path, signal, state, has
     ]
     command = [sys.executable, "-m", "pytest", "hw_tests", "--disable-plugin-autoload", *flags]
     environment = {"PATH": f"{tmp_path}:/usr/bin:/bin", "TMPDIR": str(tmp_path)}
-    subprocess.run(command, cwd=tmp_path, env=environment, check=False)
+    # Under nohup, the child would inherit that SIGHUP is ignored.
+    subprocess.run(["env", "--default-signal", *command], cwd=tmp_path, env=environment, check=False)
     text = (tmp_path / "report.md").read_text()
     for part in (
         state,

@@ -7,7 +7,13 @@ import pytest
 
 pytestmark = pytest.mark.attack("LAN host", "floods a node with packets")
 
-LINK = 'ip link add lan0 type veth peer name lan1; ip link set lan0 up; ip link set lan1 up; exec "$@"'
+LINK = """
+ip link add lan0 type veth peer name lan1
+ip address add 10.0.0.2/24 dev lan1
+ip link set lan0 up
+ip link set lan1 up
+exec "$@"
+"""
 ARP_FLOOD = """
 import asyncio, socket
 from edgekube.host.network.neighbors.address_claims import AddressClaims, PacketKind

@@ -30,8 +30,7 @@ async def test_slow_server_answers_after_fast_writes_through_another_one(etcd, s
                         received.append(event.kv.key)
                 yield response
 
-    for limit in ("CATCH_UP_SECONDS", "NO_LEASE_CATCH_UP_SECONDS"):
-        monkeypatch.setattr(f"edgekube.server.ha.peer_service.{limit}", 60)
+    monkeypatch.setattr("edgekube.server.ha.peer_service.CATCH_UP_SECONDS", 60)
     await etcd.ready()
     fast = await start(store=etcd.url)
     token, _ = await fast.call("POST /edgekube/v1/servers/tokens", fast.admin, {"seconds": 600})
