@@ -130,7 +130,7 @@ class StreamServer:
         try:
             handler = self._handlers.get(request.kind)
             if request.kind == NODE_LOGS:
-                await _while_open(stream, _node_logs(stream, request.url))
+                await _while_open(stream, _node_logs(stream, request.url, config=self._config))
             elif request.kind == NODE_METRICS:
                 report = msgspec.json.encode(await self._metrics(request.url))
                 await stream.send(STDOUT, await asyncio.to_thread(zlib.compress, report))
@@ -296,11 +296,11 @@ class StreamServer:
         raise BadRequest(f"pod {pod.metadata.name} has no network namespace on this node")
 
 
-async def _node_logs(stream: Stream, url: str) -> None:
+async def _node_logs(stream: Stream, url: str, *, config: KubeletConfig) -> None:
     """Send node logs as an HTTP response, with status and headers on STDERR and the body on STDOUT."""
     from edgekube.agent.kubelet.log import node_logs  # noqa: PLC0415 - rarely used
 
-    response = await node_logs.answer(url)
+    response = await node_logs.answer(url, moved=config.moved_logs_dir)
     await stream.send(STDERR, msgspec.json.encode({"code": response.code, "headers": response.headers}))
     async for chunk in response.body:
         await stream.send(STDOUT, chunk)

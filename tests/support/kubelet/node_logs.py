@@ -41,8 +41,8 @@ def root(tmp_path, monkeypatch):
     return log
 
 
-async def get(root, url):
-    found = await answer(url, root)
+async def get(root, url, **options):
+    found = await answer(url, root, **options)
     body = b"".join([piece async for piece in found.body])
     assert found.headers.get("Content-Length", str(len(body))) == str(len(body))
     return found.code, found.headers, body.decode()

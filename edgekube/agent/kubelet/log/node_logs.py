@@ -1,7 +1,7 @@
 """Serve the files in /var/log and the systemd journal at the kubelet's `/logs/` endpoint (KEP-2258).
 
 Symlinks that lead out of /var/log are not followed. Otherwise a pod that can write there could read any file
-on the node.
+on the node. The only exception is the directory to which `pod_logs` moves the logs of pods.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from edgekube.agent.kubelet.log.node_log_query import InvalidLogQuery, LogQuery, parse_query
 from edgekube.lib.aio import open_in_thread
-from edgekube.lib.filesystem.beneath import open_beneath, open_regular
+from edgekube.lib.filesystem.beneath import PathEscapes, open_beneath, open_regular
 from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.tasks import time_limit
 
@@ -46,8 +46,14 @@ class LogResponse:
             self.file.close()
 
 
-async def answer(url: str, root: Path = ROOT) -> LogResponse:
-    """Return the response to a node log request. `url` is the part of the URL after `/logs`."""
+async def answer(url: str, root: Path = ROOT, *, moved: Path | None = None) -> LogResponse:
+    """Return the response to a node log request.
+
+    Args:
+        url: The part of the URL after `/logs`.
+        root: The directory to serve.
+        moved: A directory outside `root` into which symlinks may lead.
+    """
     parts = urlsplit(url)
     path = unquote(parts.path).lstrip("/")
     try:
@@ -60,7 +66,7 @@ async def answer(url: str, root: Path = ROOT) -> LogResponse:
         return _text_response(error.code, f"{error}\n")
     if query is not None:
         path = query.files[0].replace("\\", "/").lstrip("/")
-    return await open_in_thread(lambda: _file(root, path))
+    return await open_in_thread(lambda: _file(root, path, moved=moved))
 
 
 async def _chunks(*chunks: bytes) -> AsyncIterator[bytes]:
@@ -74,13 +80,23 @@ def _text_response(code: int, text: str, kind: str = TEXT, **headers: str) -> Lo
     return LogResponse(code, all_headers, _chunks(body))
 
 
-def _file(root: Path, path: str) -> LogResponse:
+def _open(root: Path, path: str, *, moved: Path | None) -> int:
+    try:
+        return open_beneath(root, path)
+    except PathEscapes:
+        if moved is None or "\0" in path:
+            raise
+    # The resolved path is not trusted. It is opened like any other, so it cannot leave `moved`.
+    return open_beneath(moved, os.path.relpath(os.path.realpath(root / path), moved.resolve()))
+
+
+def _file(root: Path, path: str, *, moved: Path | None = None) -> LogResponse:
     """Return the directory listing or the log file at `path` below `root`.
 
-    The lookup cannot escape `root`, even if the directories are modified concurrently.
+    The lookup cannot escape `root` and `moved`, even if the directories are modified concurrently.
     """
     try:
-        with closing_descriptor(open_beneath(root, path)) as descriptor:
+        with closing_descriptor(_open(root, path, moved=moved)) as descriptor:
             if stat.S_ISDIR(os.fstat(descriptor).st_mode):
                 return _folder(descriptor, path)
             file = os.fdopen(open_regular(descriptor), "rb")

@@ -42,6 +42,23 @@ async def test_node_logs_return_404_except_for_regular_files_in_log_directory(ro
     assert (await get(root, url))[::2] == (404, "404 page not found\n")
 
 
+async def test_node_logs_follow_links_into_the_moved_logs_but_not_out_of_them(root):
+    moved = root.with_name("moved")
+    (moved / "containers").mkdir(parents=True)
+    (root / "pods").rename(moved / "pods")
+    for name in ("pods", "containers"):
+        (root / name).symlink_to(moved / name)
+    (moved / "containers/x.log").symlink_to(root / "pods/x.log")
+    (moved / "pods/out").symlink_to(root / "out")
+    (moved / "pods/loop").symlink_to("loop")
+    assert (await get(root, "/pods/x.log"))[0] == 404
+    assert "x.log" in (await get(root, "/pods/", moved=moved))[2]
+    for url in ("/pods/x.log", "/containers/x.log", "/?query=/pods/x.log"):
+        assert (await get(root, url, moved=moved))[::2] == (200, "x")
+    for url in ("/pods/out/secret", "/pods/../../outside/secret", "/out/secret", "/pods/loop", "/pods/%00"):
+        assert (await get(root, url, moved=moved))[0] == 404
+
+
 @pytest.mark.parametrize(
     ("query", "code", "why"),
     [
