@@ -553,7 +553,7 @@ class KubeletAssembly:
             rotate_logs,
             rotation,
             self._containers,
-            period=self._config.log_period,
+            config=self._config,
             errors=self._cache.errors,
             clock=self._clock,
         )

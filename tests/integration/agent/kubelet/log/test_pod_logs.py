@@ -70,3 +70,12 @@ async def test_directory_that_the_owner_has_chosen_is_used_even_in_memory(harnes
     harness.settings["pod_logs_dir"] = VAR_LOG / "chosen"
     spec = await run_pod(harness, pod_factory())
     assert spec.log_path.resolve().is_relative_to(VAR_LOG / "chosen")
+
+
+async def test_links_that_a_cleanup_has_deleted_lead_to_the_open_log_again(harness, pod_factory):
+    spec = await run_pod(harness, pod_factory())
+    spec.log_path.write_text(LINE)
+    (VAR_LOG / "pods").unlink()
+    await harness.until((VAR_LOG / "pods").exists)
+    assert (VAR_LOG / "pods").is_symlink()
+    assert spec.log_path.read_text() == LINE
