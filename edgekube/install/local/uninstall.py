@@ -191,10 +191,7 @@ def _clear_node(settings: Settings) -> None:
     if AGENT in settings.services:
         stop_pods(settings)
     join_status.clear(AgentPaths(settings.data_dir / AGENT))
-    # These are the standard kubelet directories, so another Kubernetes installation may own them.
-    if not any(Path(file).exists() for file in OTHER_KUBELETS):
-        for name in KUBELET_FOLDERS:
-            _remove(Path(name))
+    _remove_kubelet_folders(settings.data_dir / AGENT)
     if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
         # The directory is bind-mounted onto itself, which Path.is_mount cannot detect.
         with contextlib.suppress(ProvisionError):
@@ -203,6 +200,17 @@ def _clear_node(settings: Settings) -> None:
     for folder in SHARED_FOLDERS:
         with contextlib.suppress(OSError):
             Path(folder).rmdir()
+
+
+def _remove_kubelet_folders(agent_dir: Path) -> None:
+    """Remove the standard kubelet directories, unless another Kubernetes installation may own them."""
+    is_shared = any(Path(file).exists() for file in OTHER_KUBELETS)
+    for path in map(Path, KUBELET_FOLDERS):
+        if not is_shared:
+            _remove(path)
+        elif path.is_symlink() and path.resolve().is_relative_to(agent_dir.resolve()):
+            # The other kubelet could not create its logs below a link whose target is deleted.
+            path.unlink()
 
 
 def _run_dir(settings: Settings) -> Path:
