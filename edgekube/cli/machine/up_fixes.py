@@ -23,7 +23,7 @@ def offer_fixes(failures: Sequence[Problem], root: Path) -> str:
     """
     steps = fixes.plan_fixes(failures, root)
     command = FIX_AND_REBOOT
-    if steps and sys.stdin.isatty():
+    if steps and sys.stdin.isatty() and sys.stderr.isatty():
         changes = "".join(f"  {step.summary}\n" for step in steps)
         print(f"\nedgekube can fix this now, and does not reboot:\n{changes}", end="", file=sys.stderr)
         if agrees("Apply these changes?"):

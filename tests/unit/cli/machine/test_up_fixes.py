@@ -1,6 +1,7 @@
 """Tests the fixes that `edgekube up` offers on a Raspberry Pi with the stock operating system."""
 
 import io
+import sys
 
 import pytest
 
@@ -11,10 +12,11 @@ from tests.support.boards import file_trees
 from tests.support.boards.linux import board
 
 
-def offer(root, monkeypatch, answer: str, *, is_terminal: bool = True) -> str:
+def offer(root, monkeypatch, answer: str, *, is_terminal: bool = True, is_shown: bool = True) -> str:
     stdin = io.StringIO(answer)
     stdin.isatty = lambda: is_terminal
     monkeypatch.setattr("sys.stdin", stdin)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_shown)
     return offer_fixes(preflight.run(board(root).check_inputs(), preflight.BEFORE_UP), root)
 
 
@@ -39,6 +41,12 @@ def test_boot_files_stay_unchanged_without_consent_on_a_terminal(tmp_path, monke
     advice = offer(tmp_path, monkeypatch, answer, is_terminal=is_terminal)
     assert advice.endswith("run: sudo edgekube status --fix && sudo reboot")
     assert "cgroup_enable=memory" not in cmdline.read_text()
+
+
+def test_no_prompt_waits_in_redirected_output(tmp_path, monkeypatch, capsys):
+    file_trees.pi_without_memory(tmp_path)
+    assert "status --fix" in offer(tmp_path, monkeypatch, "y\n", is_shown=False)
+    assert capsys.readouterr().err == ""
 
 
 def test_healthy_board_gets_no_prompt_and_no_advice(tmp_path, monkeypatch, capsys):
