@@ -10,6 +10,7 @@ import msgspec
 
 from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
+from edgekube.api.helpers.annotations import APPARMOR_PREFIX
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.pod_node import topology_labels
 from edgekube.apiserver.authn.service_accounts import BOUND_OBJECTS
@@ -57,6 +58,9 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Json
     )
     node = _node_of(binding)
     meta = binding.get("metadata") or {}
+    # The annotations are copied to the pod, and Pod Security does not check them.
+    if any(key.startswith(APPARMOR_PREFIX) for key in meta.get("annotations") or ()):
+        raise BadRequest("binding: may not add AppArmor annotations")
     topology = await topology_labels(context.services.registry.storage, node)
     meta = {**meta, "labels": {**meta.get("labels", {}), **topology}}
 

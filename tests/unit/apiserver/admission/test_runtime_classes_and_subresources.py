@@ -199,6 +199,15 @@ async def test_webhook_receives_and_can_deny_pod_bindings(api, webhooks, account
     assert webhooks.requests[-1][1]["kind"]["kind"] == "Binding"
 
 
+async def test_binding_cannot_select_an_apparmor_profile(api, account, pod):
+    await api.post(PODS, pod("a"))
+    for key, code in (("container.apparmor.security.beta.kubernetes.io/c", 400), ("other", 201)):
+        meta = {"name": "a", "annotations": {key: "unconfined"}}
+        bound = {"apiVersion": "v1", "kind": "Binding", "metadata": meta, "target": {"name": "n1"}}
+        await api.post(f"{PODS}/a/binding", bound, code)
+    assert (await api.get(f"{PODS}/a"))["metadata"]["annotations"] == {"other": "unconfined"}
+
+
 class Stream:
     """A fake connection with only the attributes that are read before a stream starts."""
 
