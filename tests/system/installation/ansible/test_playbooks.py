@@ -42,6 +42,8 @@ IGNORED_LEFTOVERS = re.compile(
     # Files of the two units that Debian 13's netavark starts on installation. They also remain until the next
     # boot.
     r"|/run/podman/nv-proxy\.|/run/containers(/networks(/firewall(/firewall-reload\.lock)?)?)?$"
+    # The bytecode of Debian's py3compile, which dpkg runs for each Python package, such as Apprise.
+    r"|/usr/share/python3/debpython/__pycache__"
     # The empty home of the system user that Debian's docker-registry creates and never removes.
     r"|/var/lib/docker-registry$"
     # Leftovers of an idle podman: a service that exits by itself, and empty folders.
