@@ -2,8 +2,8 @@
 
 The armhf package has such a Python. Its stat(2) fails with EOVERFLOW for these files, and a pod can give any
 date to its files and to the top directory of a volume. `pathlib`, `shutil` and `os.path` all call stat, so
-`install` replaces the functions in `os`. `os.DirEntry.stat` cannot be replaced. Do not use it for a pod's
-files.
+`install` replaces the functions in `os`. The stat method of scandir entries cannot be replaced. Do not
+use it for a pod's files.
 """
 
 import ctypes

@@ -1,7 +1,7 @@
 """Runs the unit tests with the interpreter and the libraries of the armhf package, under qemu-user.
 
-This finds code that assumes 64 bits for a pointer, a `long`, a `time_t` or the size of a sequence. The
-C library is that of Debian 13, whose own programs have a wider `time_t` than the package's interpreter.
+This finds code that assumes 64 bits for a pointer, a `long`, a time_t or the size of a sequence. The
+C library is that of Debian 13, whose own programs have a wider time_t than the package's interpreter.
 """
 
 import os
