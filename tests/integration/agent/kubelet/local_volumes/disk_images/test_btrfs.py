@@ -6,6 +6,7 @@ import shutil
 import stat
 import struct
 import subprocess
+from contextlib import suppress
 
 import pytest
 
@@ -111,8 +112,10 @@ def test_volume_keeps_its_synced_data_and_works_again_after_a_full_disk(simulate
     subprocess.run(["mount", "--bind", disk.directory, tmp_path / "sub-path"], check=True)
     assert not disk.inspect().needs_mount
     fill_disk(simulated_disk.folder / "filler")
-    for number in range(3000):
-        (disk.directory / str(number)).write_bytes(bytes(1000))
+    # The writes fail too if the kernel flushes the first ones before the loop has ended.
+    with suppress(OSError):
+        for number in range(3000):
+            (disk.directory / str(number)).write_bytes(bytes(1000))
     with pytest.raises(OSError, match=r"Errno (5|28|30)"):
         sync_file_system(disk.directory)
     assert disk.inspect().needs_mount
