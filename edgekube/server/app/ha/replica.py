@@ -182,7 +182,9 @@ class Replica:
                 Component("server-tokens", self._tokens.run),
                 Component("streams", self._brokers.run_gateway),
                 Component("stale-watches", self._end_stale_watches),
-                Component("slow-servers", partial(keep_reporting, self._others.find_slow_servers)),
+                Component(
+                    "slow-servers", partial(keep_reporting, self._others.find_slow_servers, plane.problems)
+                ),
                 Component("broker", self._run_broker_while_connected),
             )
             # If this were awaited here, a stopping leader would resign only after its last request had ended.

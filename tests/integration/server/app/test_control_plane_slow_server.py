@@ -3,11 +3,14 @@
 import asyncio
 import json
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.apiserver.store.etcd.client import EtcdClient
+from edgekube.lib.health_checks import keep_reporting
+from tests.support.waiting import until
 
 WRITES = 30
 SECONDS_PER_WRITE = 0.4
@@ -31,6 +34,8 @@ async def test_slow_server_answers_after_fast_writes_through_another_one(etcd, s
                 yield response
 
     monkeypatch.setattr("edgekube.server.ha.peer_service.CATCH_UP_SECONDS", 60)
+    report_at_once = partial(keep_reporting, grace_seconds=0, interval_seconds=0.2)
+    monkeypatch.setattr("edgekube.server.app.ha.replica.keep_reporting", report_at_once)
     await etcd.ready()
     fast = await start(store=etcd.url)
     token, _ = await fast.call("POST /edgekube/v1/servers/tokens", fast.admin, {"seconds": 600})
@@ -41,11 +46,15 @@ async def test_slow_server_answers_after_fast_writes_through_another_one(etcd, s
     slow = await start(store=etcd.url, server=url, token_file=tmp_path / "token")
 
     path = CONFIG_MAPS.path("default")
-    lags = []
-    for number in range(1, WRITES + 1):
+
+    async def write(number):
         body = {"metadata": {"name": f"flood-{number}"}, "data": {"a": "x" * 500_000}}
         _, event = await fast.call(f"POST {path}", fast.admin, body)
         assert event["responseStatus"]["code"] == 201
+
+    lags = []
+    for number in range(1, WRITES + 1):
+        await write(number)
         lags.append(number - len(received))
 
     content, event = await slow.call(f"GET {path}/flood-{WRITES}", slow.admin)
@@ -53,3 +62,12 @@ async def test_slow_server_answers_after_fast_writes_through_another_one(etcd, s
     assert len(received) == WRITES
     assert max(lags) <= 5
     await slow.plane.api.caches.store.snapshot(tmp_path / "snapshot")
+    assert not fast.plane.problems.has("WritesWaitForServer")
+
+    # The slow server no longer catches up in time.
+    monkeypatch.setattr("edgekube.server.ha.peer_service.CATCH_UP_SECONDS", 0.01)
+    for number in range(WRITES + 1, WRITES + 9):
+        await write(number)
+    await until(lambda: fast.plane.problems.has("WritesWaitForServer"))
+    messages = [each.message for each in fast.plane.problems.current]
+    assert "Writes in the namespace default wait for server2." in messages
