@@ -112,6 +112,11 @@ class SchedulingQueue:
             self._event.clear()
             await self._event.wait()
 
+    def current(self, uid: str) -> PodInfo | None:
+        """Return the newest version of a pod, or None if it was deleted or bound."""
+        entry = self._entries.get(uid)
+        return entry.info if entry else None
+
     def in_flight(self) -> list[PodInfo]:
         """Return the pods that `get` has returned and whose attempt has no result yet."""
         return [self._entries[uid].info for uid in self._in_flight]

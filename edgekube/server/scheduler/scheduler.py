@@ -4,6 +4,7 @@ Several bindings can be in progress at the same time.
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Mapping
@@ -19,6 +20,7 @@ from edgekube.client.control.events import EventBroadcaster
 from edgekube.client.control.informer import Informers
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.problems import expected_if
 from edgekube.lib.rate_limit import FloodGate
 from edgekube.lib.supervisor import Component, supervise
@@ -44,7 +46,12 @@ from edgekube.server.scheduler.volume_filters import VolumeBindings, bindings_fo
 log = logging.getLogger(__name__)
 
 MAX_BINDINGS = 64
-"""The maximum number of concurrent bindings. Concurrent writes to the store share one commit."""
+"""The maximum number of concurrent bindings of a namespace. Concurrent writes to the store share one commit.
+
+All namespaces together also have this many slots, so that the other pods wait in the order of their priority.
+"""
+SLOT_SECONDS = 1.0
+"""The longest time for which a pod holds a slot. Slow writes in one namespace must not stop the others."""
 
 
 class Scheduler:
@@ -73,6 +80,7 @@ class Scheduler:
         self._sink = EventBroadcaster(client, clock)
         self._events = {name: self._sink.recorder(name) for name in self._profiles}
         self._slots = asyncio.Semaphore(MAX_BINDINGS)
+        self._namespaces = FairQueue(per_owner=MAX_BINDINGS)
         self._successes = FloodGate(10, 400)
         """Rate limit for Scheduled events, which would displace all other events in a large rollout."""
         self._start = 0
@@ -111,7 +119,16 @@ class Scheduler:
             while True:
                 pod = await self.queue.get()
                 await self._slots.acquire()
-                group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
+                group.create_task(self._schedule_in_slot(pod, group), name=f"schedule-{pod.key}")
+
+    async def _schedule_in_slot(self, pod: PodInfo, group: TaskGroup) -> None:
+        with contextlib.ExitStack() as slot:
+            slot.callback(self._slots.release)
+            slot.callback(asyncio.get_running_loop().call_later(SLOT_SECONDS, slot.close).cancel)
+            async with self._namespaces.slot(pod.key.namespace):
+                # The pod may have been changed or deleted while it waited.
+                if current := self.queue.current(pod.uid):
+                    await self._schedule(current, group)
 
     def _decide(self, pod: PodInfo) -> ScheduleResult | Unschedulable:
         plugins = self._profiles[_profile(pod)]
@@ -148,8 +165,6 @@ class Scheduler:
         except Exception as error:  # noqa: BLE001 - one bad pod must not stop the scheduler
             self._errors.report(pod.pod, error, component=self.name)
             self._handle_failure(pod)
-        finally:
-            self._slots.release()
 
     async def _reserve_claims(self, pod: PodInfo, node: NodeInfo) -> bool:
         try:

@@ -55,3 +55,37 @@ async def test_replacement_goes_to_the_node_that_downloaded_before_the_restart(a
         async with running(second.run()):
             await until(lambda: [pod.spec.node_name for pod in informers.of(PODS)] == [node])
             await until(lambda: not len(stored))
+
+
+@pytest.mark.looptime
+@pytest.mark.attack("user", "keeps all bindings of the scheduler waiting")
+async def test_hanging_bindings_of_one_namespace_do_not_stop_another_one(api_client, make, monkeypatch):
+    monkeypatch.setattr("edgekube.server.scheduler.scheduler.MAX_BINDINGS", 2)
+    for namespace, count in (("default", 6), ("kube-public", 1)):
+        metadata = meta_v1.ObjectMeta(name="default", namespace=namespace)
+        await api_client.create(SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=metadata))
+        for number in range(count):
+            pod = make.pod(f"p{number}")
+            await api_client.create(PODS, replace(pod, metadata=replace(pod.metadata, namespace=namespace)))
+    informers = Informers(api_client)
+    scheduler = Scheduler(api_client, informers)
+    scheduler.cache.set_node(make.node("n", pods="10"))
+    bind = scheduler._bind
+    hanging = []
+    has_recovered = asyncio.Event()
+
+    async def slow_bind(pod, result):
+        if pod.key.namespace == "default":
+            hanging.append(pod.key)
+            await has_recovered.wait()
+        await bind(pod, result)
+
+    def bound():
+        return [pod.metadata.namespace for pod in informers.of(PODS) if pod.spec.node_name]
+
+    monkeypatch.setattr(scheduler, "_bind", slow_bind)
+    async with running(informers.run()), running(scheduler.run()):
+        await until(lambda: bound() == ["kube-public"])
+        assert len(hanging) == 2
+        has_recovered.set()
+        await until(lambda: len(bound()) == 7)
