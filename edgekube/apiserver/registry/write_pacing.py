@@ -6,8 +6,8 @@ its watchers, so a fast server could otherwise write more than a slow one can ev
 After each *window* of writes, a namespace therefore waits until the other servers have caught up. Other
 namespaces do not wait with it.
 
-The hub and the controllers use the same workers for all namespaces. Their writes have a separate window in
-each namespace, because a user could otherwise keep all of these workers waiting behind other writes.
+The hub and the controllers share their workers between the namespaces. Their writes have a separate window in
+each namespace, because a user could otherwise keep these workers waiting behind other writes.
 """
 
 import asyncio

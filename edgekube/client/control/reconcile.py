@@ -27,7 +27,7 @@ from edgekube.api.resource import Key, Object, key_of
 from edgekube.client.base import Unreachable
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.object_errors import ObjectErrors, ObjectsFailed
-from edgekube.client.control.queue import WorkQueue
+from edgekube.client.control.queue import WorkQueue, namespace_of_key
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError, release_frames
 from edgekube.lib.problems import EXPECTED, expected_if
@@ -40,6 +40,8 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
+SPARE_WORKERS = 2
+"""The number of additional workers for namespaces that find all other workers busy."""
 QUARANTINE_RETRY_SECONDS = 10.0
 TERMINAL_RETRY_SECONDS = 300.0
 MAX_UNBATCHED_OBJECTS = 100
@@ -74,6 +76,10 @@ class Reconciler(Protocol[K_contra]):
 class Controller(Generic[K]):
     """A control loop that runs a reconciler on the keys of a queue, with `workers` tasks.
 
+    If there are several workers, `SPARE_WORKERS` more serve only namespaces that occupy no worker. One
+    namespace can therefore never keep all of them busy. A single worker gets none, because its reconciler
+    may rely on handling one key at a time. For keys that have no `namespace` attribute, set `namespace_of`.
+
     If the reconciler fails, the object that the key names gets a Warning event. That object is taken from the
     first watched cache that has it. For keys that are neither a Key nor a name, call `report_errors_on`.
     """
@@ -81,10 +87,14 @@ class Controller(Generic[K]):
     name: str
     reconciler: Reconciler[K]
     workers: int = 1
-    queue: WorkQueue[K] = field(default_factory=WorkQueue)
+    namespace_of: Callable[[K], str] = field(default=namespace_of_key, kw_only=True)
+    queue: WorkQueue[K] = field(init=False)
     backoff: Backoff[K] = field(default_factory=Backoff)
     _synced: list[asyncio.Event] = field(default_factory=list)
     _finders: list[tuple[ObjectErrors, Callable[[K], Object | None]]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.queue = WorkQueue(namespace_of=self.namespace_of, shared_workers=self.workers)
 
     def watch(
         self, reader: Lister[T], keys: Callable[[T], Iterable[K]], *, size: Callable[[K], int] | None = None
@@ -137,8 +147,9 @@ class Controller(Generic[K]):
             await synced.wait()
         # The workers share a budget, because a reconciler may finish without ever suspending.
         budget = TimeBudget()
+        spare_workers = SPARE_WORKERS if self.workers > 1 else 0
         async with TaskGroup() as group:
-            for number in range(self.workers):
+            for number in range(self.workers + spare_workers):
                 group.create_task(self._work(group, budget), name=f"{self.name}-{number}")
 
     async def _work(self, group: TaskGroup, budget: TimeBudget) -> None:

@@ -56,11 +56,15 @@ class GarbageCollector:
         self._client = context.client
         self._scheme = context.options.scheme
         self.graph = OwnershipGraph()
-        self._loop = Controller[str](self.name, self, workers=WORKERS)
+        self._loop = Controller[str](self.name, self, workers=WORKERS, namespace_of=self._namespace_of)
         self._loop.report_errors_on(context.informers.errors, self._object_of)
         self._informers = MetadataInformers(context, self._unwatched_resources, on_start=self._subscribe)
         self._shared: dict[str, Informer[Any]] = {}
         """The informers of other controllers, by the name of their resource."""
+
+    def _namespace_of(self, uid: str) -> str:
+        item = self.graph.get(uid)
+        return item.key.namespace if item else ""
 
     def _object_of(self, uid: str) -> PartialObject | None:
         item = self.graph.get(uid)

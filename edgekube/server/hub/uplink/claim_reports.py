@@ -84,7 +84,9 @@ class ClaimReportWriter:
         self._rejections = RejectionLog()
         self._pending: dict[tuple[str, str], _PendingReport] = {}
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
-        self.controller: Controller[tuple[str, str]] = Controller("hub-claims", self)
+        self.controller: Controller[tuple[str, str]] = Controller(
+            "hub-claims", self, namespace_of=self._namespace_of
+        )
         self.controller.wait_for(self._claims)
         self.controller.wait_for(self._volumes)
 
@@ -115,6 +117,10 @@ class ClaimReportWriter:
             self._pending_limit.free(node)
             self._mark_written(node, self._pending.pop(key).report_ids)
         return None
+
+    def _namespace_of(self, key: tuple[str, str]) -> str:
+        pending = self._pending.get(key)
+        return pending.body.namespace if pending else ""
 
     async def _write(self, node: str, report: ClaimExpansion) -> None:
         claim = self._claims.get(Key(report.namespace, report.name))

@@ -85,7 +85,9 @@ class EventReportWriter:
         self._pending_limit = PendingLimit(MAX_PENDING_PER_NODE)
         self._routine = RoutineEventLimit()
         self._created: OrderedDict[Key, None] = OrderedDict()
-        self.controller: Controller[tuple[str, Key]] = Controller("hub-events", self, workers=8)
+        self.controller: Controller[tuple[str, Key]] = Controller(
+            "hub-events", self, workers=8, namespace_of=lambda key: key[1].namespace
+        )
 
     def enqueue(self, node: str, report_id: ReportId, report: EventReport) -> None:
         """Queue a node's event for writing to the API, or drop it if the node sends too many events.

@@ -35,7 +35,7 @@ def test_cached_pods_of_one_workload_share_memory_for_equal_fields_without_chang
 
 async def test_reconcile_is_delayed_only_for_workloads_that_own_many_pods():
     pods = ObjectCache()
-    controller = Controller("owners", None)
+    controller = Controller("owners", None, workers=2)
     controller.watch(pods, lambda _pod: (101, 100), size=lambda key: key)
     pods.replace(map(replica, range(3)))
     assert len(controller.queue) == 1

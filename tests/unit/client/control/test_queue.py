@@ -102,3 +102,22 @@ def test_key_with_a_tiny_delay_can_be_added_again_in_the_servers_event_loop():
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         assert runner.run(add_twice()) == "key"
+
+
+async def test_next_key_belongs_to_the_namespace_with_the_fewest_workers():
+    queue = WorkQueue[str](namespace_of=lambda key: key[0])
+    for key in ("a1", "a2", "a3", "a4"):
+        queue.add(key)
+    assert [await queue.get() for _ in range(3)] == ["a1", "a2", "a3"]
+    for key in ("b1", "b2", "b3"):
+        queue.add(key)
+    assert [await queue.get() for _ in range(4)] == ["b1", "b2", "b3", "a4"]
+
+
+async def test_key_goes_to_the_next_worker_if_the_woken_one_is_canceled():
+    queue = WorkQueue[str]()
+    first, second = (asyncio.ensure_future(queue.get()) for _ in range(2))
+    await asyncio.sleep(0)
+    queue.add("a")
+    first.cancel()
+    assert await asyncio.wait_for(second, 10) == "a"

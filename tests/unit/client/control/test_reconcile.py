@@ -164,3 +164,53 @@ async def test_key_whose_reconcile_was_interrupted_is_reconciled_by_the_next_run
         async with running(controller.run()):
             await asyncio.sleep(1)
     assert keys == [POD, POD]
+
+
+class SlowInOneNamespace:
+    """A reconciler that needs a minute for each key of the namespace "slow", and a second for the others."""
+
+    def __init__(self):
+        self.started = []
+        self.running = 0
+        self.most_running = 0
+
+    async def reconcile(self, key):
+        self.started.append(key)
+        self.running += 1
+        self.most_running = max(self.most_running, self.running)
+        await asyncio.sleep(60 if key.namespace == "slow" else 1)
+        self.running -= 1
+
+
+def add_keys(controller, namespace, count):
+    keys = [Key(namespace, str(number)) for number in range(count)]
+    for key in keys:
+        controller.queue.add(key)
+    return keys
+
+
+@pytest.mark.attack("user", "keeps all workers of a controller busy")
+async def test_namespace_that_occupies_all_workers_does_not_delay_another_one():
+    reconciler = SlowInOneNamespace()
+    controller = Controller("test", reconciler, workers=4)
+    async with running(controller.run()):
+        slow = add_keys(controller, "slow", 100)
+        await asyncio.sleep(1)
+        assert reconciler.started == slow[:4]
+        other = add_keys(controller, "other", 10)
+        await asyncio.sleep(20)
+        assert reconciler.started == slow[:4] + other
+        await asyncio.sleep(25 * 60)
+        assert reconciler.started == slow[:4] + other + slow[4:]
+    assert reconciler.most_running == 5
+
+
+async def test_single_worker_alternates_between_namespaces_and_never_runs_two_keys():
+    reconciler = SlowInOneNamespace()
+    controller = Controller("test", reconciler)
+    add_keys(controller, "slow", 3)
+    add_keys(controller, "other", 2)
+    async with running(controller.run()):
+        await asyncio.sleep(600)
+    assert [key.namespace for key in reconciler.started] == ["slow", "other", "slow", "other", "slow"]
+    assert reconciler.most_running == 1
