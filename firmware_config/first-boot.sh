@@ -111,10 +111,12 @@ install_edgekube() {
         [ -z "$ROLE" ]  # With a role to install, fail now and retry until the package is installed.
         return
     fi
+    # `node prepare` writes this file again, and its undo log then records that the file is not the system's own.
+    [ ! -e "$here/wifi-defaults.conf" ] || rm -f /etc/NetworkManager/conf.d/zz-edgekube-wifi.conf
     # This reloads systemd, which does not reset the watchdog timer during a reload.
     # Services are therefore started afterward, even if this step fails.
     status=0
-    edgekube node prepare ${SKIP:+--skip "$SKIP"} || status=$?
+    edgekube node prepare ${SKIP:+--skip "$SKIP"} || { status=$?; set_wifi_defaults; }
     [ -z "$ROLE" ] || edgekube install
     return $status
 }

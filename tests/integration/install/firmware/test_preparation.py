@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 
@@ -100,6 +101,29 @@ def test_prepared_sd_card_starts_an_agent_at_first_boot_only_if_configured_to(
     calls = subprocess.check_output(["sh", "-euc", script], cwd=own, text=True).splitlines()
     assert calls[0] == f"installer: {installer_arguments}"
     assert ("install" in calls) == bool(installer_arguments)
+
+
+@pytest.mark.parametrize("is_prepared", [True, False])
+def test_undo_removes_the_wifi_defaults_of_the_first_boot(tmp_path, prepare, flags, is_prepared):
+    boot = flash(tmp_path / "boot", "pi-os-13")
+    prepare(boot, *flags)
+    shutil.rmtree(boot / "edgekube/bundle")
+    root = tmp_path / "root"
+    folder = root / "etc/NetworkManager/conf.d"
+    folder.mkdir(parents=True)
+    # The script's definitions run with their paths below `root`.
+    functions = (boot / "edgekube/first-boot.sh").read_text().rpartition("\n}\n")[0] + "\n}"
+    command = f'{sys.executable} -m edgekube.cli.main "$@" --root {root}' if is_prepared else "false"
+    script = (
+        f"{functions.replace('/etc/', f'{root}/etc/')}\nhere={boot}/edgekube ROLE= SKIP=\n"
+        f"edgekube() {{ {command}; }}\nset_wifi_defaults\ninstall_edgekube"
+    )
+    result = subprocess.run(["sh", "-euc", script], cwd=REPO_ROOT, capture_output=True, check=False)
+    assert (result.returncode == 0) == is_prepared, result.stderr
+    assert [each.name for each in folder.iterdir()] == ["zz-edgekube-wifi.conf"]
+    if is_prepared:
+        prepare("--root", root, "--undo")
+        assert not list(folder.iterdir())
 
 
 def test_board_prepare_gives_each_inserted_sd_card_the_next_node_name_in_the_given_range(tmp_path):
