@@ -15,6 +15,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from edgekube.agent.kubelet.common.pod_folder import MAX_FILE_NAME, PodFolder
@@ -68,11 +69,26 @@ def _replace_with_link(folder: Path, target: Path) -> None:
     folder.symlink_to(target)
 
 
+def follow_moved_logs(config: KubeletConfig, mount: Mount) -> Mount:
+    """Make a subPath start at the moved logs, because their symlinks lead out of the volume."""
+    logs = config.pod_logs_dir
+    target = config.moved_logs_dir
+    if not (logs and target and mount.sub_path) or mount.image or mount.sub_path.startswith("/"):
+        return mount
+    path = Path(mount.source, mount.sub_path)
+    for link in (logs, logs.with_name(LINKS)):
+        moved = target.absolute() / link.name
+        if path.is_relative_to(link) and link.parent.is_relative_to(mount.source) and _target(link) == moved:
+            return replace(mount, source=str(moved), sub_path="/".join(path.relative_to(link).parts))
+    return mount
+
+
 def collector_mounts(config: KubeletConfig, mounts: Iterable[Mount]) -> tuple[Mount, ...]:
     """Return the mount that lets a container follow the symlinks of moved logs, if it has mounted them."""
     logs = config.pod_logs_dir
     target = config.moved_logs_dir
-    if not (logs and target and any(logs.is_relative_to(each.source) for each in mounts) and target.is_dir()):
+    paths = (Path(each.source, each.sub_path) for each in mounts if not each.image)
+    if not (logs and target and any(map(logs.is_relative_to, paths)) and target.is_dir()):
         return ()
     return (Mount(source=str(target.absolute()), target=str(target.absolute()), read_only=True),)
 

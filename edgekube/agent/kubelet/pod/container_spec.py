@@ -17,12 +17,7 @@ from edgekube.agent.kubelet.env.downward import UnknownField, uses_node_ip
 from edgekube.agent.kubelet.env.environment import ConfigError, Sources, environment
 from edgekube.agent.kubelet.env.expand import TooLong, expand_all
 from edgekube.agent.kubelet.env.services import service_environment
-from edgekube.agent.kubelet.log.pod_logs import (
-    collector_mounts,
-    link_container_log,
-    make_log_folder,
-    move_logs_to_disk,
-)
+from edgekube.agent.kubelet.log.pod_logs import link_container_log, make_log_folder, move_logs_to_disk
 from edgekube.agent.kubelet.pod.allocation import effective_resources, resources_label
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.runtime_settings import limits_of, security_of
@@ -117,7 +112,6 @@ class ContainerSpecBuilder:
             raise ConfigError(str(error)) from error
         allocated, dra_devices = await self.devices.allocate(pod, container)
         devices = (*devices, *dra_devices)
-        mounts = (*collector_mounts(config, mounts), *mounts)
         security = security_of(
             pod, container, image, profiles=config.seccomp_dir, seccomp_default=config.seccomp_default
         )

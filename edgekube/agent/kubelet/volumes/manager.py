@@ -15,7 +15,7 @@ from edgekube.agent.kubelet.env.downward import PodPlacement
 from edgekube.agent.kubelet.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFile, parse
 from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.agent.kubelet.env.expand import expand, missing
-from edgekube.agent.kubelet.log.pod_logs import remove_pod_logs
+from edgekube.agent.kubelet.log.pod_logs import collector_mounts, follow_moved_logs, remove_pod_logs
 from edgekube.agent.kubelet.volumes import claim, etc, host_path, kubelet_layout
 from edgekube.agent.kubelet.volumes.atomic import make_mount_point
 from edgekube.agent.kubelet.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
@@ -259,8 +259,10 @@ class VolumeManager:
         folder = PodFolder.of(self._config.pods_dir, pod)
         volumes = {volume.name: volume for volume in pod.spec.volumes}
         mounts = {
-            mount.mount_path: self._mount(pod, volumes, mount, env) for mount in container.volume_mounts
+            mount.mount_path: follow_moved_logs(self._config, self._mount(pod, volumes, mount, env))
+            for mount in container.volume_mounts
         }
+        moved_logs = collector_mounts(self._config, mounts.values())
         await self._mount_sub_paths(pod, container, mounts)
         _make_nested_mount_points(container, volumes, mounts)
         security = container.security_context or core_v1.SecurityContext()
@@ -277,7 +279,7 @@ class VolumeManager:
         message.chmod(0o666)
         target = container.termination_message_path or "/dev/termination-log"
         mounts.setdefault(target, Mount(source=str(message), target=target))
-        return tuple(mounts.values())
+        return (*moved_logs, *mounts.values())
 
     def _mount(
         self,

@@ -79,3 +79,34 @@ async def test_links_that_a_cleanup_has_deleted_lead_to_the_open_log_again(harne
     await harness.until((VAR_LOG / "pods").exists)
     assert (VAR_LOG / "pods").is_symlink()
     assert spec.log_path.read_text() == LINE
+
+
+def log_pod(pod_factory, volume, **mount):
+    main = {"name": "main", "volumeMounts": [{"name": "logs", "mountPath": "/logs", **mount}]}
+    return pod_factory({"containers": [main], "volumes": [{"name": "logs", **volume}]})
+
+
+@pytest.mark.parametrize("sub_path", ["pods", "containers", "pods/default_web_uid-web"])
+async def test_sub_path_of_var_log_leads_to_the_moved_logs(harness, pod_factory, sub_path):
+    spec = await run_pod(harness, log_pod(pod_factory, {"hostPath": {"path": "/var/log"}}, subPath=sub_path))
+    [mount] = (each for each in spec.mounts if each.target == "/logs")
+    assert Path(mount.source).samefile(VAR_LOG / sub_path)
+
+
+@pytest.mark.parametrize(("sub_path", "is_collector"), [("log", True), ("tmp", False)])
+async def test_sub_path_that_contains_the_links_also_gets_their_target(
+    harness, pod_factory, sub_path, is_collector
+):
+    spec = await run_pod(harness, log_pod(pod_factory, {"hostPath": {"path": "/var"}}, subPath=sub_path))
+    assert any(spec.log_path.resolve().is_relative_to(each.target) for each in spec.mounts) == is_collector
+
+
+@pytest.mark.parametrize(
+    ("volume", "sub_path"),
+    [({"emptyDir": {}}, "/var/log/pods"), ({"hostPath": {"path": "/var/log"}}, "pods/../..")],
+)
+async def test_sub_path_cannot_use_the_links_to_leave_its_volume(harness, pod_factory, volume, sub_path):
+    harness.start()
+    harness.put(log_pod(pod_factory, volume, subPath=sub_path))
+    await harness.until(lambda: "must not leave its volume" in str(harness.reporter.statuses))
+    assert not harness.machine.containers
