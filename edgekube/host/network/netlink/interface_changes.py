@@ -143,8 +143,8 @@ class InterfaceChanges:
     def _is_route_relevant(self, message: Reply) -> bool:
         table, protocol = _ROUTE.unpack_from(message.body)
         is_added = message.type == rtnl.RTM_NEWROUTE
-        is_harmful = protocol not in {PROTOCOL, KERNEL_PROTOCOL} if is_added else protocol == PROTOCOL
-        if table != MAIN_TABLE or not is_harmful:
+        # The deletion of another program's route can end a reported problem.
+        if table != MAIN_TABLE or protocol == KERNEL_PROTOCOL or (is_added and protocol == PROTOCOL):
             return False
         values = attributes(message.body, _ROUTE.size)
         if _integer(values.get(_RTA_OIF, b"")) in self._mtus:

@@ -476,7 +476,7 @@ class LinuxPodNetwork:
             repair.MANAGER_INTERFERES,
             repair.plan_problems(desired, state, config=config, has_filters=self._has_filters),
         )
-        for route in repair.foreign_routes(desired, state):
+        for route in repair.plan_route_removals(desired, state, config=config):
             log.warning("removing another program's route to %s from the pod network", route.target)
             await kernel.remove_route(
                 route.target, metric=route.metric, index=route.index, protocol=route.protocol

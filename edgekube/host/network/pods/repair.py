@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
-from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.config import GATEWAY_INTERFACE, NodeNetworkConfig
 from edgekube.host.network.netlink.rtnetlink import (
     KERNEL_PROTOCOL,
     PROTOCOL,
@@ -21,6 +21,9 @@ from edgekube.host.network.netlink.rtnetlink import (
 from edgekube.lib.problems import Problem
 
 MANAGER_INTERFERES = "NetworkManagerInterferes"
+ROUTE_THROUGH_POD = "RouteThroughPod"
+_MANAGER_PROTOCOLS = frozenset({9, 16})
+"""RTPROT_RA and RTPROT_DHCP, which mark the routes from router advertisements and DHCP leases."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,45 +82,66 @@ def plan_repairs(desired: Iterable[HostInterface], state: KernelState) -> dict[s
     return repairs
 
 
-def foreign_routes(desired: Iterable[HostInterface], state: KernelState) -> list[Route]:
-    """Return the routes that other programs have added through the interfaces.
+def plan_route_removals(
+    desired: Sequence[HostInterface], state: KernelState, *, config: NodeNetworkConfig
+) -> list[Route]:
+    """Return the routes through the interfaces that come from a network manager or compete with edgekube's.
 
-    dhcpcd and ConnMan add a default route through an interface on which no DHCP server responds.
+    dhcpcd and ConnMan add a default route through an interface on which no DHCP server responds. Some
+    managers use the same protocol number as `ip route add`, but they add an address first.
     """
     names = _names_by_index(desired, state)
+    managed = {each.index for each in _foreign_addresses(names, state, config=config)}
+    targets = {"0.0.0.0/0", "::/0", *(target for each in desired for target in each.routes)}
     return [
         route
-        for route in state.routes
-        if route.index in names and route.protocol not in {PROTOCOL, KERNEL_PROTOCOL}
+        for route in _foreign_routes(names, state)
+        if route.protocol in _MANAGER_PROTOCOLS or route.index in managed or route.target in targets
     ]
 
 
 def plan_problems(
-    desired: Iterable[HostInterface], state: KernelState, *, config: NodeNetworkConfig, has_filters: bool
+    desired: Sequence[HostInterface], state: KernelState, *, config: NodeNetworkConfig, has_filters: bool
 ) -> list[Problem]:
-    """Return a problem if another program has added an address to one of the interfaces.
+    """Return the problems about the addresses and routes that others have added to the interfaces.
 
-    The address is not removed, because a network manager would add it again at once.
+    An address is not removed, because a network manager would add it again at once.
 
     Args:
         has_filters: Whether the kernel supports `destination_filter`. Its absence matters only if a network
             manager uses the interfaces, so it is not a problem by itself.
     """
     names = _names_by_index(desired, state)
+    problems = []
+    for each in _foreign_addresses(names, state, config=config)[:1]:
+        message = f"Another program has added the address {each.address} to {names[each.index]}."
+        if not has_filters:
+            message += " Pods can answer its DHCP requests, because the kernel lacks sch_ingress or cls_bpf."
+        problems.append(Problem(reason=MANAGER_INTERFERES, message=message))
+    removed = set(plan_route_removals(desired, state, config=config))
+    for route in _foreign_routes(names, state) if has_filters else ():
+        if route not in removed and names[route.index] != GATEWAY_INTERFACE:
+            message = f"The route to {route.target} uses {names[route.index]}, which drops its packets."
+            return [*problems, Problem(reason=ROUTE_THROUGH_POD, message=message)]
+    return problems
+
+
+def _foreign_routes(names: Mapping[int, str], state: KernelState) -> list[Route]:
+    own = {PROTOCOL, KERNEL_PROTOCOL}
+    return [route for route in state.routes if route.index in names and route.protocol not in own]
+
+
+def _foreign_addresses(
+    names: Mapping[int, str], state: KernelState, *, config: NodeNetworkConfig
+) -> list[Address]:
     networks = [ip_network(each) for each in (*config.cidrs, *config.gateways, *config.addresses)]
-    for each in state.addresses:
-        if each.index not in names:
-            continue
+
+    def is_own(found: Address) -> bool:
         # A pod that runs a DHCP server can also offer an address of the pod network.
-        is_own = each.is_permanent and each.prefix == address_bits(each.address)
-        if not (is_own and any(ip_address(each.address) in network for network in networks)):
-            message = f"Another program has added the address {each.address} to {names[each.index]}."
-            if not has_filters:
-                message += (
-                    " Pods can answer its DHCP requests, because the kernel lacks sch_ingress or cls_bpf."
-                )
-            return [Problem(reason=MANAGER_INTERFERES, message=message)]
-    return []
+        is_fixed = found.is_permanent and found.prefix == address_bits(found.address)
+        return is_fixed and any(ip_address(found.address) in network for network in networks)
+
+    return [each for each in state.addresses if each.index in names and not is_own(each)]
 
 
 def _names_by_index(desired: Iterable[HostInterface], state: KernelState) -> dict[int, str]:

@@ -104,6 +104,13 @@ ENTRIES = {
         "NetworkInterfaceBlacklist in /etc/connman/main.conf.",
         docs="network.md#a-network-manager-configures-the-interfaces-of-pods",
     ),
+    "RouteThroughPod": Entry(
+        severity="Warning",
+        summary="has a route through a pod, which cannot be a gateway",
+        remedy="Delete the route with `ip route del`. To forward traffic for the node, as a VPN gateway "
+        "does, run the pod with `hostNetwork: true`.",
+        docs="network.md#a-route-leads-through-a-pod",
+    ),
     "FirewallBlocksPods": Entry(
         summary="has a firewall that blocks the cluster",
         remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "

@@ -1,5 +1,6 @@
 """Tests that a pod cannot configure its node through a network manager that uses the pod's interface."""
 
+import asyncio
 import errno
 import json
 import socket
@@ -141,3 +142,30 @@ async def test_lease_from_a_pod_is_reported_with_the_modules_that_would_prevent_
     await network.set_peers({})
     (problem,) = problems.current
     assert "cls_bpf" in problem.message
+
+
+@pytest.mark.parametrize("has_filters", [True, False])
+async def test_route_of_the_owner_is_kept_and_reported_if_it_cannot_work(network, monkeypatch, has_filters):
+    problems = Problems()
+    monkeypatch.setattr(linux, "current_problems", lambda: problems)
+    if not has_filters:
+        missing = AsyncMock(side_effect=NetlinkError("add filter", errno.ENOENT))
+        monkeypatch.setattr(destination_filter, "add", missing)
+    pod = await network.attach("uid", "web", sysctls={})
+    route = f"192.168.9.0/24 via {pod.addresses[0]} dev {pod.interface}"
+    shell(f"ip route add {route} && ip route add 192.168.8.0/24 dev {pod.interface} proto dhcp")
+    await network.set_peers({})
+    assert shell("ip route show root 192.168.0.0/16").strip() == route
+    reported = [(each.reason, "192.168.9.0/24" in each.message) for each in problems.current]
+    assert reported == [("RouteThroughPod", True)] * has_filters
+    await network.changed()
+    shell(f"ip route del {route}")
+    await asyncio.wait_for(network.changed(), 20)
+    await network.set_peers({})
+    assert not problems.current
+
+
+async def test_routes_that_come_with_an_address_are_removed_whatever_their_protocol(network, pod):
+    shell(f"ip address add 10.9.9.9/32 dev {pod.interface} && ip route add 0.0.0.0/1 dev {pod.interface}")
+    await network.set_peers({})
+    assert shell("ip route show 0.0.0.0/1") == ""
