@@ -74,6 +74,10 @@ class CopyScheduler:
         self._links: dict[tuple[VolumeHandle, str], _Link] = {}
         self._changed = Signal()
         self._queue = FairQueue(limit=MAX_CONCURRENT_COPIES, per_owner=MAX_CONCURRENT_COPIES_PER_NAMESPACE)
+        self._final_queue = FairQueue(
+            limit=MAX_CONCURRENT_COPIES, per_owner=MAX_CONCURRENT_COPIES_PER_NAMESPACE
+        )
+        """The final copies of moves. Their pods have stopped, and another volume's copy can take hours."""
 
     async def run(self, handle: VolumeHandle) -> None:
         """Run a loop for each standby of one volume, until the task is canceled."""
@@ -88,6 +92,7 @@ class CopyScheduler:
             async with LoopGroup() as group:
                 while True:
                     changes.clear()
+                    self._changed.notify()
                     nodes = {each.node for each in handle.volume.spec.placements if each.role == "Standby"}
                     for node in tasks.keys() - nodes:
                         await group.stop(tasks.pop(node))
@@ -123,19 +128,17 @@ class CopyScheduler:
 
     def _group_of(self, link: "_Link") -> list["_Link"]:
         """Return the volumes that must be copied together with one, or [] if any of them is not ready."""
-        transition = link.handle.volume.spec.transition
-        is_moving = transition is not None and (transition.action, transition.to_node) == ("Move", link.node)
         if link.handle.must_keep_copy_on(link.node):
             return []  # This volume may have to follow with its copy of the same moment.
         if not link.handle.has_snapshots:
-            return [link] if is_moving else []
+            return [link] if link.is_moving else []
         group = [link]
         for sibling in link.handle.siblings():
             placement = placement_of(sibling.volume, link.node)
             other = self._links.get((sibling, link.node))
             if other and sibling.has_snapshots:
                 group.append(other)
-            elif placement and placement.role == "Standby" and not (other and is_moving):
+            elif placement and placement.role == "Standby" and not (other and link.is_moving):
                 return []  # Only a plain directory moves separately.
         return [] if any(each.is_busy for each in group) else group
 
@@ -143,14 +146,21 @@ class CopyScheduler:
         for link in group:
             link.is_busy = True
         siblings = set(group[0].handle.siblings())
+        is_final = any(each.is_final for each in group)
+
+        def must_end(link: _Link) -> bool:
+            is_in_wrong_queue = link.is_final and not is_final and not link.has_begun
+            return link.is_closed or is_in_wrong_queue
+
         try:
             await race(
                 self._copy(group, siblings),
-                self._changed.until(lambda: any(each.is_closed for each in group)),
+                self._changed.until(lambda: any(map(must_end, group))),
             )
         finally:
             for link in group:
                 link.is_busy = False
+                link.has_begun = False
             self._changed.notify()
 
     async def _copy(self, group: Sequence["_Link"], siblings: set[VolumeHandle]) -> None:
@@ -163,9 +173,10 @@ class CopyScheduler:
         copy = partial(first.sender.copy, [each.sender for each in others], on_captured=check_siblings)
         for link in group:
             copy = partial(link.within_space, copy)
+        queue = self._final_queue if any(each.is_final for each in group) else self._queue
         # The standby receives without waiting, so two nodes can copy to each other.
         async with (
-            self._queue.slot(first.handle.volume.spec.claim_namespace),
+            queue.slot(first.handle.volume.spec.claim_namespace),
             heavy_job(wait_seconds=min(_wait_seconds(each.handle) for each in group)),
         ):
             for link in group:
@@ -192,6 +203,8 @@ class _Link:
         self.node = node
         self.sender = sender
         self.is_busy = False
+        self.has_begun = False
+        """Whether a busy link has stopped waiting for other jobs."""
         self.is_closed = False
         self._report = report
         self._now = asyncio.get_running_loop().time
@@ -205,6 +218,15 @@ class _Link:
         self._settings = _settings(handle)
         self._started_at = self._now()
         self._due_at = self._now()
+
+    @property
+    def is_moving(self) -> bool:
+        transition = self.handle.volume.spec.transition
+        return transition is not None and (transition.action, transition.to_node) == ("Move", self.node)
+
+    @property
+    def is_final(self) -> bool:
+        return self.is_moving and bool(self.handle.volume.spec.handover)
 
     async def until_due(self) -> None:
         with self.handle.changes() as changes:
@@ -240,6 +262,7 @@ class _Link:
         return await self.handle.space.unless_stopped(snapshot_prefix(self.node), copy_unless_paused)
 
     def begin(self) -> None:
+        self.has_begun = True
         self._early_copies = self.handle.space.early_copies
         self._was_paused = False
         self._settings = _settings(self.handle)

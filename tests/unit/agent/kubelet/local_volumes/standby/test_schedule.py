@@ -134,3 +134,19 @@ async def test_copy_keeps_its_moment_while_the_standby_promotes_another_volume(t
         assert not handle.standbys
         handle.must_keep_copy_on = lambda _node: False
         await until(lambda: hanging)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("target", "is_copied"), [("standby", True), ("other", False)])
+async def test_only_the_final_copy_of_a_move_leaves_a_full_queue(hanging, tmp_path, target, is_copied):
+    scheduler = CopyScheduler(None, None)
+    *others, moved = (protected(tmp_path, name) for name in ("first", "second", "moved"))
+    async with running(scheduler.run(others[0])), running(scheduler.run(others[1])):
+        await until(lambda: len(hanging) == 2)
+        async with running(scheduler.run(moved)):
+            moved.update(transition=VolumeTransition(action="Move", from_node="primary", to_node=target))
+            await asyncio.sleep(10)
+            assert not moved.standbys
+            moved.update(handover="7")
+            await asyncio.sleep(10)
+            assert [each.handover for each in moved.standbys] == ["7"] * is_copied
