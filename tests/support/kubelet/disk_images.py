@@ -60,7 +60,7 @@ class FakeDiskImages:
     def has_changed(self, data, snapshot):
         return _contents(data) != _contents(snapshot)
 
-    async def send(self, snapshot, parent, *, write):
+    async def send(self, snapshot, parent, *, write, is_urgent=False):
         old = _contents(parent) if parent else {}
         new = _contents(snapshot)
         changed = dict(sorted(new.items() - old.items()))
@@ -69,7 +69,7 @@ class FakeDiskImages:
             raise DiskImageError("Input/output error")
         await write(msgspec.msgpack.encode((snapshot.name, parent and parent.name, sorted(new), changed)))
 
-    async def receive(self, snapshot, stream):
+    async def receive(self, snapshot, stream, *, is_urgent=False):
         try:
             name, parent, paths, changed = msgspec.msgpack.decode(b"".join([data async for data in stream]))
         except msgspec.DecodeError as error:

@@ -37,9 +37,9 @@ class _Images(FakeDiskImages):
     def is_working(self, image):
         return self._beside(image).is_working(image)
 
-    async def send(self, snapshot, parent, *, write):
+    async def send(self, snapshot, parent, **options):
         await transfer_delay()
-        await super().send(snapshot, parent, write=write)
+        await super().send(snapshot, parent, **options)
 
 
 def install(world):
@@ -98,7 +98,7 @@ async def _send(channel, directory, **_options):
     return await channel.receive(Exited)
 
 
-async def _receive(channel, directory):
+async def _receive(channel, directory, **_options):
     unpack((await channel.receive(Data)).data, directory)
     await channel.send(Exited(0, ""))
     return Exited(0, "")

@@ -87,6 +87,7 @@ class Started(BaseException):
 
 JOBS = {
     "btrfs": lambda path, _: btrfs.BtrfsImages(path).send(path, None, write=AsyncMock()),
+    "urgent/btrfs": lambda path, _: btrfs.BtrfsImages(path).send(path, None, write=Mock(), is_urgent=True),
     "cp": lambda path, _: btrfs.BtrfsImages(path).fill(path, path / "new"),
     "tar": lambda path, _: archives._run_tar(path, AsyncMock(), extracts=True),
     "xdelta3": lambda _, file: deltas.apply_delta(file, file, output=file, max_bytes=1),
@@ -107,7 +108,7 @@ async def test_helper_program_is_expendable(program, tmp_path, monkeypatch):
             launcher = SERVICE
         before, found, after = line.partition(" ".join(launcher))
         assert found
-        assert program in map(os.path.basename, after.split())
+        assert program.removeprefix("urgent/") in map(os.path.basename, after.split())
         assert "--reuid" not in before, "only root can join the cgroup"
         raise Started
 

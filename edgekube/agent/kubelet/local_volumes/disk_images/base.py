@@ -48,11 +48,19 @@ class DiskImages(Protocol):
         """Return whether the attached `data` may differ from one of its snapshots. This reads no file."""
 
     async def send(
-        self, snapshot: Path, parent: Path | None, *, write: Callable[[bytes], Awaitable[None]]
+        self,
+        snapshot: Path,
+        parent: Path | None,
+        *,
+        write: Callable[[bytes], Awaitable[None]],
+        is_urgent: bool = False,
     ) -> None:
-        """Write a snapshot as a stream. With a parent, the stream contains only the differences from that."""
+        """Write a snapshot as a stream. With a parent, the stream contains only the differences from that.
 
-    async def receive(self, snapshot: Path, stream: AsyncIterator[bytes]) -> None:
+        `is_urgent` means that stopped pods wait for the result, so a busy disk must not starve the work.
+        """
+
+    async def receive(self, snapshot: Path, stream: AsyncIterator[bytes], *, is_urgent: bool = False) -> None:
         """Create a snapshot from an untrusted stream, under the name that it had when it was sent."""
 
     def has_errors(self, root: Path) -> bool:

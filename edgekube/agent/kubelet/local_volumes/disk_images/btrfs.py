@@ -179,7 +179,12 @@ class BtrfsImages:
         return _subvolume(data).changed_in != _subvolume(snapshot).changed_in
 
     async def send(
-        self, snapshot: Path, parent: Path | None, *, write: Callable[[bytes], Awaitable[None]]
+        self,
+        snapshot: Path,
+        parent: Path | None,
+        *,
+        write: Callable[[bytes], Awaitable[None]],
+        is_urgent: bool = False,
     ) -> None:
         """Run `btrfs send`, which fails if a block has a wrong checksum."""
 
@@ -191,9 +196,9 @@ class BtrfsImages:
         if parent:
             await asyncio.to_thread(_subvolume, parent)
         arguments = ("send", *(("-p", str(parent)) if parent else ()), str(snapshot))
-        await _stream(arguments, relay, launcher=("setpriv", "--pdeathsig=KILL"))
+        await _stream(arguments, relay, launcher=("setpriv", "--pdeathsig=KILL"), is_urgent=is_urgent)
 
-    async def receive(self, snapshot: Path, stream: AsyncIterator[bytes]) -> None:
+    async def receive(self, snapshot: Path, stream: AsyncIterator[bytes], *, is_urgent: bool = False) -> None:
         """Run `btrfs receive` where it can reach only the snapshots of this image."""
 
         async def relay(process: asyncio.subprocess.Process) -> None:
@@ -209,7 +214,7 @@ class BtrfsImages:
             # The program needs CAP_SYS_ADMIN to find the parent snapshot.
             launcher = sandbox.drop_privileges(keep="sys_admin")
             arguments = ("receive", "-e", "-m", sandbox.DATA, sandbox.DATA)
-            await _stream(arguments, relay, launcher=launcher, enter=box.entry())
+            await _stream(arguments, relay, launcher=launcher, is_urgent=is_urgent, enter=box.entry())
         if not (await asyncio.to_thread(_subvolume, snapshot)).flags & READ_ONLY_FLAG:
             raise DiskImageError("the snapshot is incomplete")
 
@@ -410,11 +415,12 @@ async def _stream(
     relay: Callable[[asyncio.subprocess.Process], Coroutine[Any, Any, None]],
     *,
     launcher: tuple[str, ...],
+    is_urgent: bool = False,
     enter: Callable[[], None] | None = None,
 ) -> None:
     """Run a subcommand of btrfs together with `relay`. Raise DiskImageError if the subcommand fails."""
     process = await asyncio.create_subprocess_exec(
-        *(*launcher, *BACKGROUND, "btrfs", "--quiet", *arguments),
+        *(*launcher, *(URGENT if is_urgent else BACKGROUND), "btrfs", "--quiet", *arguments),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

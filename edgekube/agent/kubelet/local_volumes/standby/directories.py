@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from msgspec.structs import replace
+
 from edgekube.agent.kubelet.local_volumes.standby import rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Channel, CopyError, Pass, Stored
 from edgekube.agent.kubelet.local_volumes.standby.scan import Scan, invalidate, scan
@@ -32,13 +34,13 @@ async def send_pass(
     """
     rsync.require_rsync("primary")
     contents, request = await asyncio.to_thread(scan, directory, base)
-    await channel.send(request)
+    await channel.send(replace(request, is_urgent=is_final))
     if request.holes:
         # The outcome does not matter, because the next run sends any file that is still missing.
-        await rsync.send(channel, directory, create_sparse=True)
+        await rsync.send(channel, directory, create_sparse=True, is_urgent=is_final)
         await channel.receive(Stored)
-        await channel.send(Pass(b"", 0))
-    outcome = await rsync.send(channel, directory)
+        await channel.send(Pass(b"", 0, is_urgent=is_final))
+    outcome = await rsync.send(channel, directory, is_urgent=is_final)
     stored = await channel.receive(Stored)
     is_changing = await asyncio.to_thread(has_changed, directory, contents.fingerprint)
     if is_changing and is_final:
@@ -53,7 +55,7 @@ async def receive_pass(channel: Channel, request: Pass, *, directory: Path, rese
     """Update a directory, and return whether rsync has succeeded."""
     rsync.require_rsync("standby")
     size_bytes = await finish_in_thread(partial(invalidate, directory, request))
-    receive = partial(rsync.receive, channel, directory)
+    receive = partial(rsync.receive, channel, directory, is_urgent=request.is_urgent)
     outcome = await reserve.keep_during(receive, expected_bytes=request.size_bytes - size_bytes)
     await channel.send(Stored(await asyncio.to_thread(id_of, directory)))
     return outcome.code == 0

@@ -175,7 +175,7 @@ class Intake:
                 if await pacer.count(len(data)):
                     await self._handle.space.reserve.require()
 
-        await self._images.receive(root / SNAPSHOTS / request.id, stream())
+        await self._images.receive(root / SNAPSHOTS / request.id, stream(), is_urgent=request.is_urgent)
         await asyncio.to_thread(sync_file_system, root)
         return Copy(id=request.id, epoch=self._epoch, location=image.name)
 

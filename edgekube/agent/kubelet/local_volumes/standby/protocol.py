@@ -91,6 +91,8 @@ class Snapshot(Message, frozen=True, kw_only=True):
     siblings: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_SIBLINGS)] = ()
     """The other volumes that have a snapshot of the same moment, with the same ID."""
     origin: Origin | None = None
+    is_urgent: bool = False
+    """Whether stopped pods wait for the copy."""
 
 
 class Begin(Message, frozen=True):
@@ -107,6 +109,8 @@ class Pass(Message, frozen=True):
     size_bytes: int
     holes: Annotated[bytes, msgspec.Meta(max_length=16 * MAX_SPARSE_FILES)] = b""
     """For each changed sparse file, its path hash and the total size of its holes, in 8 bytes each."""
+    is_urgent: bool = False
+    """Whether stopped pods wait for the pass."""
 
 
 class Data(Message, frozen=True):

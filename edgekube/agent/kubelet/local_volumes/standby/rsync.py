@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
 from edgekube.agent.kubelet.local_volumes.standby.space import WritePacer
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import write_changed
-from edgekube.lib.process.expendable import BACKGROUND, KILLED, killed_message
+from edgekube.lib.process.expendable import BACKGROUND, KILLED, URGENT, killed_message
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import TaskGroup
 
@@ -60,7 +60,9 @@ refuse options = * !recursive !links !perms !times !group !owner !specials !hard
 """
 
 
-async def send(channel: Channel, directory: Path, *, create_sparse: bool = False) -> Exited:
+async def send(
+    channel: Channel, directory: Path, *, create_sparse: bool = False, is_urgent: bool = False
+) -> Exited:
     """Send a directory, and return the outcome of both ends.
 
     With `create_sparse`, only missing files are sent, and their runs of zeros become holes. Otherwise, files
@@ -70,10 +72,10 @@ async def send(channel: Channel, directory: Path, *, create_sparse: bool = False
     # and reports success. It also rewrites unchanged pages that contain zeros.
     options = _SENDER_OPTIONS + (("--sparse", "--ignore-existing") if create_sparse else ("--inplace",))
     command = ("--mount", "--propagation=slave", "sh", "-c", _SENDER, "rsync", *options)
-    return await _run(channel, command, directory=directory)
+    return await _run(channel, command, directory=directory, is_urgent=is_urgent)
 
 
-async def receive(channel: Channel, directory: Path) -> Exited:
+async def receive(channel: Channel, directory: Path, *, is_urgent: bool = False) -> Exited:
     """Update a directory, and return the outcome of both ends."""
     config = directory.with_name("rsyncd.conf")
     await asyncio.to_thread(write_changed, config, _RECEIVER_CONFIG)
@@ -81,7 +83,7 @@ async def receive(channel: Channel, directory: Path) -> Exited:
         *("setpriv", "--inh-caps=-all", f"--bounding-set={_RECEIVER_CAPABILITIES}"),
         *("rsync", "--server", "--daemon", f"--config={config}", "."),
     )
-    return await _run(channel, command, directory=directory)
+    return await _run(channel, command, directory=directory, is_urgent=is_urgent)
 
 
 def require_rsync(role: str) -> None:
@@ -90,9 +92,9 @@ def require_rsync(role: str) -> None:
         raise CopyError(f"rsync is not installed on the {role} node. Run there: {install_command('rsync')}")
 
 
-async def _run(channel: Channel, command: Sequence[str], *, directory: Path) -> Exited:
+async def _run(channel: Channel, command: Sequence[str], *, directory: Path, is_urgent: bool) -> Exited:
     process = await asyncio.create_subprocess_exec(
-        *BACKGROUND,
+        *(URGENT if is_urgent else BACKGROUND),
         *_ISOLATED,
         *command,
         stdin=asyncio.subprocess.PIPE,

@@ -142,11 +142,14 @@ class Sender:
 
     async def _send(self, transfer: _Transfer, name: str, *, siblings: tuple[str, ...]) -> None:
         channel = transfer.channel
+        is_urgent = bool(transfer.sender.handle.volume.spec.handover)
         size_bytes = 0 if transfer.parent else await asyncio.to_thread(self._images.used_bytes, transfer.root)
 
         async def stream() -> NoReturn:
             snapshot = transfer.root / SNAPSHOTS / name
-            await self._images.send(snapshot, transfer.parent, write=lambda data: channel.send(Data(data)))
+            await self._images.send(
+                snapshot, transfer.parent, write=lambda data: channel.send(Data(data)), is_urgent=is_urgent
+            )
             await channel.send(Data(b""))
             await asyncio.sleep(SILENCE_TIMEOUT_SECONDS)
             raise Disconnected("the standby has not confirmed the copy")
@@ -158,6 +161,7 @@ class Sender:
                 size_bytes=size_bytes,
                 siblings=siblings,
                 origin=transfer.sender.handle.origin,
+                is_urgent=is_urgent,
             )
         )
         try:

@@ -47,7 +47,7 @@ class Primary:
     async def connect(self, _node):
         return self.channel
 
-    async def run_pass(self, _channel, _directory):
+    async def run_pass(self, _channel, _directory, **_options):
         activity, code = self.outcome
         self.passes += 1
         if activity == WRITE:

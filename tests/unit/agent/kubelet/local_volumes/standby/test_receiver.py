@@ -116,7 +116,7 @@ async def test_name_of_a_snapshot_cannot_be_a_path(standby, name):
 
 @pytest.mark.parametrize("moment", ["announced", "during the pass", "at its end"])
 async def test_copy_that_fills_the_disk_is_discarded(standby, monkeypatch, moment):
-    async def fill(_channel, _directory):
+    async def fill(_channel, _directory, **_options):
         assert moment != "announced"
         standby.disk.f_bavail = 0
         if moment == "during the pass":
@@ -200,7 +200,7 @@ async def test_free_space_is_checked_for_as_long_as_a_pass_runs(standby, monkeyp
     monkeypatch.setattr(space, "SPACE_CHECK_SECONDS", 0)
     monkeypatch.setattr(space.DiskReserve, "refusal", Mock(side_effect=[""] * 3 + ["the disk is too full"]))
 
-    async def run_forever(_channel, _directory):
+    async def run_forever(_channel, _directory, **_options):
         await asyncio.Event().wait()
 
     standby.rsync.side_effect = run_forever

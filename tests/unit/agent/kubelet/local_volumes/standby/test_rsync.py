@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.standby import rsync
+from edgekube.agent.kubelet.local_volumes.standby import directories, rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import Exited
 from edgekube.lib.process import liveness
 from edgekube.lib.process.expendable import BACKGROUND
@@ -68,3 +68,18 @@ async def test_rsync_gives_way_to_pods_and_reports_the_lack_of_memory(start, tmp
     start.return_value.wait.return_value = -9
     assert "low on memory" in (await rsync.send(ScriptedChannel(Exited(12, "")), tmp_path)).output
     assert start.call_args.args[: len(BACKGROUND)] == BACKGROUND
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_only_the_pass_for_which_pods_have_stopped_escapes_the_idle_io_class(
+    start, tmp_path, monkeypatch, is_final
+):
+    monkeypatch.setattr(rsync, "require_rsync", Mock())
+    source, target = (tmp_path / name for name in ("source", "target"))
+    source.mkdir()
+    target.mkdir()
+    with (source / "sparse").open("wb") as file:
+        file.truncate(2 << 20)  # A sparse file causes a second run of both ends.
+    reserve = Mock(keep_during=lambda work, **_size: work())
+    await directories.copy_locally(source, target, reserve=reserve, is_final=is_final)
+    assert ["--class=idle" in call.args for call in start.call_args_list] == [not is_final] * 4

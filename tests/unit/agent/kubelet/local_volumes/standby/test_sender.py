@@ -236,3 +236,12 @@ async def test_only_an_interrupted_full_copy_reports_its_lost_progress(pair):
         pair.images.send.side_effect = None
         await pair.sender.copy()
         write(pair.primary, "two")
+
+
+@pytest.mark.parametrize("handover", ["", "move"])
+async def test_only_the_final_copy_of_a_move_is_urgent_on_both_nodes(pair, handover):
+    pair.images.receive = AsyncMock(wraps=pair.images.receive)
+    pair.primary.update(handover=handover)
+    await pair.sender.copy()
+    for end in (pair.images.send, pair.images.receive):
+        assert end.call_args.kwargs["is_urgent"] == bool(handover)
