@@ -26,8 +26,9 @@ def plan_address_problems(
     else:
         key, value = "node-interface", preference.interface
         exists = value in {"", *(each.interface for each in addresses)}
-    if addresses and not exists:  # A machine without any address is offline.
-        message = f"The setting {key} is {value}, but the machine uses {addresses[0].address}."
+    usable = [each.address for each in addresses if not ip_address(each.address).is_link_local]
+    if usable and not exists:  # A machine without such an address is offline, or is waiting for a lease.
+        message = f"The setting {key} is {value}, but the machine uses {usable[0]}."
         yield Problem(reason="NodeAddressMissing", message=message, values={"key": key})
     for each in addresses:
         for cidr in filter(None, cidrs):

@@ -54,7 +54,7 @@ def choose_address(
 
     The interface with the default route is preferred, followed by other LAN interfaces and then VPNs. The
     current address is kept if no other ranks higher. If it has disappeared, it is not replaced by a virtual
-    address or by that of a VPN or a container bridge, because those exist without the LAN.
+    or link-local address, or by that of a VPN or a container bridge, because those exist without the router.
 
     Args:
         addresses: All addresses on the node's interfaces.
@@ -68,7 +68,12 @@ def choose_address(
         ranked = [item for item in ranked if item.interface == preference.interface]
     if current not in {"", FALLBACK_IPV4, FALLBACK_IPV6, *(item.address for item in ranked)}:
         ranked = [
-            item for item in ranked if not item.may_be_virtual and (preference.interface or _is_lan(item))
+            item
+            for item in ranked
+            if not item.may_be_virtual
+            and (preference.interface or _is_lan(item))
+            # On a LAN without DHCP, one link-local address follows another.
+            and (_is_link_local(current) or not _is_link_local(item.address))
         ]
     elif not (preference.interface or ipv6):
         # Some hosting providers assign a static /32 address, but it comes with a default route.
@@ -91,7 +96,9 @@ def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, 
     found = [
         item
         for item in addresses
-        if item.interface in interfaces and (":" in item.address) != (":" in address)
+        if item.interface in interfaces
+        and (":" in item.address) != (":" in address)
+        and not _is_link_local(item.address)
     ]
     best = min(found, key=lambda item: (item.may_be_virtual, item.address != current), default=None)
     return best.address if best else ""
@@ -120,6 +127,11 @@ def without_virtual(addresses: Sequence[NodeAddress], suspects: Collection[str])
     ]
 
 
+def _is_link_local(address: str) -> bool:
+    """Return whether an address is one that a DHCP client may choose while no server responds (RFC 3927)."""
+    return ip_address(address).is_link_local
+
+
 def _is_lan(item: NodeAddress) -> bool:
     is_local = item.interface.startswith(_LOCAL_INTERFACE_PREFIXES) and not item.default
     return not (is_local or item.interface.startswith(_VPN_INTERFACE_PREFIXES))
@@ -132,7 +144,7 @@ def _rank(item: NodeAddress) -> tuple[bool, ...]:
     """
     is_vpn = item.interface.startswith(_VPN_INTERFACE_PREFIXES)
     return (
-        ip_address(item.address).is_link_local,
+        _is_link_local(item.address),
         not item.default or is_vpn,
         item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
         is_vpn,

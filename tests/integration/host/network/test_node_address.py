@@ -46,6 +46,26 @@ async def test_virtual_address_is_not_adopted_while_the_lease_is_lost(lan, inter
         assert await chosen(current, interface=interface) == "10.0.0.7"
 
 
+@pytest.mark.parametrize("interface", ["", "eth0"])
+async def test_link_local_address_does_not_replace_a_lost_lease(lan, interface):
+    # dhcpcd does this when no DHCP server responds.
+    ip("address add 169.254.7.7/16 dev eth0 scope global", "route add default dev eth0 metric 1002")
+    assert await chosen("192.168.1.10", interface=interface) == "192.168.1.10"
+    # A LAN without DHCP has only such addresses.
+    for current in ("", "169.254.8.8"):
+        assert await chosen(current, interface=interface) == "169.254.7.7"
+    ip(LEASE.replace(".10/", ".11/"))
+    for current in ("192.168.1.10", "169.254.7.7"):
+        assert await chosen(current, interface=interface) == "192.168.1.11"
+
+
+async def test_link_local_address_is_not_the_secondary_address(lan):
+    ip("address add fd00::10/64 dev eth0 nodad", "address add 169.254.7.7/16 dev eth0 scope global")
+    assert choose_secondary_address(await addresses(), "fd00::10", current="192.168.1.10") == ""
+    ip(LEASE)
+    assert choose_secondary_address(await addresses(), "fd00::10") == "192.168.1.10"
+
+
 async def test_single_host_address_is_adopted_at_boot_only_with_a_default_route(lan):
     ip(VIRTUAL)
     assert await chosen("") == "127.0.0.1"

@@ -13,6 +13,8 @@ from edgekube.host.network.node_address import AddressPreference
         ("192.0.2.2", AddressPreference(), []),
         ("192.0.2.2", AddressPreference("192.0.2.2"), []),
         ("192.0.2.3", AddressPreference("192.0.2.2"), ["NodeAddressMissing"]),
+        # The machine is waiting for a lease.
+        ("169.254.7.7", AddressPreference("192.0.2.2"), []),
         ("192.0.2.2", AddressPreference(interface="eth0"), []),
         ("192.0.2.2", AddressPreference(interface="wlan0"), ["NodeAddressMissing"]),
         ("10.42.0.1", AddressPreference(), ["NetworkOverlapsCluster"]),
