@@ -20,6 +20,8 @@ log = logging.getLogger(__name__)
 
 _RELOAD_TIMEOUT_SECONDS = 10.0
 _HEADER = "# Written by the edgekube agent, which configures these interfaces itself.\n"
+# NetworkManager supports only the wildcards * and ?.
+_DEVICES = ",".join(f"interface-name:{pattern}" for pattern in NAME_PATTERNS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,13 +43,14 @@ MANAGERS = (
         file="run/systemd/network/00-edgekube.network",
         text=f"{_HEADER}[Match]\nName={' '.join(NAME_PATTERNS)}\n\n[Link]\nUnmanaged=yes\n",
     ),
-    # NetworkManager supports only the wildcards * and ?. A section of its own overrides no other setting.
+    # A reload applies `managed` only to new interfaces. `unmanaged-devices` also releases those that
+    # NetworkManager has already taken, but a later file of the owner can replace that list.
     Manager(
         unit="NetworkManager.service",
         installed="etc/NetworkManager",
         file="run/NetworkManager/conf.d/00-edgekube.conf",
-        text=f"{_HEADER}[device-edgekube]\nmatch-device="
-        f"{','.join(f'interface-name:{pattern}' for pattern in NAME_PATTERNS)}\nmanaged=0\n",
+        text=f"{_HEADER}[device-edgekube]\nmatch-device={_DEVICES}\nmanaged=0\n\n"
+        f"[keyfile]\nunmanaged-devices+={_DEVICES}\n",
     ),
 )
 

@@ -2,6 +2,8 @@
 
 import socket
 import subprocess
+from configparser import ConfigParser
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -57,3 +59,17 @@ def test_files_are_written_only_for_installed_managers_and_only_once(tmp_path):
     (tmp_path / "etc/NetworkManager").mkdir(parents=True)
     assert managers.write_files(tmp_path) == ["NetworkManager.service"]
     assert managers.write_files(tmp_path) == []
+
+
+def test_network_manager_gets_the_setting_that_releases_interfaces_at_a_reload(tmp_path):
+    # The network suite shows the effect with the real NetworkManager.
+    (tmp_path / "etc/NetworkManager").mkdir(parents=True)
+    managers.write_files(tmp_path)
+    config = ConfigParser()
+    config.read(tmp_path / "run/NetworkManager/conf.d/00-edgekube.conf")
+    # With `+=`, the distribution's list stays in effect.
+    assert list(config["keyfile"]) == ["unmanaged-devices+"]
+    for devices in (config["keyfile"]["unmanaged-devices+"], config["device-edgekube"]["match-device"]):
+        patterns = [each.removeprefix("interface-name:") for each in devices.split(",")]
+        names = {name for name in ("end0", *OWN_INTERFACES) for each in patterns if fnmatch(name, each)}
+        assert names == set(OWN_INTERFACES)
