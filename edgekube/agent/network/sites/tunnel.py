@@ -89,6 +89,8 @@ class TunnelLoop:
         self.state = TunnelState()
         self.problem = ""
         """The reason why the tunnel cannot be opened, or "" if there is no problem."""
+        self._failed_for: set[str] = set()
+        """The nodes for which the tunnel could not be opened."""
         self._wake = asyncio.Event()
         self._is_stale = False
         self._requested: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
@@ -127,6 +129,7 @@ class TunnelLoop:
             problem = f"the tunnel between sites cannot be opened: {error}"
             if not isinstance(error, Disconnected):
                 self._supervisor.mark_failed(error)
+                self._failed_for.update(self.state.wanted)
             self.problem = problem
             self._is_stale = False
             self.state.fail(self.state.wanted, problem, now=_now())
@@ -141,6 +144,7 @@ class TunnelLoop:
         if grant.secret:
             await self._connect(tunnel, grant)
         self.problem = ""
+        self._failed_for.clear()
         self._supervisor.mark_ready()
         registered = _now()
         while grant.secret and grant.secret == first.secret:
@@ -218,6 +222,10 @@ class TunnelLoop:
         self.state.advance(
             _now(), remote_nodes=self._sites.remote_nodes, unreachable_nodes=self._sites.unreachable_nodes()
         )
+        if self._failed_for and self._failed_for.isdisjoint(self._sites.remote_nodes):
+            # These nodes no longer need the tunnel, so no further attempt would end the problem.
+            self._failed_for.clear()
+            self._supervisor.mark_working()
         if nodes := self.state.unresponsive_nodes()[:_MAX_LISTED_NODES]:
             current_problems().report(NO_RESPONSE.because(", ".join(nodes)), key="peers")
         else:

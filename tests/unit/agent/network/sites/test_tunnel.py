@@ -43,6 +43,23 @@ async def test_failing_tunnel_is_reported_until_it_opens_unless_the_node_is_offl
             assert not problems.current
 
 
+@pytest.mark.looptime
+async def test_failing_tunnel_is_no_longer_reported_when_its_node_has_become_a_neighbor():
+    # After a change of the subnet, a node on the same LAN is remote until it has reported its new address.
+    sites = Mock(peers={}, remote_nodes={"pi2", "shop"}, unreachable_nodes=lambda: {"pi2"})
+    access = TunnelAccess(open=Mock(side_effect=NetworkError("no module")), request=AsyncMock(), hosts=tuple)
+    loop = TunnelLoop(sites, access)
+    loop.state.demand("pi2", b"", now=asyncio.get_running_loop().time())
+    problems = Problems()
+    with Supervisor(problems).supervising():
+        async with running(loop.run()):
+            await asyncio.sleep(40)
+            assert problems.has("TunnelFailing")
+            sites.remote_nodes = {"shop"}
+            await asyncio.sleep(5)
+            assert not problems.current
+
+
 @asynccontextmanager
 async def tunnel_without_responses():
     """Send one packet to a pod that belongs to no Service. Yield the problems, the counters and the grant."""
