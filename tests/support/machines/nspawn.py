@@ -144,6 +144,7 @@ class Lan:
         repository: bool = True,
         unified: bool = False,
         site: int = 0,
+        dhcp: bool = False,
     ) -> "Machine":
         """Create a machine, but do not power it on.
 
@@ -159,6 +160,7 @@ class Lan:
             unified: Whether to use cgroup v2 even on a cgroup v1 host. In that case it cannot run pods.
             site: If it is not 0, the machine is at a remote site behind its own NAT router. The router takes
                 the machine's address on the LAN, and lets no connection in. The machine has SITE_ADDRESS.
+            dhcp: Whether its interface starts without an address, so that a network manager configures it.
         """
         machine = Machine(self, name)
         machine.directory.mkdir(parents=True)
@@ -180,7 +182,14 @@ class Lan:
             machine.path("/etc/fstab").write_text("/run/cmdline /proc/cmdline none bind 0 0\n")
         mounts = [f"--bind={host_path}:{machine_path}" for machine_path, host_path in (binds or {}).items()]
         mounts += [f"--bind-ro={host_path}:{machine_path}" for machine_path, host_path in read_only.items()]
-        settings = {"host": host, "mounts": mounts, "gateway": gateway, "unified": unified, "site": site}
+        settings = {
+            "host": host,
+            "mounts": mounts,
+            "gateway": gateway,
+            "unified": unified,
+            "site": site,
+            "dhcp": dhcp,
+        }
         (machine.directory / "settings.json").write_text(json.dumps(settings))
         return machine
 
@@ -221,7 +230,10 @@ class Machine:
 
     @property
     def address(self) -> str:
-        """The address on the LAN. At a remote site, it belongs to the machine's router."""
+        """The address on the LAN. At a remote site, it belongs to the machine's router.
+
+        A machine that uses DHCP does not have this address.
+        """
         return f"{NETWORK}.{self.settings['host']}"
 
     @property
@@ -254,6 +266,9 @@ class Machine:
     def _ssh(self, script: str, *flags: str) -> list[object]:
         """Return an ssh command line. For a remote site, it connects from the router, inside the site."""
         ssh = ["ssh", "-F", self.lan.ssh_config, *flags]
+        if self.settings["dhcp"]:
+            # Like a console, this works whichever address the machine has.
+            return ["nsenter", f"--net={NAMESPACES / self.namespace}", *ssh, "127.0.0.1", script]
         if self.settings["site"]:
             return ["nsenter", f"--net={NAMESPACES / self.router}", *ssh, SITE_ADDRESS, script]
         return [*ssh, self.address, script]
@@ -265,6 +280,10 @@ class Machine:
         """
         rules = "flush ruleset\n" + link_setup.NAT + (PORT_FORWARDING if enabled else "")
         run("nsenter", f"--net={NAMESPACES / self.router}", "nft", "-f", "-", stdin=rules)
+
+    def set_carrier(self, *, enabled: bool) -> None:
+        """Switch the machine's port of the LAN on or off, while the machine is powered on."""
+        ip(self.lan.namespace, f"link set port{self.settings['host']} {'up' if enabled else 'down'}")
 
     def run(self, script: str, **options: Any) -> str:
         return output_of(self.attempt(script, **options))
@@ -438,6 +457,8 @@ class Machine:
         host = self.settings["host"]
         peer = f"peer name {interface} address {mac(host)} netns {namespace}"
         ip(self.lan.namespace, f"link add port{host} master lan up type veth {peer}")
+        if self.settings["dhcp"]:
+            return
         ip(namespace, f"address add {self.address}/24 brd + dev {interface}", f"link set {interface} up")
         if self.settings["gateway"]:
             ip(namespace, f"route add default via {LAPTOP}")
