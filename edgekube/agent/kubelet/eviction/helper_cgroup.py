@@ -33,6 +33,8 @@ CPU_SHARES = 256
 """The weight of a pod that requests 250m. With less, a pull could hold podman's locks for a long time."""
 V2_SETTINGS = {"io.weight": "10", "io.bfq.weight": "10"}
 """The default weight is 100."""
+SWAP_SETTINGS = {1: "memory.swappiness", 2: "memory.swap.max"}
+"""The file that disables swap in each cgroup version. The limit does not count the memory that zram takes."""
 
 
 def plan_limit(*, held: int, available: int, threshold: int) -> int:
@@ -115,6 +117,9 @@ class HelperCgroup:
         for group, memory in ((URGENT_GROUP, urgent_limit), (BACKGROUND_GROUP, None), ("", limit)):
             resources = CgroupResources(CPU_SHARES, memory=memory)
             write_cgroup(self._cgroups.root, f"{self._path}/{group}", resources=resources)
+            folder = self._cgroups.folder("memory", self._path) / group
+            with suppress(OSError):
+                (folder / SWAP_SETTINGS[self._cgroups.version]).write_text("0")
         for name, value in V2_SETTINGS.items() if self._cgroups.version == 2 else ():
             with suppress(OSError):
                 (self._cgroups.folder("", self._path) / name).write_text(value)

@@ -38,9 +38,6 @@ async def limited(root, mebibytes):
     config = KubeletConfig(node_name="pi", node_ip="", data_dir=Path("/unused"), cgroup_root=root)
     async with running(HelperCgroup(config, board).run()):
         await until((FOLDER / "memory").exists)
-        for pattern in ("memory/memory.swap.max", "memory/*/memory.swappiness", "memory/memory.swappiness"):
-            for swap in FOLDER.glob(pattern):
-                swap.write_text("0")
         yield
 
 

@@ -50,6 +50,17 @@ async def test_limit_follows_the_available_memory_and_returns_after_a_removal(
     assert not link.is_symlink()
 
 
+@pytest.mark.parametrize(
+    ("marker", "setting"), [("cgroup.controllers", "memory.swap.max"), ("memory", "memory.swappiness")]
+)
+async def test_helpers_cannot_exceed_their_limit_by_swapping(tmp_path, marker, setting):
+    (tmp_path / "sys" / marker).mkdir(parents=True)
+    link = tmp_path / "run/memory"
+    async with maintain(tmp_path, FakeBoard()):
+        await until(link.exists)
+        assert [(link / group / setting).read_text() for group in ("", "background", "urgent")] == ["0"] * 3
+
+
 async def test_jobs_get_their_lock_without_a_memory_controller(tmp_path):
     (tmp_path / "sys/cpu").mkdir(parents=True)
     async with maintain(tmp_path, FakeBoard()):
