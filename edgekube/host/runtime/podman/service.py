@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
-from edgekube.host.runtime.base import RuntimeUnavailable
+from edgekube.host.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 from edgekube.host.runtime.podman import apparmor
 from edgekube.host.runtime.podman.connection import PodmanSocket
 from edgekube.host.runtime.podman.private_files.conmon import conmon_paths
@@ -213,6 +213,16 @@ class PodmanService:
                 interval = min(interval * 1.1, 1.0)
             else:
                 return
+
+    async def prevent_idle_exit(self) -> None:
+        """Keep a request open, and return only if the service ends it or does not accept it.
+
+        Unlike repeated pings, this also works while a slow disk or a lack of memory stalls the agent.
+        """
+        rare_events = {"stream": "true", "filters": '{"type":["volume"]}'}
+        with contextlib.suppress(ContainerRuntimeError):
+            async for _ in self._socket.stream("GET", "/events", params=rare_events):
+                pass
 
     def command(self, temporary: Path | None = None) -> list[str]:
         """Return podman's command line with its global options, to which the caller adds a subcommand."""

@@ -42,7 +42,7 @@ MIN_LIMIT_BYTES = 256 << 20
 MAX_TMPFS_BYTES = 24 << 20
 """The space for tar headers that have not been moved to the disk yet."""
 MEMORY_POLL_SECONDS = 0.2
-PING_INTERVAL_SECONDS = 0.5
+RECONNECT_SECONDS = 0.5
 PING_TIMEOUT_SECONDS = 30.0
 START_TIMEOUT_SECONDS = 600.0
 """Podman cannot start while another worker unpacks a layer."""
@@ -145,9 +145,10 @@ def _file_bytes(folder: Path) -> int:
 
 
 async def _keep_alive(service: PodmanService) -> NoReturn:
-    """Keep the main service running. It would seem to hang if it had to start while a layer is unpacked."""
+    """Keep the main service running. It can neither exit nor start while a layer is unpacked."""
     while True:
-        await asyncio.sleep(PING_INTERVAL_SECONDS)
+        await service.prevent_idle_exit()
+        await asyncio.sleep(RECONNECT_SECONDS)
         await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
 
 

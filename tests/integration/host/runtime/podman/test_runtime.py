@@ -25,6 +25,8 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.image_archive import write_archive
+from edgekube.host.runtime.podman.client import ApiRequest
+from edgekube.host.runtime.podman.images.worker import run_in_worker
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.host.runtime.spec import ContainerSecurityContext, Device, ResourceLimits
@@ -424,6 +426,19 @@ async def test_hung_podman_service_is_killed_and_restarted(machine, tmp_path, mo
         assert await runtime.containers.inspect(container) == before
         await runtime.containers.remove(container)
         await runtime.close()
+
+
+async def test_podman_service_keeps_running_during_a_pull_even_if_the_agent_stalls(machine):
+    async def stall(worker) -> None:
+        await worker.request(ApiRequest("GET", "/version"))
+        time.sleep(1.5)  # The event loop stops for longer than the idle time.
+
+    async with supervised(machine, "pulling", idle_seconds=1) as service:
+        before = service.pid
+        await run_in_worker(service, stall)
+        await service.ready()
+        assert service.pid == before
+        await until(service.is_idle, "the service exits")
 
 
 async def test_idle_podman_service_exits_and_is_started_only_by_a_change(machine, tmp_path):
