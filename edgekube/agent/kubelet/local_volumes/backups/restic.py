@@ -94,10 +94,11 @@ class Restic:
             return ""
         if code == INCOMPLETE_EXIT_CODE and errors:
             return errors
+        # A kill also breaks the relay's requests, so their error is the cause only if the relay has given up.
+        if code < 0 and not self.relay.has_failed.is_set():
+            raise BackupError(killed_message("restic"))
         if self.relay.error:
             raise BackupError(self.relay.error)
-        if code < 0:
-            raise BackupError(killed_message("restic"))
         raise ResticFailed(f"restic {arguments[0]} failed: {errors}")
 
     async def _start(self, arguments: tuple[str, ...], stdout: int) -> asyncio.subprocess.Process:

@@ -21,7 +21,7 @@ from tests.support.loops import breakable_loops
 from tests.support.tasks import running
 
 
-async def run(monkeypatch, code, errors=b""):
+async def run(monkeypatch, code, errors=b"", *, relay=None):
     process = Mock(
         pid=0,
         stderr=Mock(read=AsyncMock(side_effect=[errors, b""])),
@@ -29,9 +29,8 @@ async def run(monkeypatch, code, errors=b""):
         communicate=AsyncMock(),
     )
     monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
-    return await restic.Restic(MagicMock(entry=lambda: "sandbox"), Relay(None), password="secret").run(
-        "backup"
-    )
+    sandbox = MagicMock(entry=lambda: "sandbox")
+    return await restic.Restic(sandbox, relay or Relay(None), password="secret").run("backup")
 
 
 @pytest.mark.parametrize(
@@ -40,6 +39,21 @@ async def run(monkeypatch, code, errors=b""):
 async def test_failure_is_never_taken_for_a_backup(monkeypatch, code, errors, message):
     with pytest.raises(BackupError, match=message):
         await run(monkeypatch, code, errors)
+
+
+@pytest.mark.parametrize(("has_relay_failed", "message"), [(False, "memory"), (True, "the upload failed")])
+async def test_kill_during_an_upload_is_not_blamed_on_the_server(monkeypatch, has_relay_failed, message):
+    relay = Relay(None)
+
+    async def fail_upload(_process):
+        relay.error = "the upload failed"
+        if has_relay_failed:
+            relay.has_failed.set()
+        return ""
+
+    monkeypatch.setattr(restic, "first_errors", fail_upload)
+    with pytest.raises(BackupError, match=message):
+        await run(monkeypatch, -9, relay=relay)
 
 
 @pytest.mark.parametrize(("code", "expected"), [(0, ""), (3, "x" * 500)], ids=["complete", "incomplete"])
