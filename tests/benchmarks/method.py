@@ -2,6 +2,7 @@
 
 A benchmark defines one function for each column of its table and passes them to `compare`. Each run is a new
 process that executes the benchmark's script again, so no run inherits the heap or the caches of another.
+A benchmark whose rows need different setups passes one function for each setup to `compare_parts` instead.
 
 Two environment variables apply to every benchmark:
 
@@ -21,7 +22,7 @@ import sys
 import sysconfig
 import tempfile
 import venv
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -38,6 +39,10 @@ Measure = Callable[[], Mapping[str, float]]
 """Performs one run, and returns the value of each row. A row's title includes its unit."""
 Samples = Mapping[str, Mapping[str, Sequence[float]]]
 """The values of all runs, by column and then by row."""
+
+
+class RunFailed(Exception):
+    """The process of a run has exited with an error."""
 
 
 def compare(
@@ -67,42 +72,82 @@ def compare(
         precede its own.
     """
     name = name or Path(sys.argv[0]).stem
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("The benchmark was terminated."))
-    if ASSIGNMENT_VARIABLE in os.environ:
-        table, column, result = json.loads(os.environ[ASSIGNMENT_VARIABLE])
-        if table != name:
-            return {}
-        Path(result).write_text(json.dumps(columns.get(column, previous)()))
-        sys.exit()
+    if _perform_assigned_run(name, lambda column: columns.get(column, previous)):
+        return {}
 
     runs = run_count(runs)
-    heading = f"{name}: median (minimum to maximum) of {runs} runs, {busy_cores():.1f} cores busy before"
-    with tempfile.TemporaryDirectory(prefix="ekb-", dir="/var/tmp") as temporary:
-        folder = Path(temporary)
-        # Helper programs that run as other users must be able to read the earlier commit.
-        folder.chmod(0o755)
-        _compile(REPO_ROOT / "edgekube")
-        pythons = dict.fromkeys(columns, sys.executable)
-        commit = os.environ.get("PREVIOUS") or "HEAD~1"
-        if previous and commit != "none":
-            pythons[f"commit {_git('rev-parse', '--short', commit)}"] = _install_commit(commit, folder)
+    heading = _heading(name, runs)
+    with _previous_python(is_needed=previous is not None) as earlier:
+        pythons = dict.fromkeys(columns, sys.executable) | earlier
         order = [*pythons] * runs
         samples = {column: {} for column in pythons}
         for batch in [order] if concurrently else [[column] for column in order]:
             with ExitStack() as stack:
-                started = [stack.enter_context(_run(pythons[each], name, each)) for each in batch]
+                started = [stack.enter_context(_run(pythons[each], name, each, title=each)) for each in batch]
                 for column, wait in zip(batch, started, strict=True):
-                    for row, value in wait().items():
-                        samples[column].setdefault(row, []).append(value)
+                    _add_rows(samples[column], wait())
 
-    report = f"{heading}\n{describe_machine()}\n\n{format_samples(samples, reference)}\n"
-    print(f"\n{report}", flush=True)
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    (RESULTS / f"{name}.md").write_text(report)
+    _report(name, heading, format_samples(samples, reference))
     return {
         column: {row: statistics.median(values) for row, values in rows.items()}
         for column, rows in samples.items()
     }
+
+
+def compare_parts(parts: Mapping[str, Measure], *, background: Collection[str] = ()) -> None:
+    """Measure each part with the working tree and with the commit PREVIOUS, and print one table with ratios.
+
+    Both versions of a part run at the same time, so the parts must not measure durations. A part that fails
+    leaves its cells empty, and the benchmark exits with an error after it has printed the other rows.
+
+    Args:
+        parts: The function for each part's name, in the order of the table.
+        background: The parts that mostly wait. They run while the others run one after another.
+    """
+    name = Path(sys.argv[0]).stem
+    if _perform_assigned_run(name, parts.get):
+        return
+
+    runs = run_count(1)
+    heading = _heading(name, runs)
+    failures = []
+    with _previous_python(is_needed=True) as earlier:
+        pythons = {"edgekube": sys.executable} | earlier
+        results = {column: {part: {} for part in parts} for column in pythons}
+
+        @contextmanager
+        def running(part: str) -> Iterator[None]:
+            with ExitStack() as stack:
+                started = [
+                    stack.enter_context(_run(python, name, part, title=f"{part} with {column}"))
+                    for column, python in pythons.items()
+                ]
+                yield
+                for column, wait in zip(pythons, started, strict=True):
+                    try:
+                        rows = wait()
+                    except RunFailed as error:
+                        failures.append(str(error))
+                    else:
+                        print(f"Result of {part} with {column}: {rows}", file=sys.stderr, flush=True)
+                        _add_rows(results[column][part], rows)
+
+        for _ in range(runs):
+            with ExitStack() as waiting:
+                for part in sorted(parts, key=lambda each: each not in background):
+                    if part in background:
+                        waiting.enter_context(running(part))
+                    else:
+                        with running(part):
+                            pass
+
+    samples = {
+        column: {row: values for rows in by_part.values() for row, values in rows.items()}
+        for column, by_part in results.items()
+    }
+    _report(name, heading, "\n\n".join([format_samples(samples, next(iter(earlier), None)), *failures]))
+    if failures:
+        sys.exit("The table is incomplete.")
 
 
 def run_count(default: int = 3) -> int:
@@ -165,14 +210,62 @@ def describe_machine() -> str:
     )
 
 
+def _perform_assigned_run(name: str, find: Callable[[str], Measure]) -> bool:
+    """Perform this process's run and exit if it belongs to the table `name`.
+
+    Returns:
+        True in the process of another table's run, and False in the main process.
+    """
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("The benchmark was terminated."))
+    if ASSIGNMENT_VARIABLE not in os.environ:
+        return False
+    table, key, result = json.loads(os.environ[ASSIGNMENT_VARIABLE])
+    if table != name:
+        return True
+    Path(result).write_text(json.dumps(find(key)()))
+    sys.exit()
+
+
+def _add_rows(samples: dict[str, list[float]], rows: Mapping[str, float]) -> None:
+    for row, value in rows.items():
+        samples.setdefault(row, []).append(value)
+
+
+def _heading(name: str, runs: int) -> str:
+    return f"{name}: median (minimum to maximum) of {runs} runs, {busy_cores():.1f} cores busy before"
+
+
+def _report(name: str, heading: str, table: str) -> None:
+    report = f"{heading}\n{describe_machine()}\n\n{table}\n"
+    print(f"\n{report}", flush=True)
+    RESULTS.mkdir(parents=True, exist_ok=True)
+    (RESULTS / f"{name}.md").write_text(report)
+
+
 @contextmanager
-def _run(python: str, table: str, column: str):
+def _previous_python(*, is_needed: bool) -> Iterator[dict[str, str]]:
+    """Prepare both versions. Yield the Python of the commit PREVIOUS by its column title, if there is one."""
+    with tempfile.TemporaryDirectory(prefix="ekb-", dir="/var/tmp") as temporary:
+        folder = Path(temporary)
+        # Helper programs that run as other users must be able to read the earlier commit.
+        folder.chmod(0o755)
+        _compile(REPO_ROOT / "edgekube")
+        commit = os.environ.get("PREVIOUS") or "HEAD~1"
+        if is_needed and commit != "none":
+            yield {f"commit {_git('rev-parse', '--short', commit)}": _install_commit(commit, folder)}
+        else:
+            yield {}
+
+
+@contextmanager
+def _run(python: str, table: str, key: str, *, title: str):
     """Start one run, and yield a function that waits for it and returns its result."""
-    print(f"Measuring {column}", file=sys.stderr, flush=True)
+    print(f"Measuring {title}", file=sys.stderr, flush=True)
     with tempfile.NamedTemporaryFile("r") as result:
-        environment = os.environ | {ASSIGNMENT_VARIABLE: json.dumps([table, column, result.name])}
-        # This variable would take precedence over the earlier commit's package.
-        environment.pop("PYTHONPATH", None)
+        environment = os.environ | {ASSIGNMENT_VARIABLE: json.dumps([table, key, result.name])}
+        if python != sys.executable:
+            # This variable would take precedence over the earlier commit's package.
+            environment.pop("PYTHONPATH", None)
         command = [python, Path(sys.argv[0]).absolute(), *sys.argv[1:]]
         # `python -m` imports from the working directory, so that must not be the clone. The separate session
         # keeps Ctrl-C from interrupting the run a second time while it cleans up.
@@ -180,7 +273,7 @@ def _run(python: str, table: str, column: str):
 
             def wait() -> dict[str, float]:
                 if process.wait():
-                    sys.exit(f"A run of {column} failed with exit code {process.returncode}.")
+                    raise RunFailed(f"A run of {title} failed with exit code {process.returncode}.")
                 return json.load(result)
 
             try:
@@ -201,7 +294,12 @@ def _install_commit(commit: str, folder: Path) -> str:
     packages = sysconfig.get_path("purelib", "venv", {"base": folder / "venv"})
     search_path = (source, sysconfig.get_path("purelib"), REPO_ROOT)
     Path(packages, "benchmark.pth").write_text("".join(f"{each}\n" for each in search_path))
-    return str(folder / "venv/bin/python")
+    # The helpers of the end-to-end tests expect these programs next to Python.
+    programs = folder / "venv/bin"
+    (programs / "kubectl").symlink_to(Path(sys.executable).with_name("kubectl"))
+    (programs / "edgekube").write_text(f'#!/bin/sh\nexec {programs}/python -m edgekube.cli.main "$@"\n')
+    (programs / "edgekube").chmod(0o755)
+    return str(programs / "python")
 
 
 def _compile(folder: Path) -> None:
