@@ -64,31 +64,45 @@ async def soak(options, minutes):
             if not samples or int(sample.minutes) > int(samples[-1].minutes):
                 print(f"agent {agent}, round {len(samples)}: {sample}", file=sys.stderr, flush=True)
             samples.append(sample)
-    return summarize(samples)
+    return samples
 
 
-def summarize(samples):
+def growth_per_minute(samples, field):
     half = samples[len(samples) // 2 :]
+    values = [getattr(each, field) for each in half]
+    return statistics.linear_regression([each.minutes for each in half], values).slope
 
-    def growth_per_minute(field):
-        values = [getattr(each, field) for each in half]
-        return statistics.linear_regression([each.minutes for each in half], values).slope
 
+def server_rows(samples):
     return {
         "Pods run": len(samples) * churn.PODS_PER_ROUND,
-        "Anonymous memory of the agent after the first round (MiB)": samples[0].agent_mib,
-        "Anonymous memory of the agent at half time (MiB)": half[0].agent_mib,
-        "Anonymous memory of the agent at the end (MiB)": half[-1].agent_mib,
-        "Growth of the agent's memory (kB/min)": growth_per_minute("agent_mib") * 2**20 / 1000,
-        "Growth of the server's memory (kB/min)": growth_per_minute("server_mib") * 2**20 / 1000,
-        "Growth of the agent's file descriptors (per hour)": growth_per_minute("descriptors") * 60,
-        "Growth of the files in the agent's run directory (per hour)": growth_per_minute("files") * 60,
+        "Duration (min)": samples[-1].minutes,
+        "Anonymous memory of the server at half time (MiB)": samples[len(samples) // 2].server_mib,
+        "Anonymous memory of the server at the end (MiB)": samples[-1].server_mib,
+        "Growth of the server's memory (kB/min)": growth_per_minute(samples, "server_mib") * 2**20 / 1000,
     }
 
 
-def measure(minutes):
+def agent_rows(samples):
+    growth = partial(growth_per_minute, samples)
+    return {
+        "Anonymous memory of the agent after the first round (MiB)": samples[0].agent_mib,
+        "Anonymous memory of the agent at half time (MiB)": samples[len(samples) // 2].agent_mib,
+        "Anonymous memory of the agent at the end (MiB)": samples[-1].agent_mib,
+        "Growth of the agent's memory (kB/min)": growth("agent_mib") * 2**20 / 1000,
+        "Growth of the agent's file descriptors (per hour)": growth("descriptors") * 60,
+        "Growth of the files in the agent's run directory (per hour)": growth("files") * 60,
+    }
+
+
+def take_samples(minutes):
     with cluster() as options:
         return asyncio.run(soak(options, minutes))
+
+
+def measure(minutes):
+    samples = take_samples(minutes)
+    return server_rows(samples) | agent_rows(samples)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from tests.system.volumes.databases import RECIPE, Databases, stateful_set
 COPIES = 10
 BACKUPS = 3
 REFERENCE_SECONDS = 300
+RARE_SCHEDULES = ("--schedule=0 0 29 2 *", "--verify-schedule=0 0 29 2 *")
 NODES = {"sqlite": ("node1", "node2"), "postgresql": ("node3", "node4")}
 # Each script defines the function `sql`, and the SQL expression `FILLER` for about 1 kB of random data.
 DATABASES = {
@@ -150,9 +151,8 @@ def measure_phases(databases, destination):
     wait_for_copies(databases, COPIES + 1)
     rows |= phase.rows(is_steady=True)
 
-    rarely = ("--schedule=0 0 29 2 *", "--verify-schedule=0 0 29 2 *")
     phase = Phase(databases, f"{BACKUPS} backups")
-    edgekube(cluster, "backup", "configure", str(destination), *rarely)
+    edgekube(cluster, "backup", "configure", str(destination), *RARE_SCHEDULES)
     for _ in range(BACKUPS):
         edgekube(cluster, "backup", "add")
     databases.wait_for_start(2, seconds=1)

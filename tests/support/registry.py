@@ -44,13 +44,14 @@ class Registry:
             finally:
                 self._lab.cut_power(REGISTRY_MACHINE)
 
-    def push(self, repository, *, config, layer):
+    def push(self, repository, *, config, layer, base_layers=()):
         """Upload an image with the tag `1`, as the OCI distribution specification describes it.
 
         Args:
             repository: The image's name without the registry and the tag.
             config: The image's configuration as encoded JSON.
-            layer: The image's only layer as a gzipped tar file.
+            layer: The image's top layer as a gzipped tar file.
+            base_layers: The layers below it, in the same format.
         """
         base = f"http://{self._address}/v2/{repository}"
 
@@ -64,7 +65,7 @@ class Registry:
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.manifest.v1+json",
             "config": upload(config, "config.v1+json"),
-            "layers": [upload(layer, "layer.v1.tar+gzip")],
+            "layers": [upload(each, "layer.v1.tar+gzip") for each in (*base_layers, layer)],
         }
         self._request("PUT", f"{base}/manifests/1", json.dumps(manifest).encode(), manifest["mediaType"])
 
