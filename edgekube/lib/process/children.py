@@ -105,9 +105,9 @@ class Child:
         cause = self._last_error()[:MAX_CAUSE_LENGTH]
         return ProgramFailed(f"{summary}: {cause}" if cause else summary)
 
-    async def wait_for_success(self, probe: Probe | None = None) -> None:
+    async def wait_for_success(self, probe: Probe | None = None, *, extra_pause_seconds: float = 0) -> None:
         """Wait until the process exits. Raise ProgramFailed unless its exit code is 0."""
-        if await race(self._process.wait(), self._kill_if_hung(probe)):
+        if await race(self._process.wait(), self._kill_if_hung(probe, extra_pause_seconds)):
             raise self.failure()
 
     async def raise_on_exit(self, probe: Probe | None = None) -> NoReturn:
@@ -115,8 +115,8 @@ class Child:
         await self.wait_for_success(probe)
         raise self.failure()
 
-    async def _kill_if_hung(self, probe: Probe | None) -> NoReturn:
-        await wait_until_hung(self.pid, probe)
+    async def _kill_if_hung(self, probe: Probe | None, extra_pause_seconds: float) -> NoReturn:
+        await wait_until_hung(self.pid, probe, extra_pause_seconds=extra_pause_seconds)
         kill_with_workers(self.pid)
         raise ProgramHung("it hung and was killed")
 

@@ -59,10 +59,13 @@ def kill_with_workers(pid: int) -> None:
             os.kill(each, signal.SIGKILL)
 
 
-async def wait_until_hung(pid: int, probe: Probe | None) -> None:
-    """Return when a process hangs. Without a probe, only a stopped process or child is detected."""
+async def wait_until_hung(pid: int, probe: Probe | None, *, extra_pause_seconds: float = 0) -> None:
+    """Return when a process hangs. Without a probe, only a stopped process or child is detected.
+
+    `extra_pause_seconds` is added to the time between two probes.
+    """
     while True:
-        await asyncio.sleep(SAMPLES_BETWEEN_PROBES * SAMPLE_SECONDS)
+        await asyncio.sleep(SAMPLES_BETWEEN_PROBES * SAMPLE_SECONDS + extra_pause_seconds)
         if await race(probe() if probe else _wait_while_stopped(pid), _confirm_hang(pid)):
             return
 

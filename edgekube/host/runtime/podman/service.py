@@ -77,6 +77,7 @@ IDLE_SECONDS = 5
 
 It must be shorter than the interval between liveness probes. Otherwise they would keep the service running.
 """
+MAX_IDLE_SECONDS = 60
 PING_TIMEOUT_SECONDS = 5.0
 CHECK_INTERVAL_SECONDS = 10.0
 """The interval between checks of podman's program, socket and wrapper scripts."""
@@ -175,6 +176,7 @@ class PodmanService:
         self.enter = tuple(enter)
         self._check_interval = check_interval
         self._idle_seconds = idle_seconds
+        self._last_startup_seconds = 0.0
         self._is_idle = False
         self._socket = PodmanSocket(paths.socket, timeout=PING_TIMEOUT_SECONDS)
 
@@ -358,11 +360,18 @@ class PodmanService:
             folder.mkdir(parents=True, exist_ok=True)
         started_at = loop.time()
         paths.log.write_bytes(b"")
-        async with running(self.program(listener, idle_seconds=self._idle_seconds)) as child:
+        idle_seconds = plan_idle_seconds(self._idle_seconds, self._last_startup_seconds)
+        async with running(self.program(listener, idle_seconds=idle_seconds)) as child:
             self.pid = child.pid
             try:
                 await race(child.wait_for_success(), self._require_first_response(child))
-                await race(child.wait_for_success(self._probe), self._keep_repairing_scripts())
+                self._last_startup_seconds = loop.time() - started_at
+                await race(
+                    child.wait_for_success(
+                        self._probe, extra_pause_seconds=idle_seconds - self._idle_seconds
+                    ),
+                    self._keep_repairing_scripts(),
+                )
             finally:
                 self.pid = 0
             # A program that succeeds at once, such as an empty file, would be restarted without a pause.
@@ -380,6 +389,15 @@ class PodmanService:
 
     async def _probe(self) -> None:
         await self.ready(timeout_seconds=math.inf)
+
+
+def plan_idle_seconds(usual_seconds: int, last_startup_seconds: float) -> int:
+    """Return the idle time of the next service. If `usual_seconds` is 0, the service never exits.
+
+    Podman starts its idle timer before it accepts requests. On an overloaded node, each service would
+    therefore exit without a response, and the node would stay NotReady until its pods are deleted.
+    """
+    return usual_seconds and max(usual_seconds, min(int(last_startup_seconds), MAX_IDLE_SECONDS))
 
 
 @contextlib.contextmanager

@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -32,6 +33,14 @@ async def test_program_hangs_only_if_it_neither_responds_nor_works(
     start = now()
     await race(liveness.wait_until_hung(0, probe), asyncio.sleep(620))
     assert now() - start == pytest.approx(hung_after or 620)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("extra_seconds", "count"), [(0, 6), (20, 2)])
+async def test_extra_pause_lets_a_program_with_a_long_idle_time_exit(extra_seconds, count):
+    probe = AsyncMock(return_value=None)
+    await race(liveness.wait_until_hung(0, probe, extra_pause_seconds=extra_seconds), asyncio.sleep(65))
+    assert probe.await_count == count
 
 
 def test_only_a_thread_that_stays_in_the_same_wait_for_a_disk_is_reported(monkeypatch):

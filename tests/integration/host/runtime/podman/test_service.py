@@ -22,6 +22,19 @@ connection.recv(4096)
 connection.sendall(b"HTTP/1.1 204 No Content\\r\\n\\r\\n")
 """
 """A program that responds to one request, and then exits like an idle service."""
+SLOW_PODMAN = f"""\
+#!{sys.executable} -S
+import socket, sys, time
+if "--time=1" in sys.argv:
+    time.sleep(2)
+    sys.exit()
+listener = socket.socket(fileno=3)
+for _ in range(10):
+    with listener.accept()[0] as connection:
+        connection.recv(4096)
+        connection.sendall(b"HTTP/1.1 204 No Content\\r\\n\\r\\n")
+"""
+"""A program whose idle timer of one second expires before it accepts a request."""
 
 
 @pytest.mark.parametrize(("damaged", "checks"), [("podman", 10**6), ("podman.broken", 5)])
@@ -45,6 +58,14 @@ async def test_podman_that_breaks_while_its_service_is_stopped_is_reported_witho
         assert [problem.reason for problem in problems.current] == ["PodmanNotStarting"]
 
     await race(service.run(), break_podman())
+
+
+async def test_podman_that_starts_more_slowly_than_its_idle_timer_gets_more_time(tmp_path, monkeypatch):
+    (tmp_path / "podman").write_text(SLOW_PODMAN)
+    (tmp_path / "podman").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    service = PodmanService(ServicePaths(tmp_path / "data", tmp_path / "run"), idle_seconds=1)
+    await race(service.run(), service.ready(timeout_seconds=20))
 
 
 async def reported(problems):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from edgekube.host.runtime.base import RuntimeUnavailable
-from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.host.runtime.podman.service import PodmanService, ServicePaths, plan_idle_seconds
 
 
 @pytest.mark.looptime
@@ -14,3 +14,10 @@ async def test_wait_for_the_podman_service_lasts_at_least_one_minute_before_it_f
     with pytest.raises(RuntimeUnavailable):
         await PodmanService(ServicePaths(tmp_path, tmp_path)).ready()
     assert asyncio.get_running_loop().time() - started_at > 60
+
+
+@pytest.mark.parametrize(
+    ("usual", "startup", "expected"), [(5, 0.4, 5), (5, 20, 20), (5, 999, 60), (0, 20, 0)]
+)
+def test_idle_time_grows_only_after_a_slow_start(usual, startup, expected):
+    assert plan_idle_seconds(usual, startup) == expected
