@@ -28,9 +28,11 @@ from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.expendable import BACKGROUND, URGENT, killed_message
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
+from edgekube.lib.process.machine_memory import machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
 
 INCOMPLETE_EXIT_CODE = 3
+SMALL_NODE_BYTES = 768 << 20
 STALL_SECONDS = 75.0
 IDLE_BYTES = 4096
 """A stalled restic still renews its lock, which transfers less than this."""
@@ -58,6 +60,8 @@ class Restic:
             "GOMAXPROCS": "1",
             "RESTIC_READ_CONCURRENCY": "1",
             "GOGC": "10",
+            # Above this soft limit, Go returns freed memory at once. That can double the CPU time.
+            "GOMEMLIMIT": "24MiB" if machine_memory_bytes() < SMALL_NODE_BYTES else "off",
         }
 
     async def size_of(self, backup: str) -> int:

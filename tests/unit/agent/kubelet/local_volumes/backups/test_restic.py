@@ -84,6 +84,13 @@ async def test_restic_is_confined_and_is_killed_before_a_pod(monkeypatch):
     start.return_value.kill.assert_called_once()
 
 
+@pytest.mark.parametrize(("mebibytes", "limit"), [(416, "24MiB"), (900, "off")])
+async def test_restic_returns_unused_memory_at_once_only_on_a_small_node(monkeypatch, mebibytes, limit):
+    monkeypatch.setattr(restic, "machine_memory_bytes", lambda: mebibytes << 20)
+    await run(monkeypatch, 0)
+    assert asyncio.create_subprocess_exec.call_args.kwargs["env"]["GOMEMLIMIT"] == limit
+
+
 async def test_relay_responds_after_its_loop_has_failed(monkeypatch, tmp_path):
     with breakable_loops() as supervisor, socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
