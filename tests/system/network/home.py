@@ -172,7 +172,7 @@ class Home:
         return json.loads(self.server.wait_until(f"edgekube get {arguments} -o json"))
 
     def problems(self, machine: Machine) -> list[dict[str, Any]]:
-        """Return what `sudo edgekube status` reports on a machine."""
+        """Return the report of `sudo edgekube status` on a machine."""
         return json.loads(machine.attempt("edgekube status -o json").stdout)["problems"]
 
     def is_managed(self, machine: Machine) -> dict[str, bool]:
