@@ -26,6 +26,7 @@ from edgekube.client.errors import Unreachable
 from edgekube.client.rest import RestClient
 from edgekube.config import saved_options
 from edgekube.config.cluster_name import check_name, stored_name
+from edgekube.config.membership import joined_name
 from edgekube.config.node_options import SHARED_DISK_FLAGS
 from edgekube.config.options import UpOptions, family_flags
 from edgekube.config.paths import AgentPaths, ServerPaths
@@ -302,13 +303,15 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
                 if not api_was_ready:
                     report(f"API server ready at {api.access.server}")
                     api_was_ready = True
-                if api.node_ready(options.node_name) and services[-1].files.is_started():
-                    report(f"node {options.node_name} Ready")
+                # A node keeps its name when the machine's host name changes.
+                name = joined_name(agent_paths(options)) or options.node_name
+                if api.node_ready(name) and services[-1].files.is_started():
+                    report(f"node {name} Ready")
                     return
                 # Joining creates the Node before the membership, so a membership without a Node means that
                 # the Node was deleted.
-                if api.node_missing(options.node_name) and forget_membership(agent_paths(options), machine):
-                    report(f"node {options.node_name} was deleted from the cluster, so it is joining again")
+                if api.node_missing(name) and forget_membership(agent_paths(options), machine):
+                    report(f"node {name} was deleted from the cluster, so it is joining again")
         # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
         time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
