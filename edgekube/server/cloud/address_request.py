@@ -22,7 +22,10 @@ KUBE_VIP_ADDRESSES = "kube-vip.io/loadbalancerIPs"
 ADDRESS_KEYS = ("metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs", KUBE_VIP_ADDRESSES)
 POOL_KEYS = (POOL_ANNOTATION, "metallb.io/address-pool", "metallb.universe.tf/address-pool")
 SHARING_KEYS = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip")
-FOREIGN_PREFIXES = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/")
+FOREIGN_PREFIXES = (
+    *("metallb.io/", "metallb.universe.tf/", "kube-vip.io/", "lbipam.cilium.io/", "io.cilium/lb-ipam-"),
+    *("purelb.io/addresses", "purelb.io/service-group", "purelb.io/allow-shared-ip"),
+)
 RECORDED_KEYS = frozenset(
     {
         "metallb.io/ip-allocated-from-pool",

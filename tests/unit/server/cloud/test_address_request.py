@@ -99,3 +99,11 @@ async def test_unsupported_and_overridden_settings_are_listed(cloud):
         "metallb.universe.tf/loadBalancerIPs",
         "spec.loadBalancerIP",
     )
+
+
+@pytest.mark.parametrize(
+    "key", ["lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips", "purelb.io/addresses", "purelb.io/service-group"]
+)
+async def test_address_requests_for_other_load_balancers_are_listed(cloud, key):
+    status = await cloud.ensure(balancer({key: "192.0.2.5", "purelb.io/allocated-by": "PureLB"}), NODES)
+    assert status.ignored == (key,)
