@@ -1,6 +1,7 @@
 """Gives the checks read access to the caches that the controllers keep anyway."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import tzinfo
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -66,7 +67,6 @@ class Cluster:
     def __init__(self, informers: Informers, clock: Clock) -> None:
         self.of = informers.of
         self.now = clock
-        self.time_zone = local_time_zone()
         self._informers = informers
         # An index subscribes to its cache, which a running loop must not do.
         self._warnings = Index(informers.of(EVENTS, fields="type=Warning"), objects_of_event)
@@ -86,6 +86,11 @@ class Cluster:
         )
         for resource in indexed:
             informers.index(resource, namespace_of)
+
+    @property
+    def time_zone(self) -> tzinfo:
+        """The server's current time zone, which applies to CronJobs that set none."""
+        return local_time_zone()
 
     def check_each(
         self, resource: Resource[T], check: Callable[[T, "Cluster"], Iterable[Problem]]

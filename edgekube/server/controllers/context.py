@@ -3,7 +3,6 @@
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import tzinfo
 from typing import Any
 
 from edgekube.api.edge.copy_evidence import CopyAges, no_confirmations
@@ -15,7 +14,6 @@ from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
-from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.cloud.base import CloudProvider
 from edgekube.server.scheduler.placement import Placement, no_scheduler
 
@@ -65,8 +63,6 @@ class ControllerOptions:
     """Whether local-path volumes are provisioned. If not, the provisioner only removes its finalizers."""
     server_ports: frozenset[int] = frozenset({6443, 8883})
     """The TCP ports that the API servers and MQTT brokers listen on."""
-    time_zone: tzinfo = field(default_factory=local_time_zone)
-    """The time zone for CronJobs that do not set `spec.timeZone`."""
     clock: Clock = time.time
     tick: Clock = time.monotonic
     """The monotonic clock. Durations use it because a board's wall clock can be set while it is running."""

@@ -1,7 +1,7 @@
 """Creates Jobs on the schedule of each CronJob, like Kubernetes' pkg/controller/cronjob."""
 
 from dataclasses import replace
-from datetime import datetime, tzinfo
+from datetime import datetime
 from functools import partial
 
 from edgekube.api import cron
@@ -14,6 +14,7 @@ from edgekube.api.types import batch_v1, meta_v1
 from edgekube.client.control.index import Index
 from edgekube.client.control.reconcile import Controller, TerminalError
 from edgekube.client.control.writer import ObjectWriter
+from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import (
     controller_reference,
@@ -44,7 +45,6 @@ class CronJobReconciler:
         self._writer = ObjectWriter(context.client, self.cron_jobs)
         self._job_writer = ObjectWriter(context.client, self.jobs)
         self._clock = context.clock
-        self._zone = context.options.time_zone
         self._events = context.events.recorder("cronjob-controller")
         self._by_owner = Index(self.jobs, owner_or_namespace)
 
@@ -53,7 +53,7 @@ class CronJobReconciler:
         owner = self.cron_jobs.get(key)
         if owner is None:
             return None
-        planned = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=self._zone)
+        planned = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=local_time_zone())
         if planned.start is not None and (node := self._unready_pinned_node(owner)):
             # Jobs would pile up and all run when the node reconnects. Only the latest is created at that
             # point.
@@ -86,7 +86,7 @@ class CronJobReconciler:
         if planned.start is not None:
             try:
                 async with reporting_refusal(partial(self._report_create_failure, owner, status)):
-                    job = await self._job_writer.create(_new_job(owner, planned.start, local=self._zone))
+                    job = await self._job_writer.create(_new_job(owner, planned.start))
                 self._events.normal(owner, "SuccessfulCreate", f"Created job: {job.metadata.name}")
             except AlreadyExists:
                 # Either the cache is stale, or a Job with a different owner has this name.
@@ -105,12 +105,12 @@ class CronJobReconciler:
         await self._writer.update_status(owner, status)
 
 
-def _new_job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
+def _new_job(owner: batch_v1.CronJob, due: float) -> batch_v1.Job:
     template = owner.spec.job_template
     if template.spec is None:
         raise TerminalError(f"CronJob {owner.metadata.name} has no spec.jobTemplate.spec")
     meta = template.metadata or meta_v1.ObjectMeta()
-    zone = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local).zone
+    zone = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local_time_zone()).zone
     when = datetime.fromtimestamp(due, zone).isoformat().replace("+00:00", "Z")
     return batch_v1.Job(
         metadata=meta_v1.ObjectMeta(

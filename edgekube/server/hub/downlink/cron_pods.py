@@ -24,6 +24,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.typed import Client
+from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.scheduler.node_info import Snapshot
 from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement, recovered, tolerating_closure
 from edgekube.server.scheduler.plugins import FILTERS
@@ -102,7 +103,7 @@ def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
     """Extract the scheduling settings that a node needs to run a CronJob while offline."""
     spec = owner.spec
     job = owner.spec.job_template.spec
-    offset = datetime.now().astimezone().utcoffset()
+    offset = datetime.now(local_time_zone()).utcoffset()
     return CronSchedule(
         schedule=spec.schedule,
         time_zone=spec.time_zone,

@@ -10,7 +10,7 @@ from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import batch_v1, core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.server.controllers.context import ControllerOptions
+from edgekube.lib.time_zone import local_time_zone
 from edgekube.server.controllers.cronjob.plan import plan, with_started_job
 
 NOW = parse_time("2026-11-23T10:30:20Z")
@@ -240,6 +240,6 @@ async def test_cron_job_controller_creates_a_job_and_records_it_in_status_and_ev
 
 def test_cron_job_without_a_time_zone_uses_the_time_zone_of_the_server(make, monkeypatch):
     monkeypatch.setenv("TZ", "Europe/Berlin")
-    local = ControllerOptions().time_zone
+    local = local_time_zone()
     assert plan(cron_job(make, schedule="0 11 * * *"), [], NOW, local=local).start == TEN
     assert plan(cron_job(make, schedule="0 10 * * *", time_zone="Etc/UTC"), [], NOW, local=local).start == TEN
