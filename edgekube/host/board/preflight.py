@@ -30,7 +30,7 @@ BY_AGENT: Sequence[CheckFunction] = (
     system.swap,
     network.wifi,
 )
-"""The checks that the agent repeats. They only read files, and no Node condition covers them."""
+"""The checks that the agent repeats. They send no traffic, and no Node condition covers them."""
 BY_SERVER: Sequence[CheckFunction] = (*BY_AGENT, system.clock, system.disk, system.watchdog)
 """The checks that a server repeats if its machine has no agent."""
 BEFORE_UP: Sequence[CheckFunction] = (

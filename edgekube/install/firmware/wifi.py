@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from edgekube.host.board.checks.network import NETWORK_MANAGER_STATE, connected_wifi_interfaces
+from edgekube.host.board.checks.network import IW, NETWORK_MANAGER_STATE, connected_wifi_interfaces
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.install.firmware import catalog
 from edgekube.install.steps import ProvisionError, RunCommand, Step, plan_file
@@ -99,6 +99,6 @@ def plan_activation(files: SystemFiles) -> list[Step]:
     commands: list[tuple[str, ...]] = []
     if files.exists(NETWORK_MANAGER_STATE):
         commands.append(("nmcli", "general", "reload", "conf"))
-    if files.exists("/usr/sbin/iw"):
+    if files.exists(IW):
         commands += [("iw", "dev", name, "set", "power_save", "off") for name in interfaces]
     return [RunCommand(each, may_fail=True) for each in commands]

@@ -2,6 +2,7 @@
 
 import re
 import socket
+import subprocess
 from collections.abc import Iterator
 
 from edgekube.host.board.checks.inputs import CheckInputs
@@ -15,6 +16,8 @@ RESOLV_CONF = "/etc/resolv.conf"
 MAX_NAMESERVERS = 3
 WIFI_UNRELIABLE = "WifiUnreliable"
 NETWORK_MANAGER_STATE = "/run/NetworkManager/devices"
+WIFI_RULE = "/etc/udev/rules.d/80-edgekube-wifi.rules"
+IW = "/usr/sbin/iw"
 ROOT_QUERY = bytes.fromhex("656b 0100 0001 0000 0000 0000  00 0002 0001")
 """A DNS query for the name servers of the root zone (RFC 1035). Any response counts as success."""
 
@@ -48,13 +51,18 @@ def connected_wifi_interfaces(files: SystemFiles) -> list[str]:
 
 
 def wifi(inputs: CheckInputs) -> Iterator[Problem]:
-    """Warn if NetworkManager connects a board to Wi-Fi with the defaults for a laptop.
+    """Warn if a board connects to Wi-Fi with the defaults for a laptop.
 
     The owner's own settings also count, both in a profile and as defaults.
     """
     files = inputs.files
     is_board = not inputs.is_container and files.text("/proc/device-tree/model")
-    if not (is_board and files.exists(NETWORK_MANAGER_STATE) and connected_wifi_interfaces(files)):
+    if not (is_board and (interfaces := connected_wifi_interfaces(files))):
+        return
+    if not files.exists(NETWORK_MANAGER_STATE):
+        # wpa_supplicant never stops retrying. Power saving despite the rule is the owner's choice.
+        if files.exists(IW) and not files.exists(WIFI_RULE) and any(map(_saves_power, interfaces)):
+            yield Problem(reason=WIFI_UNRELIABLE, message="Wi-Fi power saving is on.")
         return
     patterns = (
         f"{top}/NetworkManager/{name}"
@@ -91,6 +99,15 @@ def broker(inputs: CheckInputs) -> Iterator[Problem]:
             return
     if errors:
         yield Problem(reason="BrokerUnreachable", message=f"{'; '.join(errors)}. Pods keep running.")
+
+
+def _saves_power(interface: str) -> bool:
+    command = (IW, "dev", interface, "get", "power_save")
+    try:
+        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)  # noqa: S603 - a fixed program
+    except subprocess.SubprocessError:  # Some drivers have no such setting.
+        return False
+    return output.strip() == b"Power save: on"
 
 
 def _responds(server: str) -> bool:

@@ -2,7 +2,9 @@
 
 import os
 import socket
+import subprocess
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -190,6 +192,23 @@ def test_fix_makes_the_wifi_of_raspberry_pi_imager_reliable_without_changing_its
 def test_wifi_check_ignores_unused_wifi_laptops_and_the_owners_equivalent_settings(tmp_path, files):
     file_trees.pi4(tmp_path)
     file_trees.write(tmp_path, {**ON_WIFI, "run/NetworkManager/devices/3": "", **files})
+    assert check(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("outcome", "reasons"),
+    [
+        (b"Power save: on\n", ["WifiUnreliable"]),
+        (b"Power save: off\n", []),
+        (subprocess.CalledProcessError(161, "iw"), []),
+    ],
+)
+def test_fix_turns_off_power_saving_without_network_manager(tmp_path, monkeypatch, outcome, reasons):
+    file_trees.write(file_trees.pi4(tmp_path), {**ON_WIFI, "usr/sbin/iw": ""})
+    (tmp_path / "etc/udev/rules.d").mkdir(parents=True)
+    monkeypatch.setattr(subprocess, "check_output", Mock(side_effect=[outcome] * 3))
+    assert [each.reason for each in check(tmp_path)] == reasons
+    fix(tmp_path)
     assert check(tmp_path) == []
 
 
