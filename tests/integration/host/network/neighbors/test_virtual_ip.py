@@ -8,6 +8,7 @@ import pytest
 
 from edgekube.host.network.neighbors import virtual_ip
 from edgekube.lib.aio import cancel_and_wait
+from tests.support.waiting import until
 
 
 @pytest.mark.root
@@ -22,3 +23,14 @@ async def test_client_connections_are_closed_when_virtual_ip_is_released(namespa
             await cancel_and_wait(holder)
             client.settimeout(5)
             assert client.recv(1) == b""
+
+
+@pytest.mark.root
+async def test_virtual_ip_returns_after_another_program_has_deleted_it(namespace):
+    command = ["ip", "address", "del", "192.0.2.9/32", "dev", "lo"]
+    holder = asyncio.create_task(virtual_ip.hold("192.0.2.9", lambda: True))
+    try:
+        for _ in range(2):
+            await until(lambda: subprocess.run(command, check=False, capture_output=True).returncode == 0)
+    finally:
+        await cancel_and_wait(holder)
