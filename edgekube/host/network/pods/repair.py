@@ -24,6 +24,8 @@ MANAGER_INTERFERES = "NetworkManagerInterferes"
 ROUTE_THROUGH_POD = "RouteThroughPod"
 _MANAGER_PROTOCOLS = frozenset({9, 16})
 """RTPROT_RA and RTPROT_DHCP, which mark the routes from router advertisements and DHCP leases."""
+_FALLBACK_METRIC = 1_000_000
+"""dhcpcd adds this to the metric of a default route without a lease, so that every real route wins."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +89,7 @@ def plan_route_removals(
 ) -> list[Route]:
     """Return the routes through the interfaces that come from a network manager or compete with edgekube's.
 
-    dhcpcd and ConnMan add a default route through an interface on which no DHCP server responds. Some
+    ConnMan adds a default route through an interface on which no DHCP server responds. Some
     managers use the same protocol number as `ip route add`, but they add an address first.
     """
     names = _names_by_index(desired, state)
@@ -128,7 +130,22 @@ def plan_problems(
 
 def _foreign_routes(names: Mapping[int, str], state: KernelState) -> list[Route]:
     own = {PROTOCOL, KERNEL_PROTOCOL}
-    return [route for route in state.routes if route.index in names and route.protocol not in own]
+    return [
+        route
+        for route in state.routes
+        if route.index in names and route.protocol not in own and not _is_fallback(route)
+    ]
+
+
+def _is_fallback(route: Route) -> bool:
+    """Return whether dhcpcd adds such a route with a link-local address.
+
+    These routes take no traffic from the LAN's subnet or router. dhcpcd restores them at once, so removing
+    them would keep both programs busy and fill the journal.
+    """
+    return route.target == "169.254.0.0/16" or (
+        route.target == "0.0.0.0/0" and route.metric >= _FALLBACK_METRIC
+    )
 
 
 def _foreign_addresses(

@@ -106,7 +106,7 @@ async def test_route_of_a_manager_is_removed_and_its_address_is_reported(network
     monkeypatch.setattr(linux, "current_problems", lambda: problems)
     await network.set_peers({})
     assert not problems.current
-    # dhcpcd and ConnMan do this when no DHCP server responds.
+    # Some managers do this when no DHCP server responds.
     address = f"169.254.7.7/16 dev {pod.interface}"
     shell(f"ip address add {address} && ip route add default dev {pod.interface} metric 1005")
     shell(f"ip -6 route add default via fe80::99 dev {pod.interface} proto ra")
@@ -169,3 +169,17 @@ async def test_routes_that_come_with_an_address_are_removed_whatever_their_proto
     shell(f"ip address add 10.9.9.9/32 dev {pod.interface} && ip route add 0.0.0.0/1 dev {pod.interface}")
     await network.set_peers({})
     assert shell("ip route show 0.0.0.0/1") == ""
+
+
+async def test_fallback_routes_that_dhcpcd_would_restore_at_once_are_kept(network, pod, monkeypatch):
+    problems = Problems()
+    monkeypatch.setattr(linux, "current_problems", lambda: problems)
+    # These are the address and the routes that dhcpcd 10.1 adds in manager mode.
+    shell(f"ip address add 169.254.7.7/16 dev {pod.interface} noprefixroute")
+    for route in ("169.254.0.0/16 metric 1003", "default metric 1001003"):
+        shell(f"ip route add {route} dev {pod.interface} src 169.254.7.7")
+    expected = shell("ip route")
+    shell(f"ip route add default dev {pod.interface}")
+    await network.set_peers({})
+    assert shell("ip route") == expected
+    assert [each.reason for each in problems.current] == ["NetworkManagerInterferes"]
