@@ -4,7 +4,6 @@ The module uses packet sockets. See packet(7), netdevice(7) and ipv6(7).
 """
 
 import asyncio
-import contextlib
 import fcntl
 import logging
 import socket
@@ -244,9 +243,11 @@ class MulticastMemberships:
         ):
             for index, group in members:
                 request = socket.inet_pton(socket.AF_INET6, group) + struct.pack("=i", index)
-                # This fails if the interface was removed or has no IPv6.
-                with contextlib.suppress(OSError):
+                try:
                     self._socket.setsockopt(socket.IPPROTO_IPV6, option, request)
+                except OSError:
+                    # The interface was removed or has no IPv6. The next call tries to join again.
+                    desired.discard((index, group))
         self._joined = desired
 
     def close(self) -> None:

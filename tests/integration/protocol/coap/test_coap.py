@@ -2,8 +2,12 @@
 
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
+
+from edgekube.host.board.interfaces import lan_interfaces
+from edgekube.protocol.coap.responder import JoinResponder
 
 LINKS = """
 ip link set lo up; n=0
@@ -41,3 +45,21 @@ def test_coap_discovery_finds_servers_on_lan_interfaces_but_not_pod_interfaces()
     command = ["unshare", "--net", "sh", "-ec", LINKS, "-", sys.executable, "-c", PROGRAM]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
     assert result.stdout == "['eth0', 'wlan0'] (201, b'from 10.9.2.1')\n", result.stderr
+
+
+@pytest.mark.root
+async def test_responder_joins_its_groups_on_an_interface_that_was_created_again(namespace):
+    def groups():
+        joined = subprocess.check_output(["ip", "maddress", "show", "usb0"], text=True).split()
+        return {"224.0.1.187", "ff02::fd"}.intersection(joined)
+
+    responder = JoinResponder(Mock(), Mock())
+    plug_in = "ip link add usb0 up type bridge && ip address add 10.9.1.1/24 dev usb0"
+    try:
+        for change in (plug_in, f"ip link del usb0 && {plug_in}"):
+            subprocess.run(["sh", "-c", change], check=True)
+            assert not groups()
+            responder.set_interfaces(lan_interfaces())
+            assert len(groups()) == 2
+    finally:
+        responder.set_interfaces({})
