@@ -567,6 +567,7 @@ class TestDualStack:
             "ip -6 route del fd00:244:0:2::/64",
             "ip -6 neigh del fd00:244:0:2::1 dev ekvx",
             "ip -6 addr del fd00:244:0:1::1/128 dev ekvx",
+            "sysctl -w net.ipv6.conf.ekvx.disable_ipv6=1",
             "nft flush ruleset",
         ):
             a.run(damage)

@@ -67,6 +67,11 @@ def has_ipv6() -> bool:
     return (_PROC / "net/ipv6/conf").is_dir()
 
 
+def enable_ipv6(interface: str) -> None:
+    """Enable IPv6 on one of edgekube's interfaces, even if the owner has disabled it for all interfaces."""
+    write(f"net/ipv6/conf/{interface}/disable_ipv6", "0", missing_ok=True)
+
+
 def children(path: str) -> Sequence[str]:
     """Return the names of the entries in a directory below /proc/sys."""
     return [item.name for item in (_PROC / path).iterdir()]

@@ -107,7 +107,7 @@ def enable_ipv6_without_dad(name: str) -> None:
 
     A veth pair has only two ends, and they never use the same address.
     """
-    sysctl.write(f"net/ipv6/conf/{name}/disable_ipv6", "0")
+    sysctl.enable_ipv6(name)
     sysctl.write(f"net/ipv6/conf/{name}/accept_dad", "0")
 
 

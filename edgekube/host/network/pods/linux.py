@@ -357,6 +357,8 @@ class LinuxPodNetwork:
     async def _configure_gateway(self, kernel: Rtnetlink) -> int:
         """Create and configure the interface that has the pods' gateway addresses, and return its index."""
         link = await pod_interfaces.ensure_gateway_interface(kernel)
+        if self._config.pod_cidr6:
+            await self._in_thread(partial(sysctl.enable_ipv6, link.name))
         await pod_interfaces.configure_host_interface(kernel, link, _gateway_interface(self._config))
         self._watcher().watch(link.name, link.index)
         return link.index
@@ -548,7 +550,9 @@ class LinuxPodNetwork:
             kernel,
             plan,
             own=config.gateways,
-            set_sysctls=lambda: self._in_thread(network_sysctls.configure_vxlan),
+            set_sysctls=lambda: self._in_thread(
+                partial(network_sysctls.configure_vxlan, ipv6=bool(config.pod_cidr6))
+            ),
         )
         nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))

@@ -43,10 +43,12 @@ def restore_forwarding(*, ipv6: bool) -> None:
         enable_forwarding(ipv6=ipv6)
 
 
-def configure_vxlan() -> None:
+def configure_vxlan(*, ipv6: bool) -> None:
     """Set the sysctls of the VXLAN device."""
     # VXLAN packets are not authenticated.
     pod_interfaces.ignore_route_advertisements(DEVICE)
+    if ipv6:
+        sysctl.enable_ipv6(DEVICE)
     # Use loose mode (2), because routes can be asymmetric until the peer has programmed its routes.
     sysctl.write(f"net/ipv4/conf/{DEVICE}/rp_filter", "2", missing_ok=True)
     sysctl.write(f"net/ipv4/conf/{DEVICE}/forwarding", "1", missing_ok=True)

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
+from edgekube.host.network import sysctl
 from edgekube.host.network.config import GATEWAY_INTERFACE
 from edgekube.host.network.netlink.interface_changes import InterfaceChanges
 from edgekube.host.network.netlink.messages import ignoring
@@ -96,6 +97,8 @@ class _LinuxTunnel:
 
     async def _bring_up(self) -> None:
         await self._kernel.set_link(self._index, mtu=MTU)
+        if any(":" in address for address in self._sources.values()):
+            sysctl.enable_ipv6(DEVICE)
         self._changes.watch(DEVICE, self._index, mtu=MTU)
         # The routes disappear without a notification if their source address is removed.
         with suppress(OSError):

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from edgekube.host.network import sysctl
 from edgekube.host.network.config import NodeNetworkConfig
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.peer_routes import gateway_of
@@ -59,6 +60,8 @@ class PacketTrap:
             return
         if not link.up or link.mtu != MTU:
             await kernel.set_link(link.index, mtu=MTU)
+        if config.pod_cidr6:
+            sysctl.enable_ipv6(TRAP)
         for cidr in cidrs:
             if own := config.pod_cidr6 if ":" in cidr else config.pod_cidr:
                 await kernel.add_route(cidr, index=link.index, source=gateway_of(own), metric=_METRIC)

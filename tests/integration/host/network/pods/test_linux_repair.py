@@ -37,6 +37,7 @@ NOTIFIED_DAMAGE = (
     "echo 0 > /proc/sys/net/ipv4/ip_forward",
     f"echo 0 > /proc/sys/net/ipv4/conf/{POD}/forwarding",
     f"echo 1 > /proc/sys/net/ipv6/conf/{POD}/disable_ipv6",
+    "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
 )
 SETTINGS = {
     f"ipv4/conf/{POD}/rp_filter": "2",
@@ -187,3 +188,10 @@ async def test_restart_keeps_the_default_route_of_a_vpn_client_in_a_pod(network,
         await again.prepare()
         await attach(again)
     assert "default via" not in shell(inside)
+
+
+async def test_pod_gets_both_addresses_on_a_host_that_boots_with_ipv6_switched_off(namespace, tmp_path):
+    shell("echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
+    with closing(linux6(namespace, tmp_path)) as network:
+        await network.prepare()
+        assert_reachable(await attach(network))

@@ -2,6 +2,9 @@
 
 import json
 import subprocess
+from contextlib import closing
+from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -58,3 +61,17 @@ async def test_mtu_of_the_trap_is_restored():
             assert mtu_of(TRAP) == MTU
         finally:
             trap.close()
+
+
+async def test_ipv6_routes_are_added_although_new_interfaces_have_ipv6_switched_off(monkeypatch):
+    monkeypatch.setattr(linux, "find_relay", AsyncMock(return_value=("127.0.0.1", 9)))
+    shell("ip link set lo up && ip address add fd00:1::1/128 dev lo nodad")
+    shell("echo 1 > /proc/sys/net/ipv6/conf/default/disable_ipv6")
+    with closing(PacketTrap(lambda _destination, _packet: None)) as trap:
+        async with Rtnetlink() as kernel:
+            await trap.ensure(kernel, replace(ADDRESSING, pod_cidr6="fd00:1::/64"), cidrs=["fd00::/16"])
+        assert TRAP in shell("ip -6 route show fd00::/16")
+    async with linux.open_tunnel(["fd00:1::1"]) as tunnel:
+        await tunnel.connect(["127.0.0.1"], 9, secret=bytes(16))
+        await tunnel.set_peers([TunnelPeer(PEER.key, ("fd00:2::/64",))])
+        assert DEVICE in shell("ip -6 route show fd00:2::/64")
