@@ -102,14 +102,17 @@ def _larger_limit(one: int | None, other: int | None) -> int | None:
 
 
 class PodCgroups:
-    """Writes the cgroup settings of pods and QoS classes, and skips settings that have not changed."""
+    """Writes the cgroup settings of pods and QoS classes.
+
+    Every call writes them again. Another program can remove a cgroup while no container runs in it, and the
+    runtime would then create it without limits.
+    """
 
     def __init__(self, config: KubeletConfig, *, cpus: int, max_pids: int) -> None:
         self._root_resources = root_resources(config, cpus=cpus, max_pids=max_pids)
         self._pod_pids = config.pod_max_pids if config.pod_max_pids > 0 else None
         self._root = config.cgroup_root
         self._mount = config.cgroup_mount
-        self._written: dict[str, CgroupResources] = {}
         self._burstable: dict[str, int] = {}
         self.write_durations = Histogram(BUCKETS)
 
@@ -136,26 +139,19 @@ class PodCgroups:
             self._set(f"{self._root}/besteffort", CgroupResources(MIN_SHARES))
         return error
 
-    def drop(self, uid: str, path: str) -> None:
+    def drop(self, uid: str) -> None:
         """Forget a deleted pod, and subtract its CPU shares from the Burstable cgroup."""
-        self._written.pop(path, None)
         if self._burstable.pop(uid, None) is not None:
             rest = max(sum(self._burstable.values()), MIN_SHARES)
             self._set(f"{self._root}/burstable", CgroupResources(min(rest, MAX_SHARES)))
 
     def _set(self, path: str, resources: CgroupResources) -> str:
-        if self._written.get(path) == resources:
-            return ""
-        # After a failure, the next call writes again, even if it returns to the previous settings.
-        self._written.pop(path, None)
         try:
             with timed(self.write_durations):
                 errors = write_cgroup(self._mount, path, resources=resources)
         except OSError as error:
             rejection = f"cannot create the cgroup {path}: {error}"
         else:
-            if not errors:
-                self._written[path] = resources
             # A file is missing if the kernel lacks its controller. Another attempt would not help.
             rejection = "; ".join(
                 f"cannot write {file}: {why}" for file, why in errors.items() if file.exists()

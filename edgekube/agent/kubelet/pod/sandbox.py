@@ -354,7 +354,7 @@ class PodCleanup:
         if step.everything:
             path = pod_cgroup(config, pod)
             remove_cgroup(config.cgroup_mount, path)
-            self.cgroups.drop(pod.metadata.uid, path)
+            self.cgroups.drop(pod.metadata.uid)
         self.worker_state.volumes_removed = True
         self.worker_state.volumes_refresh_at = math.inf
         return True

@@ -1,5 +1,7 @@
 """Test the resource values and the cgroup v1 and v2 files of pods and QoS classes."""
 
+import shutil
+
 import pytest
 
 from edgekube.agent.kubelet.pod.cgroups import CgroupResources, PodCgroups, cgroup_resources, weight
@@ -84,7 +86,7 @@ def test_pod_and_qos_class_limits_are_written_to_cgroup_files(tree, tmp_path, po
     assert values(tree, "edgekube/burstable") == class_wide
     cgroups.apply(pod_factory(uid="other"), "/edgekube/besteffort/podother", CgroupResources(2))
     assert values(tree, "edgekube/besteffort")[0] == {"v1": "2", "v2": "1"}[tree[0]]
-    cgroups.drop("uid-web", "/edgekube/burstable/poduid-web")
+    cgroups.drop("uid-web")
     assert values(tree, "edgekube/burstable")[0] == {"v1": "2", "v2": "1"}[tree[0]]
     if tree[0] == "v2":
         assert (tree[1] / "edgekube/burstable/cgroup.subtree_control").read_text().startswith("+")
@@ -125,7 +127,9 @@ def test_cgroup_that_could_not_be_created_is_written_by_the_next_call(tree, tmp_
     assert values(tree, "edgekube/poda")[2] == str(64 * MIB)
 
 
-def test_limit_is_written_again_only_until_the_write_succeeds(tree, tmp_path, pod_factory):
+def test_limit_is_written_again_after_a_failure_a_reset_or_the_removal_of_the_cgroup(
+    tree, tmp_path, pod_factory
+):
     version, mount = tree
     config = KubeletConfig(node_name="pi", node_ip="10.0.0.1", data_dir=tmp_path, cgroup_mount=mount)
     cgroups = PodCgroups(config, cpus=4, max_pids=0)
@@ -139,6 +143,7 @@ def test_limit_is_written_again_only_until_the_write_succeeds(tree, tmp_path, po
     limit.rmdir()
     cgroups.apply(pod_factory(), "/edgekube/poda", resources)
     assert limit.read_text() == str(64 * MIB)
-    limit.unlink()
-    cgroups.apply(pod_factory(), "/edgekube/poda", resources)
-    assert not limit.exists()
+    for damage in (lambda: limit.write_text("max"), lambda: shutil.rmtree(limit.parent.parent)):
+        damage()
+        cgroups.apply(pod_factory(), "/edgekube/poda", resources)
+        assert limit.read_text() == str(64 * MIB)
