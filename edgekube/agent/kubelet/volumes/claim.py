@@ -181,6 +181,16 @@ def local_volume_name(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Vol
     return persistent_volume.metadata.name if persistent_volume.spec.local else ""
 
 
+def host_path_of(
+    cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume
+) -> core_v1.HostPathVolumeSource | None:
+    """Return the hostPath of a pod's volume or of the PersistentVolume that it is bound to, if any."""
+    if volume.persistent_volume_claim is not None or volume.ephemeral is not None:
+        with contextlib.suppress(VolumeError):
+            return bound_volume(cache, pod, volume).spec.host_path
+    return volume.host_path
+
+
 def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Path:
     """Return the path on the node of the hostPath or local PersistentVolume behind a claim.
 

@@ -4,6 +4,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from edgekube.agent.kubelet.common.pod_spec import all_containers
 from edgekube.agent.kubelet.volumes.base import (
     MountedVolume,
     VolumeContext,
@@ -46,6 +47,20 @@ async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) ->
         return await on_disk(disks, path, lambda: _prepare_path(path, source.type))
     except OSError as error:
         raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
+
+
+async def require_disk(disks: DaemonThreads, pod: core_v1.Pod, name: str, *, path: Path) -> None:
+    """Raise VolumeError if a pod could write through its volume `name` to the directory below a missing disk.
+
+    A mount with propagation is exempt, because such a container expects disks to come and go.
+    """
+    may_write = any(
+        each.name == name and not each.read_only and each.mount_propagation in {"", "None"}
+        for container in all_containers(pod)
+        for each in container.volume_mounts
+    )
+    if may_write and (mount_point := await on_disk(disks, path, lambda: missing_mount(path))):
+        raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
 
 
 def host_paths_into(

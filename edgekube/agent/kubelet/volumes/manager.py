@@ -23,7 +23,7 @@ from edgekube.agent.kubelet.volumes.etc_files import EtcFiles
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.kubelet.volumes.pod_namespaces import create_pod_namespaces, shared_memory
 from edgekube.agent.kubelet.volumes.sub_path import SubPath, SubPathMounts
-from edgekube.agent.kubelet.volumes.volume_types import KINDS, READ_ONLY, kind_of
+from edgekube.agent.kubelet.volumes.volume_types import KINDS, READ_ONLY, is_in_memory, kind_of
 from edgekube.agent.state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.api.edge.pod_readiness import WAITING_FOR_DATA
 from edgekube.api.helpers.csi import RegisteredDriver
@@ -140,7 +140,7 @@ class VolumeManager:
             certificates=self._certificates,
         )
         if not is_refresh:
-            await self.verify(pod)
+            await self._verify_local(pod)
         refresh_at = math.inf
         budget = TimeBudget()
         for volume in pod.spec.volumes:
@@ -162,18 +162,34 @@ class VolumeManager:
         return refresh_at
 
     async def verify(self, pod: core_v1.Pod) -> None:
-        """Check that a pod's local volumes have their data, and that a container may start with them.
+        """Check that a pod's volumes are still mounted and have their data, so that a container may start.
 
         Raises:
             VolumeError: No container of the pod may start.
         """
+        await self._verify_local(pod)
+        # A container would otherwise write to the directory below the mount, which is on the SD card.
+        folder = PodFolder.of(self._config.pods_dir, pod)
+        for volume in pod.spec.volumes:
+            if self._network and (remote := self._remote(pod, volume)):
+                is_unmounted = self._network.is_unmounted(remote)
+            else:
+                is_unmounted = (
+                    self._tmpfs and is_in_memory(volume) and not folder.volume(volume.name).is_mount()
+                )
+            if is_unmounted:
+                raise _setup_error(volume.name, "another program has unmounted it")
+
+    async def _verify_local(self, pod: core_v1.Pod) -> None:
         # A device or a disk may have been unplugged since the volumes were set up.
         for each in pod.spec.volumes:
-            if each.host_path is not None:
-                try:
+            try:
+                if each.host_path is not None:
                     await host_path.prepare(self._disks, each.host_path)
-                except VolumeError as error:
-                    raise _setup_error(each.name, str(error)) from error
+                if source := claim.host_path_of(self._cache, pod, each):
+                    await host_path.require_disk(self._disks, pod, each.name, path=Path(source.path))
+            except VolumeError as error:
+                raise _setup_error(each.name, str(error)) from error
         for name, key, path in self._guarded_paths(pod):
             if self._guard and (volume := self._cache.local_volumes.get(key)):
                 await self._guard().check(volume)

@@ -13,16 +13,20 @@ Make = Callable[[VolumeContext, core_v1.Volume, Path], Awaitable[MountedVolume]]
 Fill = Callable[[VolumeContext, core_v1.Volume], Awaitable[ProjectedFiles]]
 
 
-def _file_volume(fill: Fill, *, memory: bool) -> Make:
-    """Return the setup function for a volume type whose files the agent writes.
+def is_in_memory(volume: core_v1.Volume) -> bool:
+    """Return whether a volume is a tmpfs. Secrets and tokens must never reach flash storage."""
+    if volume.empty_dir is not None:
+        return volume.empty_dir.medium == "Memory"
+    return volume.secret is not None or volume.projected is not None
 
-    If `memory` is true, the files are stored in a tmpfs so that secrets never reach flash storage.
-    """
+
+def _file_volume(fill: Fill) -> Make:
+    """Return the setup function for a volume type whose files the agent writes."""
 
     async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> MountedVolume:
         filled = await fill(context, volume)
         try:
-            if memory and context.tmpfs:
+            if is_in_memory(volume) and context.tmpfs:
                 mount_tmpfs(folder)
             write_files(folder, filled.files, group=context.fs_group)
         except OSError as error:
@@ -33,10 +37,10 @@ def _file_volume(fill: Fill, *, memory: bool) -> Make:
 
 
 KINDS: dict[str, Make] = {
-    "config_map": _file_volume(projected.fill_config_map, memory=False),
-    "secret": _file_volume(projected.fill_secret, memory=True),
-    "downward_api": _file_volume(downward.fill, memory=False),
-    "projected": _file_volume(projected.fill, memory=True),
+    "config_map": _file_volume(projected.fill_config_map),
+    "secret": _file_volume(projected.fill_secret),
+    "downward_api": _file_volume(downward.fill),
+    "projected": _file_volume(projected.fill),
     "empty_dir": empty_dir.make,
     "host_path": host_path.make,
     "image": image.make,

@@ -42,6 +42,12 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The volume's name in the Node's status.volumesInUse."""
     boot_id: str = ""
     """The ID of the boot during which the mount was completed."""
+    is_mount_point: bool = False
+    """Whether `target` has been a mount point. A plugin may also provide a symlink or a plain directory."""
+
+    def is_unmounted(self) -> bool:
+        """Return whether the volume was mounted and no longer is."""
+        return self.is_mount_point and not is_mounted(Path(self.target))
 
 
 @dataclass(frozen=True, slots=True)

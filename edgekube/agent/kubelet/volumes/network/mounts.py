@@ -75,6 +75,10 @@ class NetworkMounts:
         """Return the volumes that must not be detached from this node."""
         return tuple(sorted({record.in_use for record in self._records.values() if record.in_use}))
 
+    def is_unmounted(self, volume: NetworkVolume) -> bool:
+        """Return whether another program has unmounted a volume. `set_up` mounts it again."""
+        return any(each.is_unmounted() for each in self._records.values() if each.target == str(volume.path))
+
     async def set_up(self, context: VolumeContext, volume: NetworkVolume) -> MountedVolume:
         """Mount a volume for a pod, unless it is already mounted, and expand it if it has grown.
 
@@ -91,11 +95,14 @@ class NetworkMounts:
         return MountedVolume(mounted.path, min(mounted.refresh_at, retry_at))
 
     async def _mount(self, context: VolumeContext, volume: NetworkVolume, *, file: Path) -> MountedVolume:
-        if (existing := self._records.get(file)) is not None and existing.boot_id == self._boot_id:
+        existing = self._records.get(file)
+        if existing is not None and existing.boot_id == self._boot_id and not existing.is_unmounted():
             return MountedVolume(volume.path)
         plugin = self._plugin(volume.kind, volume.spec.csi.driver if volume.spec.csi else "")
         try:
-            record = plugin.record(context, volume)
+            record = msgspec.structs.replace(
+                plugin.record(context, volume), is_mount_point=bool(existing and existing.is_mount_point)
+            )
             if not volume.inline and (source := attachable(volume.spec)):
                 record = msgspec.structs.replace(
                     record, in_use=unique_volume_name(source.driver, source.volume_handle)
@@ -104,6 +111,8 @@ class NetworkMounts:
                 await self._save_record(file, record)
                 volume.path.parent.mkdir(parents=True, exist_ok=True)
                 result = await plugin.set_up(context, volume, record=record)
+            if record.is_unmounted():
+                raise VolumeError("the volume's driver did not mount it again. Delete the pod")
             if (
                 result.needs_fs_group
                 and context.fs_group is not None
@@ -111,8 +120,13 @@ class NetworkMounts:
             ):
                 work = partial(apply_fs_group, volume.path, context.fs_group, policy=context.fs_group_policy)
                 await on_disk(context.disks, volume.path, work, timeout_seconds=None)
-            if not result.needs_republish:
-                await self._save_record(file, msgspec.structs.replace(record, boot_id=self._boot_id))
+            completed = msgspec.structs.replace(
+                record,
+                boot_id="" if result.needs_republish else self._boot_id,
+                is_mount_point=is_mounted(volume.path),
+            )
+            if completed != record:
+                await self._save_record(file, completed)
         except (EdgekubeError, OSError, ValueError) as error:
             raise VolumeError(str(error)) from error
         return MountedVolume(

@@ -4,12 +4,15 @@ import ctypes
 import os
 import subprocess
 import threading
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
 from edgekube.agent.kubelet.volumes.base import VolumeError, on_disk
 from edgekube.agent.kubelet.volumes.manager import VolumeManager
+from edgekube.agent.kubelet.volumes.network import nfs
+from edgekube.agent.kubelet.volumes.network.base import MountResult
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
@@ -144,3 +147,52 @@ def test_tmpfs_mount_is_idempotent_size_limited_and_not_swapped(tmp_path):
     finally:
         unmount(folder)
     assert not folder.is_mount()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    "source",
+    [
+        {"emptyDir": {"medium": "Memory"}},
+        {"projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}},
+        {"nfs": {"server": "nas", "path": "/data"}},
+    ],
+)
+async def test_no_container_starts_until_an_unmounted_volume_is_mounted_again(
+    mounting, config, pod_factory, monkeypatch, source
+):
+    monkeypatch.setattr(nfs, "shutil", Mock())
+    monkeypatch.setattr(nfs, "mount", AsyncMock(side_effect=lambda _, volume, kind: mount_tmpfs(volume.path)))
+    pod = pod_factory({"volumes": [{"name": "v", **source}]})
+    path = mounting.data_path(pod, pod.spec.volumes[0])
+    try:
+        for _ in range(2):
+            await set_up_volumes(mounting, pod)
+            assert path.is_mount()
+            await mounting.verify(pod)
+            unmount(path)
+            assert not list(path.iterdir())
+            with pytest.raises(VolumeError, match="has unmounted"):
+                await mounting.verify(pod)
+    finally:
+        await mounting.remove(PodFolder.of(config.pods_dir, pod), everything=True)
+
+
+@pytest.mark.root
+async def test_plugin_may_provide_a_plain_directory_but_not_in_place_of_a_mount(
+    manager, pod_factory, monkeypatch
+):
+    monkeypatch.setattr(nfs, "shutil", Mock())
+    monkeypatch.setattr(nfs.NfsPlugin, "set_up", AsyncMock(return_value=MountResult(needs_republish=True)))
+    pod = pod_factory({"volumes": [{"name": "v", "nfs": {"server": "nas", "path": "/data"}}]})
+    path = manager.data_path(pod, pod.spec.volumes[0])
+    await set_up_volumes(manager, pod)
+    await manager.verify(pod)
+    mount_tmpfs(path)
+    try:
+        await set_up_volumes(manager, pod)
+    finally:
+        unmount(path)
+    for _ in range(2):
+        with pytest.raises(VolumeError, match="did not mount"):
+            await set_up_volumes(manager, pod)

@@ -226,3 +226,25 @@ async def test_volume_reclaimer_keeps_volumes_that_are_in_use_or_not_deleted(tmp
     assert await run_reclaimer(used) == []
     assert await run_reclaimer(not_deleted) == []
     assert folder.is_dir()
+
+
+@pytest.mark.parametrize("is_claimed", [True, False])
+async def test_container_cannot_write_to_a_host_path_below_an_unmounted_disk(
+    tmp_path, pod_factory, monkeypatch, is_claimed
+):
+    fstab = tmp_path / "fstab"
+    monkeypatch.setattr("edgekube.lib.filesystem.mounts.FSTAB", fstab)
+    host_path = {"hostPath": {"path": str(tmp_path / "ssd")}}
+    source = CLAIMED if is_claimed else {"name": "data", **host_path}
+    manager = await set_up_volumes(tmp_path, pod_factory, [claim()], [volume(host_path)], source)
+
+    async def verify(**options):
+        container = {"name": "main", "volumeMounts": [{"name": "data", "mountPath": "/data", **options}]}
+        await manager.verify(pod_factory({"volumes": [source], "containers": [container]}))
+
+    await verify()
+    fstab.write_text(f"LABEL=ssd {tmp_path}/ssd ext4 nofail")
+    with pytest.raises(VolumeError, match="no disk is mounted"):
+        await verify()
+    await verify(readOnly=True)
+    await verify(mountPropagation="HostToContainer")
