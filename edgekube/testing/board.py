@@ -25,8 +25,6 @@ FACTS = BoardFacts(
     labels={
         BOARD_MODEL: "raspberry-pi-4-model-b-rev-1.5",
         "edgekube.io/storage": "sd",
-        "edgekube.io/gpu": "v3d",
-        "edgekube.io/rtc": "false",
     },
 )
 STATS = BoardStats(

@@ -27,7 +27,7 @@ class BoardFacts:
     cpus: int
     memory: int
     labels: Mapping[str, str] = field(default_factory=dict)
-    """Node labels detected from the hardware, e.g. edgekube.io/storage=ssd, edgekube.io/gpu=v3d."""
+    """Node labels that only a reboot can change, such as edgekube.io/storage=ssd."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

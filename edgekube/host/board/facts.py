@@ -84,12 +84,10 @@ def memory(files: SystemFiles, *names: str) -> list[int]:
 
 
 def labels(files: SystemFiles, model: str) -> Mapping[str, str]:
-    """Return the node labels detected from the hardware, omitting unknown values."""
+    """Return the node labels that only a reboot can change, omitting unknown values."""
     found = {
         BOARD_MODEL: label_value(model),
         "edgekube.io/storage": storage(files),
-        "edgekube.io/gpu": gpu(files),
-        "edgekube.io/rtc": "true" if files.glob("/sys/class/rtc/rtc*") else "false",
     }
     return {key: value for key, value in found.items() if value}
 

@@ -81,6 +81,7 @@ def feature_labels(files: SystemFiles, peripherals: Sequence[Peripheral]) -> dic
         if (disk / "device").exists() and read_number(disk / "size"):
             kinds = (disk_kind(disk), "usb" if _usb_device(disk) else "")
             labels |= {f"storage-{kind}": "true" for kind in kinds if kind}
+    labels["rtc"] = "true" if files.glob("/sys/class/rtc/rtc*") else "false"
     if files.glob("/sys/class/ieee80211/*"):
         labels["wifi"] = "true"
     if files.glob("/sys/class/bluetooth/hci*"):

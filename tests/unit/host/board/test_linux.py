@@ -30,8 +30,6 @@ def test_hardware_details_and_temperature_are_read_from_a_raspberry_pi_4(tmp_pat
     assert facts.labels == {
         "edgekube.io/model": "raspberry-pi-4-model-b-rev-1.5",
         "edgekube.io/storage": "sd",
-        "edgekube.io/gpu": "v3d",
-        "edgekube.io/rtc": "false",
     }
     assert board(tmp_path).stats().temperature == 48.312
     health = HealthSensors(SystemFiles(tmp_path), Path("/")).read()
@@ -43,8 +41,6 @@ def test_hardware_labels_and_temperature_are_read_from_a_raspberry_pi_5(tmp_path
     assert facts.labels == {
         "edgekube.io/model": "raspberry-pi-5-model-b-rev-1.0",
         "edgekube.io/storage": "nvme",
-        "edgekube.io/gpu": "v3d",
-        "edgekube.io/rtc": "true",
     }
     assert board(tmp_path).stats().temperature == 61.0
     health = HealthSensors(SystemFiles(tmp_path), Path("/")).read()

@@ -45,7 +45,10 @@ def test_all_supported_peripherals_are_discovered_and_labeled(tmp_path):
     }
     files = SystemFiles(tmp_path)
     true = "camera coral gpio hailo i2c serial spi video-codec storage-nvme usb-046d_0825"
-    expected = {f"edgekube.io/{name}": "true" for name in true.split()} | {"edgekube.io/gpu": "v3d"}
+    expected = {f"edgekube.io/{name}": "true" for name in true.split()} | {
+        "edgekube.io/gpu": "v3d",
+        "edgekube.io/rtc": "false",
+    }
     assert feature_labels(files, find_peripherals(files)) == expected
 
 

@@ -166,3 +166,15 @@ async def test_under_voltage_is_reported_in_a_node_condition_in_events_and_in_a_
         ),
         150,
     )
+
+
+async def test_label_follows_a_real_time_clock_whose_module_loads_late(harness, pi):
+    def label():
+        return harness.reporter.nodes and harness.reporter.nodes[-1].metadata.labels.get("edgekube.io/rtc")
+
+    monitor = start(harness, pi)
+    await monitor.check_devices()
+    await harness.until(lambda: label() == "false")
+    file_trees.write(pi, {"sys/class/rtc/rtc0/name": "rtc-ds1307", "sys/kernel/uevent_seqnum": "9000"})
+    await monitor.check_devices()
+    await harness.until(lambda: label() == "true")
