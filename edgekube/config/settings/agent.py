@@ -12,7 +12,9 @@ from edgekube.api.quantity import format_binary, parse_size
 from edgekube.config import node_options, values
 from edgekube.config.eviction_settings import BadThreshold
 from edgekube.config.kubelet import KubeletConfig
+from edgekube.config.membership import joined_name
 from edgekube.config.options import AUTO, AgentOptions
+from edgekube.config.paths import AgentPaths
 from edgekube.config.profiles import HARDENED, with_agent_profile
 from edgekube.config.settings.shared import NETWORK, PROFILE, VERBOSE
 from edgekube.config.settings.table import (
@@ -390,12 +392,18 @@ def options_of(parsed: Mapping[str, Any]) -> AgentOptions:
     """Return the agent's options, given the parsed value of each key that the user set.
 
     Raises:
-        InvalidSettings: Two settings contradict each other, or the host name is not a valid node name.
+        InvalidSettings: Two settings contradict each other, or a new node has no valid name.
     """
     options: AgentOptions = TABLE.apply(parsed)
     name = options.node_name or socket.gethostname().lower()
     if values.NODE_NAME.fullmatch(name) is None:
-        raise InvalidSettings(f"the host name {name!r} is not a valid node name. Choose one with --node-name")
+        # A node keeps the name with which it joined, so a later host name must not stop it.
+        joined = joined_name(AgentPaths(options.data_dir))
+        if not joined:
+            raise InvalidSettings(
+                f"the host name {name!r} is not a valid node name. Choose one with --node-name"
+            )
+        name = joined
     if options.insecure_join and options.profile == HARDENED:
         raise InvalidSettings(
             "--insecure-join cannot be used with --profile hardened. Join with --token-file"

@@ -325,10 +325,11 @@ def _api_hosts(options: ServerOptions) -> tuple[str, ...]:
     full = f"kubernetes.default.svc.{options.cluster_domain}"
     addresses = ("127.0.0.1", "::1", options.advertise, options.external, options.kubernetes_address)
     published = (options.published_address,) if options.published_address else ()
+    # The kernel accepts any host name, but a certificate does not.
+    host_name = socket.gethostname()
+    own = (host_name,) if host_name and host_name.isascii() else ()
     return tuple(
-        dict.fromkeys(
-            ("localhost", socket.gethostname(), *names, full, *addresses, *published, *_shared_hosts(options))
-        )
+        dict.fromkeys(("localhost", *own, *names, full, *addresses, *published, *_shared_hosts(options)))
     )
 
 

@@ -4,8 +4,12 @@ import pytest
 
 from edgekube.cli.parsing import UsageError
 from edgekube.config.eviction_settings import EvictionSettings
+from edgekube.config.membership import Membership, save
 from edgekube.config.node_options import NodeOptions
+from edgekube.config.paths import AgentPaths
+from edgekube.config.settings.agent import options_of
 from edgekube.config.settings.table import InvalidSettings
+from tests.support.joining import FACTS
 from tests.support.service_options import agent_options
 
 
@@ -87,3 +91,11 @@ def test_invalid_node_flag_value_is_rejected_with_an_explanation(args, message):
 def test_inconsistent_node_flags_are_rejected(args):
     with pytest.raises(InvalidSettings):
         options(*args)
+
+
+def test_invalid_host_name_stops_only_an_agent_that_has_not_joined(tmp_path, monkeypatch):
+    monkeypatch.setattr("socket.gethostname", lambda: "kitchen_pi")
+    with pytest.raises(InvalidSettings, match="not a valid node name"):
+        options_of({"data-dir": tmp_path})
+    save(AgentPaths(tmp_path).membership, Membership("pi", FACTS))
+    assert options_of({"data-dir": tmp_path}).node_name == "pi"

@@ -86,3 +86,11 @@ def test_each_server_certificate_is_issued_by_the_ca_that_its_verifiers_trust(tm
         assert [name for name, issuer in issuers.items() if pki.is_issued_by(leaf, issuer)] == [audience], (
             stem
         )
+
+
+def test_certificate_follows_the_host_name_unless_it_is_no_dns_name(tmp_path, monkeypatch):
+    paths = ServerPaths(tmp_path)
+    for name, is_listed in (("pi", True), ("Kitchen_Pi", True), ("küche", False), ("", False)):
+        monkeypatch.setattr("socket.gethostname", lambda name=name: name)
+        credentials.prepare(ServerOptions(data_dir=tmp_path), paths)
+        assert any(name in pki.hosts_of(each.read_bytes()) for each in paths.tls.glob("*.crt")) == is_listed
