@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 
 FOLDER = Path("/run/edgekube-health")
 RESPONSE_SECONDS = health_checks.TIMEOUT_SECONDS + 5
+SOCKET_CHECK_SECONDS = 15.0
 STABLE_SECONDS = 300.0
 """An exit after this much uptime is not part of a crash loop."""
 CRASH_LOOP_EXITS = 3
@@ -221,19 +222,21 @@ class HealthPublisher:
         self._version = package_version()
         previous = files.last_exit() or files.last_kill()
         self._previous = previous if previous and previous.version == self._version else None
-        self._is_publishing = False
+        self._listener: socket.socket | None = None
         self._began = time.monotonic()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @contextmanager
     def publishing(self) -> Iterator[None]:
         """Serve the socket during a `with` block, and record the exception that ends the block."""
-        listener = self._listen()
-        if listener is None:
+        try:
+            self._listen()
+        except OSError as error:
+            path = self._files.socket_file
+            log.info("`edgekube status` cannot show the problems of this process: %s: %s", path, error)
+        if self._listener is None:
             yield
             return
-        self._is_publishing = True
-        threading.Thread(target=self._serve, args=(listener,), name="health", daemon=True).start()
         try:
             yield
         except Exception as error:
@@ -245,10 +248,10 @@ class HealthPublisher:
         else:
             self._forget_exit()
         finally:
-            with suppress(OSError), listener:
+            with suppress(OSError):
                 self._files.kill_file.unlink(missing_ok=True)
                 self._files.socket_file.unlink(missing_ok=True)
-                listener.shutdown(socket.SHUT_RDWR)
+            self._close_listener()
 
     async def monitor(self, main: Awaitable[None]) -> None:
         """Await the main coroutine of this process, supervise its loops, and run its health checks."""
@@ -264,6 +267,7 @@ class HealthPublisher:
                         health_checks.keep_reporting, DiskWaits().find, grace_seconds=30, interval_seconds=30
                     ),
                 ),
+                Component("health-socket", self._keep_listening),
                 Component("repeated-errors", RepeatedErrors(problems).run),
             )
             # A TaskGroup would wrap the error that ends the process in another exception group.
@@ -274,10 +278,17 @@ class HealthPublisher:
                 self._loop = None
                 await cancel_and_wait(task)
 
-    def _listen(self) -> socket.socket | None:
-        """Open the socket. Return None if that is impossible, or if another process already serves it."""
+    async def _keep_listening(self) -> None:
+        """Open the socket again whenever another program has deleted its file."""
+        while True:
+            await asyncio.sleep(SOCKET_CHECK_SECONDS)
+            if self._listener is not None and not self._files.socket_file.exists():
+                self._listen()
+
+    def _listen(self) -> None:
+        """Open and serve the socket, unless another process already does. Raise OSError on failure."""
         with suppress(OSError), self._files.connect(1.0):
-            return None
+            return
         path = self._files.socket_file
         listener = socket.socket(socket.AF_UNIX)
         try:
@@ -286,11 +297,18 @@ class HealthPublisher:
             listener.bind(str(path))
             path.chmod(0o600)
             listener.listen()
-        except OSError as error:
+        except OSError:
             listener.close()
-            log.info("`edgekube status` cannot show the problems of this process: %s: %s", path, error)
-            return None
-        return listener
+            raise
+        self._close_listener()
+        self._listener = listener
+        threading.Thread(target=self._serve, args=(listener,), name="health", daemon=True).start()
+
+    def _close_listener(self) -> None:
+        if self._listener is not None:
+            with suppress(OSError), self._listener:
+                self._listener.shutdown(socket.SHUT_RDWR)
+            self._listener = None
 
     def _serve(self, listener: socket.socket) -> None:
         while listener.fileno() >= 0:
@@ -321,7 +339,7 @@ class HealthPublisher:
         previous = self._previous
         await problems.changed.until(lambda: problems.is_started)
         self._forget_exit()
-        if self._is_publishing:
+        if self._listener is not None:
             killed = EdgekubeError("it was killed, for example for lack of memory or by systemd's watchdog")
             self._record_exit(killed, self._files.kill_file)
         if previous is None or not previous.was_started:
