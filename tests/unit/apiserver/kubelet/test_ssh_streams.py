@@ -168,3 +168,13 @@ async def test_archive_of_a_volume_requires_the_verb_create_in_the_whole_cluster
     code, message = await attempt(node, "joe-token", path=path.replace("v1", "v1/namespaces/default"))
     assert (code, '"pv"' in message) == (404, False)
     assert '"pv" not found' in (await attempt(node, path=path))[1]
+
+
+async def test_each_stream_sends_the_current_host_keys(echoing_node, tmp_path):
+    file = tmp_path / "ssh_host_ed25519_key.pub"
+    file.unlink()
+    async with opened(echoing_node) as socket:
+        assert await socket.receive_bytes() == b"\x02\n"
+    file.write_text(ED25519_KEY)
+    async with opened(echoing_node) as socket:
+        assert await socket.receive_bytes() == f"\x02{ED25519_KEY}\n".encode()

@@ -54,11 +54,13 @@ def test_systemd_networkd_with_a_rule_for_all_ethernet_names_leaves_own_interfac
             daemon.kill()
 
 
-def test_files_are_written_only_for_installed_managers_and_only_once(tmp_path):
+def test_files_are_written_only_for_installed_managers_and_only_if_they_are_missing(tmp_path):
     assert managers.write_files(tmp_path) == []
     (tmp_path / "etc/NetworkManager").mkdir(parents=True)
     assert managers.write_files(tmp_path) == ["NetworkManager.service"]
     assert managers.write_files(tmp_path) == []
+    (tmp_path / "run/NetworkManager/conf.d/00-edgekube.conf").unlink()
+    assert managers.write_files(tmp_path) == ["NetworkManager.service"]
 
 
 def test_network_manager_gets_the_setting_that_releases_interfaces_at_a_reload(tmp_path):

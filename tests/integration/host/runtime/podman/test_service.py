@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from edgekube.host.runtime.podman import service as service_module
+from edgekube.host.runtime.podman.private_files.oci_runtime import oci_runtime_path
 from edgekube.host.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.lib.aio import race
 from edgekube.lib.problems import Problems
@@ -89,3 +90,20 @@ async def test_podman_that_exits_at_once_with_code_zero_counts_as_failed(tmp_pat
     )
     [problem] = await race(service.run(), reported(problems))
     assert problem.message.endswith(": it exited with code 0")
+
+
+async def test_deleted_socket_and_wrapper_script_return(tmp_path, monkeypatch):
+    (tmp_path / "podman").write_text(FAKE_PODMAN)
+    (tmp_path / "podman").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    paths = ServicePaths(tmp_path / "data", tmp_path / "run")
+    service = PodmanService(paths, check_interval=0.2, idle_seconds=0)
+
+    async def delete_files():
+        for file in (oci_runtime_path(paths.data), paths.socket):
+            await until(service.is_idle, "the service exits")
+            file.unlink()
+            await service.ready(timeout_seconds=20)
+            assert file.exists()
+
+    await race(service.run(), delete_files())

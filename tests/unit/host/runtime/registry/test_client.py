@@ -4,6 +4,8 @@ The token comes from one server. The blob comes from another, which must not rec
 """
 
 import asyncio
+import ssl
+from datetime import UTC, datetime
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -21,6 +23,7 @@ from edgekube.host.runtime.registry.client import (
 from edgekube.host.runtime.registry.configuration import RegistryEndpoint
 from edgekube.host.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.host.runtime.registry.rate_limits import RateLimits
+from edgekube.lib import pki
 from edgekube.lib.net.http1 import ServerConnection
 from edgekube.lib.oci.reference import parse_reference
 
@@ -229,3 +232,32 @@ def test_unreachable_registry_does_not_hide_the_refusal_of_a_mirror():
     assert (str(failure), failure.problem_reason) == ("b; a; c", "ImageAccessDenied")
     assert isinstance(failure, RegistryConnectionError)
     assert isinstance(failure_of_all(errors[:2]), RegistryRefusal)
+
+
+async def test_ca_certificate_applies_as_soon_as_it_is_installed_or_removed(tmp_path, monkeypatch):
+    authority = pki.new_authority("ca", datetime.now(UTC))
+    files = (tmp_path / "crt", tmp_path / "key")
+    pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*files)
+    bundle = tmp_path / "ca-certificates.crt"
+    monkeypatch.setenv("SSL_CERT_FILE", str(bundle))
+
+    async def respond(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        writer.transport.abort()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=tls) as server:
+        endpoint = RegistryEndpoint(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "app", is_listed=True)
+
+        async def fetch():
+            async with RegistryClient(endpoint, None).request("manifests/1", {}) as reply:
+                return await reply.read(10)
+
+        for _ in range(2):
+            with pytest.raises((RegistryConnectionError, RegistryRefusal), match="certificate"):
+                await fetch()
+            bundle.write_bytes(authority.certificate)
+            assert await fetch() == b"ok"
+            bundle.unlink()
