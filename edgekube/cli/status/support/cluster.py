@@ -1,12 +1,15 @@
 """Add summaries of the cluster's objects, its events and the logs of its nodes to a support bundle."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from edgekube.agent.kubelet.images.reference import invalid_reference_reason
 from edgekube.cli.session import Session
 from edgekube.cli.status.support.bundle import SupportBundle
+from edgekube.cli.status.support.text_filter import MASK, TIME
 from edgekube.client.errors import Unreachable
 
 MAX_OBJECTS = 500
@@ -46,6 +49,14 @@ FIELDS: Mapping[str, str] = {
     "/api/v1/{}persistentvolumeclaims": "spec.storageClassName,volumeName status.phase,capacity",
 }
 """The only fields that are included, by collection. `a.b,c` stands for `a.b` and `a.c`."""
+NAME = r"[\w./+-]*"
+FORMATS: Mapping[str, str] = {
+    **dict.fromkeys(("address", "ip", "podIP", "podCIDRs", "clusterIPs"), r"[0-9a-fA-F:./]+"),
+    **dict.fromkeys(("osImage", "kernelVersion", "kubeletVersion"), r"[\w ()./+~-]+"),
+    "containerRuntimeVersion": r"\w+://[\w.+~-]+",
+    "schedule": r"@?[\w *?,./-]+",
+}
+"""The strings that a field may contain besides a name or a time. The API accepts any text in some fields."""
 APP_OUTPUT_REASONS = frozenset({"Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook"})
 """The reasons of the events that quote a command of an app or its output."""
 
@@ -79,6 +90,19 @@ def selected(tree: Any, paths: Sequence[Sequence[str]]) -> Any:
     return {key: selected(tree[key], [path[1:] for path in paths if path[0] == key]) for key in keys}
 
 
+def without_free_text(tree: Any, field: str = "") -> Any:
+    """Mask each string in a JSON value that lacks the format of its field, because it could be a secret."""
+    if isinstance(tree, dict):
+        return {key: without_free_text(value, key) for key, value in tree.items()}
+    if isinstance(tree, list):
+        return [without_free_text(item, field) for item in tree]
+    if not isinstance(tree, str):
+        return tree
+    if field == "image":
+        return MASK if invalid_reference_reason(tree) else tree
+    return tree if re.fullmatch(f"{NAME}|{TIME}|{FORMATS.get(field, '')}", tree) else MASK
+
+
 def _version(session: Session) -> str:
     return str(session.get("/version")["gitVersion"]).replace("+", " ")
 
@@ -90,7 +114,7 @@ def _summaries(session: Session, path: str, *, fields: str) -> str:
     token = ""
     for _ in range(MAX_OBJECTS // PAGE_OBJECTS):
         page = session.get(path, limit=str(PAGE_OBJECTS), **{"continue": token} if token else {})
-        lines += (json.dumps(selected(item, paths)) for item in page["items"] or ())
+        lines += (json.dumps(without_free_text(selected(item, paths))) for item in page["items"] or ())
         if not (token := page["metadata"].get("continue")):
             return "\n".join(lines)
     return "\n".join((*lines, "The remaining objects were left out."))

@@ -29,6 +29,8 @@ PRIVATE_PARTS = (
     # The user, the password, the path and the query of a URL. Each word is searched once, in linear time.
     r"(?<!\S)(?P<kept>(?>\S*?://))\S+(?=@)",
     r"(?P<kept>://[^\s/?#]+[/?#])[^\s\"']+",
+    # A user and a password without a scheme. In an image's name, `@` can also start a digest.
+    r"(?<!\S)(?!\S*://)[^\s:]*+:\S+(?=@(?!sha\d+:))",
     # The rest of a line that announces a credential or the output of an app.
     r"(?P<kept>(?:pass(?:word|wd|phrase)?|pwd|psk|secret|token|key|auth(?:orization)?)[\"']?\s*[=:]\s*).+",
     r"(?P<kept>--(?:password|token|secret) |bearer ).+",

@@ -36,13 +36,14 @@ def plant_secrets(config):
     }
     spec = {
         "containers": [container],
+        "initContainers": [{"name": "typo", "image": f"user:{RANDOM_CANARY}@registry.lan/shop:1"}],
         "volumes": [{"name": "v", "csi": {"driver": "d", "volumeAttributes": {"a": CANARY}}}],
     }
     labels = {"app": RANDOM_CANARY}
     template = {"metadata": {"labels": labels}, "spec": spec}
     subject = {"kind": "Pod", "namespace": "default", "name": "shop-7d9f"}
     ended = {"terminated": {"exitCode": 3, "reason": "Error", "message": CANARY}}
-    status = {"message": CANARY, "containerStatuses": [{"name": "main", "state": ended}]}
+    status = {"reason": CANARY, "message": CANARY, "containerStatuses": [{"name": "main", "state": ended}]}
     with RestClient(kubeconfig.load([config])) as client:
 
         def create(plural, group="api/v1", **fields):
@@ -91,6 +92,8 @@ async def test_bundle_from_a_laptop_has_the_objects_but_none_of_their_secrets(cl
     for part in (
         '"image": "registry.lan/shop:1"',
         '"exitCode": 3',
+        '"reason": "Error"',
+        '"creationTimestamp": "2',
         REVERSED_CANARY,
         '"replicas": 1',
         "Failed Pod/default/shop-7d9f (1) the registry refused ***",

@@ -25,6 +25,7 @@ def text_filter():
         ("Authorization: Basic open", "Authorization: ***"),
         ("cannot reach http://user:open/door@10.0.0.1:3128 now", "cannot reach http://***@10.0.0.1:3128 now"),
         ("cannot reach https://10.0.0.1/open/door now", "cannot reach https://10.0.0.1/*** now"),
+        ("invalid image user:open@registry/app:1", "invalid image ***@registry/app:1"),
         ("Liveness probe failed: open the door", "Liveness probe failed***"),
         ("from 93.184.216.34 and 2606:4700::1111 at dc:a6:32:01:02:03", "from *** and *** at ***"),
     ],
@@ -40,6 +41,7 @@ def test_secret_is_removed(text_filter, line, expected):
         "cannot reach 192.168.1.10:8883 or [fd00::1]:8883: [Errno 113] No route to host",
         "pod default/shop-7d9f exceeded its memory limit of 64Mi after 1.5s",
         '  File "/usr/lib/edgekube/agent/kubelet/pod_workers.py", line 12, in _assign',
+        "cannot pull registry:5000/app:1@sha256:0",
         "ZeroDivisionError: Under-voltage detected!",
     ],
 )
