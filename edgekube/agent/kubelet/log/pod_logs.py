@@ -11,7 +11,6 @@ truncate the files that they find below /var/log, or copy them into memory at bo
 
 import asyncio
 import fcntl
-import logging
 import os
 import shutil
 from collections.abc import Iterable
@@ -24,8 +23,6 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.runtime.spec import Mount
 from edgekube.lib.filesystem.beneath import remove_tree
 from edgekube.lib.filesystem.mounts import is_small_or_in_memory
-
-log = logging.getLogger(__name__)
 
 LINKS = "containers"
 
@@ -114,25 +111,26 @@ def make_log_folder(logs: Path | None, folder: PodFolder, container: str) -> Non
 def link_container_log(logs: Path, pod: core_v1.Pod, *, container_id: str, file: Path) -> None:
     """Create the symlink `<pod>_<namespace>_<container>-<id>.log`, which log collectors parse.
 
+    Nothing is written if the symlink is correct.
+
     Args:
         logs: The root directory of pod logs. The symlink is created in its sibling `containers`.
         file: The container's log file.
+
+    Raises:
+        OSError: The symlink cannot be created.
     """
     name = f"{pod.metadata.name}_{pod.metadata.namespace}_{file.parent.name}-{container_id}"
     link = logs.with_name(LINKS) / f"{name[: MAX_FILE_NAME - len('.log')]}.log"
     target = logs.joinpath(*file.parts[-3:])
-    try:
-        link.parent.resolve().mkdir(exist_ok=True)
-        for old in _links_into(logs, target.parent):
-            if old == link or not old.exists() or old.readlink() == target:
-                old.unlink(missing_ok=True)
-        link.symlink_to(target)
-    except OSError as error:
-        log.warning(
-            "log collectors will not find %s, because the symbolic link to it cannot be created: %s",
-            file,
-            error,
-        )
+    if _target(link) == target:
+        return
+    link.parent.resolve().mkdir(exist_ok=True)
+    for old in _links_into(logs, target.parent):
+        if not old.exists() or old.readlink() == target:
+            old.unlink(missing_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(target)
 
 
 def remove_pod_logs(logs: Path, folder: PodFolder) -> None:

@@ -1,6 +1,7 @@
 """Builds the runtime's specification of a container."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -157,8 +158,9 @@ class ContainerSpecBuilder:
 
     def link_log(self, pod: core_v1.Pod, spec: ContainerSpec, *, container_id: str) -> None:
         """Link a created container's log into the folder that log collectors read, if the node has one."""
-        if self.config.pod_logs_dir:
-            link_container_log(self.config.pod_logs_dir, pod, container_id=container_id, file=spec.log_path)
+        if logs := self.config.pod_logs_dir:
+            with suppress(OSError):  # `rotate_logs` tries again, and reports the error.
+                link_container_log(logs, pod, container_id=container_id, file=spec.log_path)
 
     def _sources(
         self,

@@ -1,5 +1,7 @@
 """Tests where the logs of pods are stored on a board that keeps a small /var/log in memory."""
 
+import asyncio
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -79,6 +81,18 @@ async def test_links_that_a_cleanup_has_deleted_lead_to_the_open_log_again(harne
     await harness.until((VAR_LOG / "pods").exists)
     assert (VAR_LOG / "pods").is_symlink()
     assert spec.log_path.read_text() == LINE
+
+
+async def test_deleted_link_of_a_running_container_returns_and_is_then_left_alone(harness, pod_factory):
+    spec = await run_pod(harness, pod_factory())
+    spec.log_path.write_text(LINE)
+    [link] = VAR_LOG.glob("containers/*")
+    shutil.rmtree(link.parent.resolve())
+    await harness.until(link.exists)
+    assert link.read_text() == LINE
+    os.utime(link, (1, 1), follow_symlinks=False)
+    await asyncio.sleep(60)
+    assert link.lstat().st_mtime == 1
 
 
 def log_pod(pod_factory, volume, **mount):
