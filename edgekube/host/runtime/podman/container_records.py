@@ -165,8 +165,11 @@ class RecordedContainers:
             return
         self._seen.add(info.id)
         if info.phase is ContainerPhase.EXITED and _outcome(info) != _outcome(record):
-            if info.exit_code not in ORDINARY_EXIT_CODES:
-                self._keeper.suspect(info.image_id)
+            self._keeper.record_exit(
+                info.image_id,
+                run_seconds=max(info.finished_at - info.started_at, 0.0) if info.started_at else 0.0,
+                has_failed=info.exit_code not in ORDINARY_EXIT_CODES,
+            )
             self._record(info)
 
     def _lost(self, container: str) -> ContainerInfo:

@@ -17,7 +17,7 @@ import shutil
 import threading
 from collections.abc import Callable, Collection, Container, Iterator
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from edgekube.host.runtime.podman.private_files.catalog import (
     DAMAGE_ERRORS,
@@ -67,6 +67,14 @@ def removal_message(names: Collection[str]) -> str:
 def skip_overlay_test(runroot: Path) -> None:
     """Cache the result of podman's test of overlay mounts, which would delete the link to the layers."""
     write_atomic(runroot / "overlay" / "overlay-true", b"")
+
+
+class CheckedFailure(NamedTuple):
+    """A failure after which a layer was found intact."""
+
+    checked_at: float
+    run_seconds: float
+    """The time for which a container was able to run with the layer."""
 
 
 class ImageStore:
@@ -310,18 +318,18 @@ class ImageStore:
         """Return whether the layer with this ID has been added or found intact since the boot."""
         return not (self._paths.unverified / layer).exists()
 
-    def suspected_at(self, layer: str) -> float | None:
-        """Return the time that `mark_verified` last received for a layer in this boot, if any."""
+    def checked_failure(self, layer: str) -> CheckedFailure | None:
+        """Return the failure that `mark_verified` last received for a layer in this boot, if any."""
         recorded = _read_or_none(self._paths.suspected / layer)
-        return float(recorded) if recorded else None
+        return CheckedFailure(*map(float, recorded.split())) if recorded else None
 
-    def mark_verified(self, layer: str, *, suspected_at: float | None = None) -> None:
+    def mark_verified(self, layer: str, *, failure: CheckedFailure | None = None) -> None:
         """Record that a layer is intact. The record survives a restart of the agent, but not a boot."""
         (self._paths.unverified / layer).unlink(missing_ok=True)
-        if suspected_at is not None:
+        if failure is not None:
             # `save` would delete the temporary file of an atomic write. An empty file counts as no record.
             self._paths.suspected.mkdir(exist_ok=True)
-            (self._paths.suspected / layer).write_text(str(suspected_at))
+            (self._paths.suspected / layer).write_text(f"{failure.checked_at} {failure.run_seconds}")
 
     def users(self, selection: Selection) -> tuple[frozenset[str], Collection[str]]:
         """Return the IDs of the images, and those of the containers, that depend on the selection."""

@@ -2,7 +2,8 @@
 
 Each layer is verified once per boot, in the background and after the apps have started. The layers of one
 image are also verified when a container of that image fails, and all layers when podman cannot add a layer.
-Such failures have many other causes, so further ones do not cause an intact layer to be read again for hours.
+Such failures have many other causes, so a repeated one does not cause an intact layer to be read for hours.
+A container that fails much sooner than before has a new failure, which is checked.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from functools import partial
 
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntimeError, RuntimeUnavailable
 from edgekube.host.runtime.podman.private_files.catalog import SavedLayer
-from edgekube.host.runtime.podman.private_files.image_store import ImageStore, removal_message
+from edgekube.host.runtime.podman.private_files.image_store import CheckedFailure, ImageStore, removal_message
 from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.aio import Loop
@@ -35,11 +36,21 @@ POLL_SECONDS = 3.0
 """The interval at which changes to podman's index are saved and suspect images are verified."""
 RECHECK_SECONDS = 6 * 3600.0
 """The interval between verifications of an intact layer while containers or pulls keep failing."""
+STABLE_SECONDS = 600.0
+"""The time for which a container must run to end a crash loop, as in Kubernetes."""
+SOONER_FACTOR = 4
+JITTER_SECONDS = 3.0
+"""The run times within one crash loop may differ by this time, and additionally by SOONER_FACTOR."""
 MAX_RETRY_SECONDS = 6 * 3600.0
 """The longest delay before a verification or a repair is repeated after an error."""
 MAX_DISCARD_ATTEMPTS = 5
 LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
 """Matches podman's errors about a layer, but not those about an image's name or the credentials."""
+
+
+def _is_repetition(earlier: CheckedFailure, *, now: float, run_seconds: float) -> bool:
+    is_sooner = (run_seconds + JITTER_SECONDS) * SOONER_FACTOR < min(earlier.run_seconds, STABLE_SECONDS)
+    return now - earlier.checked_at < RECHECK_SECONDS and not is_sooner
 
 
 class ImageKeeper:
@@ -74,7 +85,9 @@ class ImageKeeper:
         self._stop = threading.Event()
         self._saved_version: object = None
         self._has_failure = False
-        self._suspects: set[str] = set()
+        self._suspects: dict[str, float] = {}
+        """The shortest time for which a failed container has run, by the ID of its image."""
+        self._stable_images: set[str] = set()
         self._not_before: dict[str, float] = {}
         self._backoff = Backoff[str](first=10.0, limit=MAX_RETRY_SECONDS)
         self.damaged: frozenset[str] = frozenset()
@@ -149,11 +162,18 @@ class ImageKeeper:
             self.suspect(image)
             raise
 
-    def suspect(self, image: str = "") -> None:
+    def suspect(self, image: str = "", *, run_seconds: float = 0.0) -> None:
         """Schedule a check of all images' metadata, and of the layers of the image with this ID, if any."""
         self._has_failure = True
         if image:
-            self._suspects.add(image)
+            self._suspects[image] = min(run_seconds, self._suspects.get(image, run_seconds))
+
+    def record_exit(self, image: str, *, run_seconds: float, has_failed: bool) -> None:
+        """Record that a container of the image with this ID has exited."""
+        if run_seconds >= STABLE_SECONDS:
+            self._stable_images.add(image)
+        if has_failed:
+            self.suspect(image, run_seconds=run_seconds)
 
     async def run(self, wait_for_apps: Loop) -> None:
         """Save changes and verify images until canceled.
@@ -249,10 +269,15 @@ class ImageKeeper:
         if self._has_failure:
             await self._check_metadata()
             self._has_failure = False
+        while self._stable_images:
+            for key in await asyncio.to_thread(self._store.layers_of, self._stable_images.pop()):
+                if earlier := self._store.checked_failure(key):
+                    self._store.mark_verified(key, failure=earlier._replace(run_seconds=STABLE_SECONDS))
         now = asyncio.get_running_loop().time()
         for image in [image for image in self._suspects if self._not_before.get(image, now) <= now]:
             self._not_before[image] = now + self._backoff.next(image)
-            await self._verify_layers(await asyncio.to_thread(self._store.layers_of, image))
+            layers = await asyncio.to_thread(self._store.layers_of, image)
+            await self._verify_layers(layers, run_seconds=self._suspects.get(image, 0.0))
             self._forget(image)
 
     async def repair_after(self, failure: ContainerRuntimeError) -> bool:
@@ -269,25 +294,25 @@ class ImageKeeper:
             raise type(failure)(f"{failure}. The node's layers cannot be verified: {error}") from error
         finally:
             # If the pull is canceled during a repair, `run` completes the repair.
-            self._suspects.update(self.damaged)
+            self._suspects.update(dict.fromkeys(self.damaged, 0.0))
 
-    async def _verify_layers(self, keys: Iterable[str]) -> bool:
+    async def _verify_layers(self, keys: Iterable[str], *, run_seconds: float = 0.0) -> bool:
         """Remove the damaged layers among those with these IDs, and return whether there were any.
 
-        A layer is skipped if an earlier failure has caused it to be read within RECHECK_SECONDS.
+        A layer is skipped if a similar failure has caused it to be read within RECHECK_SECONDS.
         """
         now = asyncio.get_running_loop().time
         saved = (await asyncio.to_thread(self._store.catalog)).layers
         has_damage = False
         for key in keys:
-            suspected_at = self._store.suspected_at(key)
-            if key not in saved or (suspected_at is not None and now() - suspected_at < RECHECK_SECONDS):
+            earlier = self._store.checked_failure(key)
+            if key not in saved or (earlier and _is_repetition(earlier, now=now(), run_seconds=run_seconds)):
                 continue
             if await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
                 await self._repair_if_damaged(saved[key])
                 has_damage = True
             else:
-                self._store.mark_verified(key, suspected_at=now())
+                self._store.mark_verified(key, failure=CheckedFailure(now(), run_seconds))
         return has_damage
 
     async def _check_metadata(self) -> None:
@@ -323,6 +348,6 @@ class ImageKeeper:
         await asyncio.to_thread(self._store.save)
 
     def _forget(self, image: str) -> None:
-        self._suspects.discard(image)
+        self._suspects.pop(image, None)
         self._not_before.pop(image, None)
         self._backoff.forget(image)

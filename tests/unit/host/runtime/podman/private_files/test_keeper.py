@@ -4,11 +4,13 @@ import asyncio
 import json
 import shutil
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
 
-from edgekube.host.runtime.base import ImagePullError
+from edgekube.host.runtime.base import POD_UID_LABEL, ContainerInfo, ContainerPhase, ImagePullError
+from edgekube.host.runtime.podman.container_records import RecordedContainers
 from edgekube.host.runtime.podman.private_files import checksum, image_store, keeper
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
@@ -123,6 +125,48 @@ async def test_crash_loop_causes_one_check_until_the_interval_has_passed(node):
     await asyncio.sleep(6 * 3600)
     async with node.agent() as images:
         images.suspect("app")
+    assert node.images() == {"other"}
+
+
+async def exit_after(images, seconds, *, code=1):
+    """Report the exit of a container in the way that podman does."""
+    created = ContainerInfo(
+        id="c",
+        name="c",
+        image="app",
+        image_id="app",
+        phase=ContainerPhase.CREATED,
+        labels={POD_UID_LABEL: "u"},
+    )
+    exited = replace(
+        created, phase=ContainerPhase.EXITED, started_at=50, finished_at=50 + seconds, exit_code=code
+    )
+    podman = AsyncMock(inspect=AsyncMock(side_effect=[created, exited]))
+    containers = RecordedContainers(podman, images.paths.data / "records", keeper=images, problems=Problems())
+    await containers.start("c")
+    await containers.inspect("c")
+    await containers.remove("c")
+    await containers.flush()
+    await asyncio.sleep(10)
+
+
+@pytest.mark.parametrize("run_times", [(5, 0, 2, 0), (30, 10, 90, 10), (9000, 700, 700), (0, 100, 0, 100, 0)])
+async def test_crash_loop_with_varying_run_times_causes_one_check(node, run_times):
+    async with node.agent() as images:
+        for seconds in run_times:
+            await exit_after(images, seconds)
+    assert node.reads == ["app"]
+
+
+@pytest.mark.parametrize("exits", [[(20, 1)], [(0, 1), (600, 1)], [(0, 1), (600, 0)]])
+async def test_new_crash_loop_is_checked_despite_an_earlier_crash(node, exits):
+    async with node.agent() as images:
+        for seconds, code in exits:
+            await exit_after(images, seconds, code=code)
+    assert node.reads == ["app"]
+    node.damage("app")
+    async with node.agent() as images:
+        await exit_after(images, 1)
     assert node.images() == {"other"}
 
 
