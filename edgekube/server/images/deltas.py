@@ -40,6 +40,7 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.oci.manifests import ImageConfiguration, Index, Manifest, Platform
 from edgekube.lib.tasks import time_limit
 from edgekube.server.images.quota import PushQuota
+from edgekube.server.images.similarity import are_related
 from edgekube.server.images.storage import ImageStorage, MissingContent
 
 log = logging.getLogger(__name__)
@@ -269,6 +270,8 @@ class DeltaCache:
         for digest in (pair.base.digest, pair.layer.digest):
             if not await self._storage.run(self._storage.has, repository, digest):
                 raise DeltaError(f"this server does not have the layer {digest}")
+        if not await self._are_related(pair):
+            raise LimitExceeded(f"it has almost nothing in common with the layer {pair.base.digest}")
         await asyncio.to_thread(private_folder, self._folder)
         async with (
             AsyncExitStack() as space,
@@ -288,6 +291,16 @@ class DeltaCache:
         return Delta(
             layer=pair.layer.digest, layer_bytes=size, base=pair.base.diff_id, digest=digest, size=delta_bytes
         )
+
+    async def _are_related(self, pair: LayerPair) -> bool:
+        # After a cancellation, closing the files also ends the thread.
+        with (
+            await open_in_thread(partial(self._storage.open_blob, pair.layer.digest)) as layer,
+            await open_in_thread(partial(self._storage.open_blob, pair.base.digest)) as base,
+        ):
+            return await asyncio.to_thread(
+                are_related, layer, base, layer_bytes=pair.layer.size, max_bytes=MAX_LAYER_BYTES
+            )
 
     async def _decompress(
         self, digest: str, *, output: IO[bytes], reserve: Callable[[int], Awaitable[None]]

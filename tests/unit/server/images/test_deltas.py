@@ -8,6 +8,7 @@ import pytest
 
 from edgekube.server.images import deltas
 from edgekube.server.images.storage import ImageStorage
+from tests.support.layered_images import data_of, tar
 from tests.support.pushed_images import quota_of, store_layer
 from tests.support.tasks import running
 
@@ -57,3 +58,17 @@ async def test_temporary_files_count_against_the_limit_of_the_namespace(cache, t
     assert not (await cache.list_deltas("small", "", bases=[])).deltas
     assert "namespace small would exceed their limit" in caplog.text
     assert (await cache.list_deltas("shop", "", bases=[])).deltas
+
+
+@pytest.mark.parametrize(("shared_files", "attempts"), [(0, 0), (30, 1), (100, 1)])
+async def test_xdelta3_runs_only_for_layers_with_common_content(cache, tmp_path, shared_files, attempts):
+    def layer(seeds):
+        blob = gzip.compress(tar({f"file{seed}": data_of(1, size=600, seed=seed) for seed in seeds}))
+        digest, _, _ = store_layer(tmp_path, "shop", blob)
+        return deltas.Layer(digest=digest, size=len(blob), diff_id=digest)
+
+    pair = deltas.LayerPair(layer(range(shared_files, shared_files + 100)), layer(range(100, 200)))
+    cache._find_pairs.return_value = [pair]
+    found = await cache.list_deltas("shop", "", bases=[])
+    assert deltas.create_delta.await_count == attempts
+    assert attempts or "changed too much" in found.reasons[0]

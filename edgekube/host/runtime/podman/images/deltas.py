@@ -50,7 +50,10 @@ from edgekube.lib.oci.reference import ImageReference
 log = logging.getLogger(__name__)
 
 MAX_WAIT_SECONDS = 600.0
-"""The time for which a pull waits for the server to create deltas."""
+MIN_WAIT_SECONDS = 60.0
+"""The range of the time for which a pull waits for the server to create deltas."""
+SLOW_BYTES_PER_SECOND = 125_000
+"""A pull without a download limit waits only as long as the full layers would take at this speed."""
 POLL_SECONDS = 1.0
 """The pause between requests for the list of deltas. The server also delays its response while it works."""
 MAX_FAILED_REQUESTS = 2
@@ -99,8 +102,11 @@ async def prepare_layers(
         for layer, diff_id in zip(image.layers, image.diff_ids, strict=True)
         if diff_id not in local
     }
+    missing_bytes = sum(layer.size for layer in image.layers if layer.digest in missing)
     found = (
-        await _list_deltas(relay, image.manifest_digest, images=images, is_metered=is_metered)
+        await _list_deltas(
+            relay, image.manifest_digest, images=images, missing_bytes=missing_bytes, is_metered=is_metered
+        )
         if missing
         else DeltaList()
     )
@@ -129,12 +135,18 @@ async def prepare_layers(
 
 
 async def _list_deltas(
-    relay: PullThroughRegistry, manifest: str, *, images: Sequence[LocalImage], is_metered: bool
+    relay: PullThroughRegistry,
+    manifest: str,
+    *,
+    images: Sequence[LocalImage],
+    missing_bytes: int,
+    is_metered: bool,
 ) -> DeltaList:
     """Request the deltas for a manifest, and wait while the server creates them."""
     path = f"deltas/{manifest}?from={','.join(image.digest for image in images[:MAX_BASE_IMAGES])}"
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + MAX_WAIT_SECONDS
+    download_seconds = max(missing_bytes / SLOW_BYTES_PER_SECOND, MIN_WAIT_SECONDS)
+    deadline = loop.time() + (MAX_WAIT_SECONDS if is_metered else min(download_seconds, MAX_WAIT_SECONDS))
     found = DeltaList(is_complete=False)
     failures = 0
     reason = "the server is still creating the deltas"

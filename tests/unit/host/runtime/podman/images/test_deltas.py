@@ -1,5 +1,6 @@
 """Tests when an update of a pushed image trusts a delta."""
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -62,3 +63,14 @@ async def test_metered_node_does_not_pull_in_full_because_the_server_is_busy(
     assert "full pull" in await prepare(DeltaList(is_postponed=True))
     with pytest.raises(deltas.RegistryConnectionError, match="the deltas"):
         await prepare(DeltaList(is_postponed=True), is_metered=True)
+
+
+@pytest.mark.looptime
+async def test_only_a_metered_node_waits_long_for_the_delta_of_a_small_layer(prepare):
+    simulated_time = asyncio.get_running_loop().time
+    started_at = simulated_time()
+    assert "still creating" in await prepare(DeltaList(is_complete=False))
+    assert 60 <= simulated_time() - started_at < 70
+    with pytest.raises(deltas.RegistryConnectionError, match="still creating"):
+        await prepare(DeltaList(is_complete=False), is_metered=True)
+    assert simulated_time() - started_at >= 660
