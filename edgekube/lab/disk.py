@@ -30,6 +30,8 @@ MOUNT_OPTIONS = "loop,discard,noinit_itable"
 NESTED_RELEASE_TIMEOUT_SECONDS = 30.0
 """The time to wait for the kernel to unmount the file systems in image files on the disk."""
 SECTOR_BYTES = 512
+DIRTY_BYTES = 16 << 20
+"""The value of vm.dirty_bytes on a prepared board. The sysctl itself would apply to the whole host."""
 V1_READ_LIMITS = Path("/sys/fs/cgroup/blkio/blkio.throttle.read_bps_device")
 V1_WRITE_LIMITS = V1_READ_LIMITS.with_name("blkio.throttle.write_bps_device")
 
@@ -100,13 +102,22 @@ class Disk:
         )
 
     def set_v1_limits(self, *, read: int, write: int) -> None:
-        """Limit the mounted disk's bytes per second in the root cgroup of cgroup v1. Zero removes a limit."""
+        """Limit the mounted disk's bytes per second in the root cgroup of cgroup v1. Zero removes a limit.
+
+        A limit on writes also limits the disk's dirty pages to DIRTY_BYTES.
+        """
         if not is_mounted(self.folder):
             return
         device = self.device_number()
         for file, limit in ((V1_READ_LIMITS, read), (V1_WRITE_LIMITS, write)):
             if limit or (file.exists() and device in file.read_text().split()):
                 file.write_text(f"{device} {limit}")
+        settings = (
+            {"strict_limit": 1, "max_bytes": DIRTY_BYTES} if write else {"strict_limit": 0, "max_ratio": 100}
+        )
+        with contextlib.suppress(OSError):  # This needs Linux 6.2. See sysfs-class-bdi in its documentation.
+            for name, value in settings.items():
+                Path("/sys/class/bdi", device, name).write_text(str(value))
 
     def bypass_host_cache(self) -> None:
         """Access the image with direct I/O until the next mount, if the host's file system supports that."""

@@ -28,6 +28,7 @@ BY_AGENT: Sequence[CheckFunction] = (
     system.file_system,
     system.free_space,
     system.swap,
+    system.write_cache,
     network.wifi,
 )
 """The checks that the agent repeats. They send no traffic, and no Node condition covers them."""

@@ -1,9 +1,11 @@
 """Tests the disk of a simulated machine, with real ext4 on a loop device."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from edgekube.install.firmware.catalog import file_tree
 from edgekube.lab import disk as disk_module
 from edgekube.lab.disk import Disk
 
@@ -70,3 +72,20 @@ def test_files_that_were_written_while_the_disk_was_unmounted_are_moved_onto_it(
     simulated_disk.shut_down()
     simulated_disk.mount()
     assert contents(simulated_disk) == {"loose"}
+
+
+def test_slow_disk_holds_as_little_unwritten_data_as_a_prepared_board(simulated_disk):
+    settings = Path("/sys/class/bdi", simulated_disk.device_number())
+    if not (disk_module.V1_WRITE_LIMITS.exists() and (settings / "max_bytes").exists()):
+        pytest.skip("needs cgroup v1 and Linux 6.2")
+    simulated_disk.set_v1_limits(read=0, write=30 << 20)
+    before = simulated_disk.traffic()
+    (simulated_disk.folder / "large").write_bytes(bytes(60 << 20))
+    assert (simulated_disk.traffic() - before).written_bytes > 35 << 20
+    simulated_disk.set_v1_limits(read=0, write=0)
+    assert [int((settings / name).read_text()) for name in ("strict_limit", "max_ratio")] == [0, 100]
+
+
+def test_limit_on_dirty_pages_is_that_of_a_prepared_board():
+    [sysctls] = file_tree("system/sysctl", {}).values()
+    assert f"vm.dirty_bytes = {disk_module.DIRTY_BYTES}\n" in sysctls.decode()

@@ -66,6 +66,14 @@ def swap(inputs: CheckInputs) -> Iterator[Problem]:
             )
 
 
+def write_cache(inputs: CheckInputs) -> Iterator[Problem]:
+    """Warn if unwritten data for an SD card may fill a share of the memory, which is the kernel's default."""
+    is_on_card = not inputs.is_container and _mount_of(inputs, inputs.data_dir)[0].startswith("/dev/mmcblk")
+    if is_on_card and inputs.files.text("/proc/sys/vm/dirty_bytes") == "0":
+        message = "vm.dirty_bytes is not set, so an image pull can delay an app's writes for many seconds."
+        yield Problem(reason="WriteCacheTooLarge", message=message)
+
+
 def file_system(inputs: CheckInputs) -> Iterator[Problem]:
     """Check that the data directory's file system is persistent and can hold containers."""
     _, _, kind, options = _mount_of(inputs, inputs.data_dir)

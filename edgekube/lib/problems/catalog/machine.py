@@ -168,6 +168,13 @@ ENTRIES = {
         command="sudo edgekube status --fix",
         docs="nodes.md#the-wi-fi-settings-are-unreliable",
     ),
+    "WriteCacheTooLarge": Entry(
+        severity="Warning",
+        summary="can pause its apps during large writes",
+        remedy="Limit the data that waits to be written to the SD card:",
+        command="sudo edgekube node prepare",
+        docs="nodes.md#apps-pause-during-large-writes",
+    ),
     "UnsuitableFileSystem": Entry(
         severity="Warning",
         summary="has its data on a file system that is unsuitable for containers",
