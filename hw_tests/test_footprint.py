@@ -36,7 +36,7 @@ def sample(board, idle_pods, options):
 
 @pytest.fixture
 def edgekube_sample(sample):
-    return sample if sample.after.cpu_seconds else pytest.skip("no service of edgekube is running")
+    return sample if sample.after.cpu_seconds else pytest.skip("no systemd service of edgekube runs")
 
 
 @pytest.mark.needs("pods")
@@ -59,6 +59,8 @@ def test_idle_cpu_can_be_measured(edgekube_sample, note):
     """Idle CPU."""
     for part, seconds in sorted(edgekube_sample.after.cpu_seconds.items()):
         used = seconds - edgekube_sample.before.cpu_seconds.get(part, 0)
+        if used < 0:
+            pytest.skip(f"a process of the {part} has exited during the sample")
         note(f"{part} {used / edgekube_sample.seconds:.2%} of a core")
 
 
@@ -70,7 +72,10 @@ def test_daily_flash_writes_of_an_idle_node_stay_below_the_limit(disk, sample, n
     hours = sample.after.uptime_seconds / 3600
     note(f"{sample.after.disk_bytes / 1e6:.0f} MB in the {hours:.1f} h since the boot")
     # A sample shorter than a minute may consist of a single burst of writes.
-    assert sample.seconds < 60 or daily < MAX_GB_PER_DAY * 1e9, "this write rate wears out an SD card"
+    is_low = daily < MAX_GB_PER_DAY * 1e9
+    if not is_low and sample.seconds < 60:
+        pytest.skip(f"{written} bytes in {sample.seconds:.0f} s is a high rate, but the sample is too short")
+    assert is_low, "this write rate wears out an SD card"
 
 
 def test_network_traffic_can_be_measured(board, edgekube_sample, note):

@@ -22,6 +22,7 @@ for process in /proc/[0-9]*; do
     echo "process $part $(grep -s ^Pss: $process/smaps_rollup || echo Pss: 0 kB) $stat"
 done
 agent=$(systemctl show --value -p MainPID edgekube-agent || true)
+echo "agent $agent"
 ss -tinpOH state established | sed -n "/pid=$agent,/s/^/connection /p"
 """
 
@@ -52,6 +53,10 @@ def parse(output: str) -> Usage:
         # These fields are utime, stime, cutime and cstime. See proc_pid_stat(5).
         ticks = sum(map(int, stat.split()[11:15]))
         cpu_seconds[part] = cpu_seconds.get(part, 0) + ticks / TICKS_PER_SECOND
+    if not re.search(r"^agent [1-9]", output, re.MULTILINE):
+        # Without the agent's service, these sums would cover only conmon.
+        memory_kib.pop("node", None)
+        cpu_seconds.pop("node", None)
     network_bytes = {}
     for address, counters in re.findall(r"^connection \d+ +\d+ +(\S+) (.*)", output, re.MULTILINE):
         payload = sum(map(int, re.findall(r"\bbytes_(?:sent|received):(\d+)", counters)))
