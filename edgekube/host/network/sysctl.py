@@ -72,6 +72,11 @@ def enable_ipv6(interface: str) -> None:
     write(f"net/ipv6/conf/{interface}/disable_ipv6", "0", missing_ok=True)
 
 
+def enable_ipv4_forwarding(interface: str) -> None:
+    """Forward the IPv4 packets that arrive on an interface, if it still exists."""
+    write(f"net/ipv4/conf/{interface}/forwarding", "1", missing_ok=True)
+
+
 def children(path: str) -> Sequence[str]:
     """Return the names of the entries in a directory below /proc/sys."""
     return [item.name for item in (_PROC / path).iterdir()]

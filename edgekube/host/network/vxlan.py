@@ -108,25 +108,6 @@ async def forwarding_entries(kernel: Rtnetlink, index: int) -> dict[bytes, str]:
     return {_parse_mac(entry.get_attr("NDA_LLADDR")): entry.get_attr("NDA_DST") for entry in found}
 
 
-async def put_neighbor(kernel: Rtnetlink, index: int, address: str, mac: bytes) -> None:
-    """Add or replace a permanent neighbor entry that maps an IP address to a MAC address.
-
-    Args:
-        index: The interface index of the VXLAN device.
-        address: The peer's gateway address.
-        mac: The MAC address of the peer's VXLAN device.
-    """
-    await kernel.request(
-        f"add neighbor {address}",
-        "neigh",
-        "replace",
-        ifindex=index,
-        dst=address,
-        lladdr=mac.hex(":"),
-        state=_PERMANENT,
-    )
-
-
 async def put_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes, remote: str) -> None:
     """Add or replace a permanent forwarding entry that maps a MAC address to a node.
 

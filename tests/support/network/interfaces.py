@@ -4,11 +4,13 @@
 of the carrier. An IPv6 address is tentative at first, even on `lo`, unless it is added with `nodad`.
 """
 
+import asyncio
 import subprocess
 from pathlib import Path
 
 from edgekube.host.network import netns
 from edgekube.host.network.pods.interfaces import enable_ipv6_without_dad
+from edgekube.host.network.pods.linux import LinuxPodNetwork
 from tests.support.waiting import eventually
 
 POLL_SECONDS = 0.005
@@ -31,3 +33,12 @@ def wait_for_carrier(namespace: Path, interface: str, *, is_present: bool = True
         f"{interface} in {namespace.name} has {'a' if is_present else 'no'} carrier",
         interval=POLL_SECONDS,
     )
+
+
+async def has_changed(network: LinuxPodNetwork) -> bool:
+    """Return whether `changed` returns at once. The kernel queues notifications before a command ends."""
+    waiting = asyncio.create_task(network.changed())
+    await asyncio.sleep(0)
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    return not waiting.cancelled()

@@ -8,12 +8,12 @@ import asyncio
 import socket
 import struct
 from collections.abc import Iterable
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 
 from pyroute2.netlink import rtnl
 
 from edgekube.host.network.netlink.messages import Reply, attributes, messages
-from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, PROTOCOL
+from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, PROTOCOL, RULE_PRIORITY
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
 
 _NETCONF_GROUPS = 1 << 23 | 1 << 24
@@ -25,6 +25,8 @@ _GROUPS = (
     | rtnl.RTMGRP_IPV6_IFADDR
     | rtnl.RTMGRP_IPV4_ROUTE
     | rtnl.RTMGRP_IPV6_ROUTE
+    | rtnl.RTMGRP_IPV4_RULE
+    | rtnl.RTMGRP_IPV6_RULE
     | _NETCONF_GROUPS
 )
 _TRAFFIC_CONTROL = frozenset({rtnl.RTM_NEWQDISC, rtnl.RTM_DELQDISC, rtnl.RTM_DELTFILTER})
@@ -33,8 +35,11 @@ _NETCONFA_IFINDEX = 1
 _NETCONFA_FORWARDING = 2
 _ALL_INTERFACES = -1
 _IFF_UP = 1
+_FRA_PRIORITY = 6
+_IFLA_ADDRESS = 1
 _IFLA_MTU = 4
 _IFLA_MASTER = 10
+_LOCAL_TABLE = 255
 _RTA_DST = 1
 _RTA_OIF = 4
 _SCOPE_GLOBAL = 0
@@ -43,7 +48,7 @@ _LINK = struct.Struct("=4xiI4x")
 _ADDRESS = struct.Struct("=3xBi")
 """The scope and the interface index in `struct ifaddrmsg`."""
 _ROUTE = struct.Struct("=4xBB6x")
-"""The table and the protocol in `struct rtmsg`."""
+"""The table and the protocol in `struct rtmsg`, which has the size of `struct fib_rule_hdr`."""
 _QDISC = struct.Struct("=4xi")
 """The interface index in `struct tcmsg`."""
 _READ_BYTES = 1 << 16
@@ -53,7 +58,8 @@ class InterfaceChanges:
     """Watches interfaces in the network namespace of the thread that creates it.
 
     Args:
-        cidrs: The destinations to which only edgekube should add routes.
+        cidrs: The destinations to which only edgekube should add routes. If there are any, routing rules and
+            the forwarding of all interfaces are watched too.
     """
 
     def __init__(self, cidrs: Iterable[str] = ()) -> None:
@@ -62,22 +68,26 @@ class InterfaceChanges:
         self._watched: dict[str, int] = {}
         self._mtus: dict[int, int] = {}
         """The expected MTU of each watched interface by index, or 0 for any MTU."""
+        self._macs: dict[int, str] = {}
         self._changed = asyncio.Event()
 
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()
 
-    def watch(self, name: str, index: int, *, mtu: int = 0) -> None:
-        """Report all later changes of an interface. An `mtu` of 0 accepts any MTU."""
+    def watch(self, name: str, index: int, *, mtu: int = 0, mac: str = "") -> None:
+        """Report all later changes of an interface. The defaults accept any MTU and any MAC address."""
         self._read()
         self.forget(name)
         self._watched[name] = index
         self._mtus[index] = mtu
+        self._macs[index] = mac
 
     def forget(self, name: str) -> None:
         """Stop watching an interface."""
-        self._mtus.pop(self._watched.pop(name, 0), None)
+        index = self._watched.pop(name, 0)
+        self._mtus.pop(index, None)
+        self._macs.pop(index, None)
 
     def take(self) -> bool:
         """Return whether anything has changed since the previous call of this method or of `wait`."""
@@ -120,12 +130,21 @@ class InterfaceChanges:
         if kind in {rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR}:
             scope, index = _ADDRESS.unpack_from(body)
             return scope == _SCOPE_GLOBAL and index in self._mtus
+        if kind in {rtnl.RTM_NEWRULE, rtnl.RTM_DELRULE}:
+            priority = _integer(attributes(body, _ROUTE.size).get(_FRA_PRIORITY, b""))
+            return bool(self._networks) and priority < RULE_PRIORITY
         if kind == _RTM_NEWNETCONF:
-            values = attributes(body, 4)
-            index = _integer(values.get(_NETCONFA_IFINDEX, b""))
-            is_disabled = values.get(_NETCONFA_FORWARDING) == bytes(4)
-            return is_disabled and (index == _ALL_INTERFACES or index in self._mtus)
+            return self._is_forwarding_relevant(message)
         return kind in _TRAFFIC_CONTROL and _QDISC.unpack_from(body)[0] in self._mtus
+
+    def _is_forwarding_relevant(self, message: Reply) -> bool:
+        values = attributes(message.body, 4)
+        index = _integer(values.get(_NETCONFA_IFINDEX, b""))
+        if index == _ALL_INTERFACES or index in self._mtus:
+            return values.get(_NETCONFA_FORWARDING) == bytes(4)
+        # The notification about a new interface lists all settings. Enabling can end a reported problem.
+        is_change = values.keys() == {_NETCONFA_IFINDEX, _NETCONFA_FORWARDING}
+        return bool(self._networks) and is_change and message.body[0] == socket.AF_INET
 
     def _is_link_relevant(self, message: Reply) -> bool:
         # The kernel sends no notification for the IPv4 routes that it removes when an interface goes down.
@@ -138,21 +157,29 @@ class InterfaceChanges:
             or not flags & _IFF_UP
             or _IFLA_MASTER in values
             or self._mtus[index] not in {0, _integer(values.get(_IFLA_MTU, b""))}
+            or self._macs[index] not in {"", values.get(_IFLA_ADDRESS, b"").hex(":")}
         )
 
     def _is_route_relevant(self, message: Reply) -> bool:
         table, protocol = _ROUTE.unpack_from(message.body)
         is_added = message.type == rtnl.RTM_NEWROUTE
         # The deletion of another program's route can end a reported problem.
-        if table != MAIN_TABLE or protocol == KERNEL_PROTOCOL or (is_added and protocol == PROTOCOL):
+        if protocol == KERNEL_PROTOCOL or (is_added and protocol == PROTOCOL):
             return False
         values = attributes(message.body, _ROUTE.size)
-        if _integer(values.get(_RTA_OIF, b"")) in self._mtus:
+        if table == MAIN_TABLE and _integer(values.get(_RTA_OIF, b"")) in self._mtus:
             return True
+        family, prefix = message.body[:2]
+        if protocol == PROTOCOL or table == _LOCAL_TABLE or family not in {socket.AF_INET, socket.AF_INET6}:
+            return False
         # A route that replaces one of edgekube's causes no notification about the replaced route.
-        target = values.get(_RTA_DST, b"")
-        is_ip = message.body[0] in {socket.AF_INET, socket.AF_INET6} and bool(target)
-        return is_added and is_ip and any(ip_address(target) in network for network in self._networks)
+        unspecified = bytes(4 if family == socket.AF_INET else 16)
+        target = ip_network((values.get(_RTA_DST, unspecified), prefix), strict=False)
+        # A wider route can take precedence only from another table.
+        return any(
+            target[0] in network or (table != MAIN_TABLE and network[0] in target)
+            for network in self._networks
+        )
 
 
 def _integer(value: bytes) -> int:

@@ -37,6 +37,7 @@ subnets.
 _CLONED = 0x200
 _NODAD = 0x02
 _PERMANENT = 0x80
+_NUD_PERMANENT = 0x80
 _UNSTABLE_FLAGS = 0x01 | 0x08 | 0x20 | 0x40
 """The flags of temporary (RFC 8981), duplicate, deprecated and tentative IPv6 addresses."""
 _SCOPE_GLOBAL = 0
@@ -63,6 +64,7 @@ class Link:
     """The index of the bridge or bond of which the interface is a port, or 0."""
     peer_namespace: int | None = None
     """The ID of the network namespace that contains the other end of a veth pair."""
+    mac: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,6 +301,18 @@ class Rtnetlink:
                     found.append(Address(message["index"], address, message["prefixlen"], is_permanent))
         return found
 
+    async def put_neighbor(self, index: int, address: str, mac: str) -> None:
+        """Add or replace a permanent neighbor entry that maps an IP address to a MAC address."""
+        await self.request(
+            f"add neighbor {address}",
+            "neigh",
+            "replace",
+            ifindex=index,
+            dst=address,
+            lladdr=mac,
+            state=_NUD_PERMANENT,
+        )
+
     async def add_route(
         self,
         target: str,
@@ -412,6 +426,7 @@ def _link(message: Message) -> Link:
         is_broadcast=bool(flags & _BROADCAST),
         master=message.get_attr("IFLA_MASTER") or 0,
         peer_namespace=message.get_attr("IFLA_LINK_NETNSID"),
+        mac=message.get_attr("IFLA_ADDRESS") or "",
     )
 
 

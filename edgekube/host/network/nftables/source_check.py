@@ -19,7 +19,7 @@ _POD_INTERFACES = "ek*"
 
 
 def write_source_check(change: Transaction, family: AddressFamily, *cidrs: str) -> None:
-    """Add the chain `forged`, which drops packets with spoofed source addresses.
+    """Add the chain `forged`, which drops packets with spoofed source addresses or for the loopback.
 
     Args:
         change: The transaction to add the chain to.
@@ -31,6 +31,15 @@ def write_source_check(change: Transaction, family: AddressFamily, *cidrs: str) 
     # VXLAN is exempt, because routes can be asymmetric until all nodes have updated them.
     pods = (nft.match_input_interface(_POD_INTERFACES), nft.match_input_interface(DEVICE, equal=False))
     change.add_rule("forged", *pods, forged, *refuse, comment="pod with a spoofed source address")
+    # The kernel accepts such packets if the owner or kube-proxy has set route_localnet for all interfaces.
+    to_loopback = (family.destination(nft.FIRST), nft.match_cidr(family.loopback))
+    change.add_rule(
+        "forged",
+        nft.match_input_interface(_POD_INTERFACES),
+        *to_loopback,
+        *refuse,
+        comment="pod to a loopback address",
+    )
     routed_to_local_pod = (nft.match_route_back(_POD_INTERFACES), nft.match_route_back(DEVICE, equal=False))
     for cidr in filter(None, cidrs):
         claimed = (family.source(nft.FIRST), nft.match_cidr(cidr))
@@ -45,5 +54,5 @@ def write_source_check(change: Transaction, family: AddressFamily, *cidrs: str) 
 
 
 def count_source_check(*cidrs: str) -> int:
-    """Return the number of nftables rules that drop spoofed source addresses for these CIDRs."""
-    return 1 + len(tuple(filter(None, cidrs)))
+    """Return the number of nftables rules in the chain `forged` for these CIDRs."""
+    return 2 + len(tuple(filter(None, cidrs)))

@@ -44,6 +44,8 @@ async def ensure_gateway_interface(kernel: Rtnetlink) -> Link:
 async def configure_host_interface(kernel: Rtnetlink, link: Link, desired: HostInterface) -> None:
     """Bring an interface of the host up, and give it its bandwidth limit, addresses and routes."""
     await limit_rate(kernel, link, desired.rate)
+    if desired.mac not in {"", link.mac}:
+        await kernel.request(f"set link {link.name}", "link", "set", index=link.index, address=desired.mac)
     await kernel.claim_link(link.index, alias=desired.alias)
     for address in desired.addresses:
         await kernel.add_address(link.index, address)
@@ -67,8 +69,7 @@ async def ensure_eth0(kernel: Rtnetlink, pod: Rtnetlink, name: str, *, netns: Pa
         await pod.remove_link("eth0")
         inner = None
     if inner is None:
-        # udev's MACAddressPolicy would replace a random MAC address after the pod has cached it.
-        mac = (_MAC_PREFIX + bytes.fromhex(name[2:])).hex(":")
+        mac = host_mac(name)
         with netns.open("rb") as file:
             if not await kernel.add_veth(name, peer="eth0", namespace=file.fileno(), mac=mac, mtu=mtu):
                 # The existing interface is left over, and its other end is in a namespace that was unmounted.
@@ -100,6 +101,16 @@ async def configure_eth0(
     for gateway in gateways:
         await pod.add_route(host_cidr(gateway), index=inner.index)
         await pod.add_route("::/0" if ":" in gateway else "0.0.0.0/0", index=inner.index, gateway=gateway)
+
+
+async def pin_gateway(pod: Rtnetlink, inner: Link, gateways: Sequence[str], *, host_end: str) -> None:
+    """Give a pod a permanent neighbor entry for its IPv4 gateway.
+
+    That address is on `ek0`, so a host with `arp_ignore` would not answer the pod's ARP requests for it.
+    """
+    for gateway in gateways:
+        if ":" not in gateway:
+            await pod.put_neighbor(inner.index, gateway, host_mac(host_end))
 
 
 def enable_ipv6_without_dad(name: str) -> None:
@@ -143,6 +154,14 @@ def host_cidr(address: str) -> str:
 def host_interface_name(address: str) -> str:
     """Return the name of the host's end of the veth pair for a pod's IPv4 address."""
     return f"ek{socket.inet_aton(address).hex()}"
+
+
+def host_mac(name: str) -> str:
+    """Return the MAC address of the host's end of a veth pair, given its name.
+
+    udev's MACAddressPolicy would replace a random MAC address after the pod has stored it.
+    """
+    return (_MAC_PREFIX + bytes.fromhex(name[2:])).hex(":")
 
 
 def is_pod_interface(name: str) -> bool:

@@ -39,7 +39,15 @@ from edgekube.host.network.nftables import (
 )
 from edgekube.host.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 from edgekube.host.network.peer_routes import gateway_of, plan_routes, pod_address6
-from edgekube.host.network.pods import destination_filter, managers, repair, route_programming, routing_rules
+from edgekube.host.network.pods import (
+    destination_filter,
+    forwarding,
+    managers,
+    repair,
+    route_overrides,
+    route_programming,
+    routing_rules,
+)
 from edgekube.host.network.pods import interfaces as pod_interfaces
 from edgekube.host.network.pods import sysctls as network_sysctls
 from edgekube.host.network.pods.ipam import PodAddressAllocator
@@ -416,12 +424,16 @@ class LinuxPodNetwork:
                     f"interface {name} of pod {attachment.uid} was removed while it was being set up"
                 )
             await self._filter_destinations(kernel, attachment, outer)
-            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, pod.sysctls))
             # The alias is set after the routes. From then on, they belong to the pod, which may run a VPN.
-            gateways = () if attachment.uid in pod_interfaces.pods_of([outer]) else pod.gateways
+            is_new = attachment.uid not in pod_interfaces.pods_of([outer])
+            gateways = pod.gateways if is_new else ()
+            await self._in_thread(
+                lambda: network_sysctls.configure_pod(attachment, pod.sysctls, is_new=is_new)
+            )
             await pod_interfaces.configure_eth0(
                 inside, inner, attachment.addresses, gateways, rate=pod.bandwidth.egress
             )
+            await pod_interfaces.pin_gateway(inside, inner, pod.gateways, host_end=name)
         ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
         self._ipv6_addresses |= {attachment.uid: ipv6_address} if ipv6_address else {}
         if pod.loopback:
@@ -444,7 +456,7 @@ class LinuxPodNetwork:
     async def _configure_host_end(self, kernel: Rtnetlink, pod: _Pod, link: Link) -> None:
         await self._in_thread(partial(_set_host_sysctls, pod))
         await pod_interfaces.configure_host_interface(kernel, link, _host_end(pod))
-        self._watcher().watch(link.name, link.index, mtu=self._mtu)
+        self._watcher().watch(link.name, link.index, mtu=self._mtu, mac=pod_interfaces.host_mac(link.name))
 
     async def _restore_namespace(self, kernel: Rtnetlink, uid: str) -> None:
         """Mount a running pod's network namespace again if its file was deleted, as by `ip netns delete`.
@@ -558,12 +570,25 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
         await self._update_pod_mtus(kernel)
+        await self._check_host_settings(kernel, own)
         unreachable = [
             f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
             for name, reason in plan.unreachable.items()
         ]
         if errors or unreachable or problems:
             raise NetworkError("; ".join([*errors, *unreachable, *problems]))
+
+    async def _check_host_settings(self, kernel: Rtnetlink, own: str) -> None:
+        """Restore or report the host's settings that keep packets from using the programmed routes."""
+        state = await repair.observe(kernel)
+        disabled = await self._in_thread(network_sysctls.without_forwarding) if self._config.pod_cidr else ()
+        plan = forwarding.plan(disabled, state, own=own)
+        for name in plan.enable:
+            log.info("enabling IP forwarding on %s, because pods need it", name)
+            await self._in_thread(partial(sysctl.enable_ipv4_forwarding, name))
+        current_problems().update(forwarding.FORWARDING_DISABLED, plan.problems)
+        overrides = await route_overrides.find_problems(kernel, state, self._config)
+        current_problems().update(route_overrides.ROUTE_OVERRIDDEN, overrides)
 
     async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:
         """Apply the current MTU to the interfaces of existing pods."""
@@ -579,7 +604,7 @@ class LinuxPodNetwork:
                     await pod.set_link(inner.index, mtu=self._mtu)
             # Change the host's end last, because its MTU shows whether the pod has been updated.
             await kernel.set_link(outer.index, up=outer.up, mtu=self._mtu)
-            self._watcher().watch(outer.name, outer.index, mtu=self._mtu)
+            self._watcher().watch(outer.name, outer.index, mtu=self._mtu, mac=outer.mac)
 
     async def _clear(self, kernel: Rtnetlink) -> None:
         links = await kernel.links()
@@ -635,6 +660,7 @@ def _host_end(pod: _Pod) -> repair.HostInterface:
         addresses=tuple(gateway for gateway in pod.gateways if ":" in gateway),
         routes=dict.fromkeys(map(pod_interfaces.host_cidr, attachment.addresses), ""),
         alias=" ".join((attachment.uid, pod.hostname, *ipv6_addresses)).rstrip()[:_MAX_ALIAS_LENGTH],
+        mac=pod_interfaces.host_mac(attachment.interface),
         rate=pod.bandwidth.ingress,
     )
 

@@ -37,6 +37,7 @@ class HostInterface:
     routes: Mapping[str, str]
     """The source address of the route to each CIDR, or "" to let the kernel choose."""
     alias: str = ""
+    mac: str = ""
     rate: int = 0
     """The limit for sent packets in bits per second, or 0 for no limit."""
 
@@ -73,6 +74,7 @@ def plan_repairs(desired: Iterable[HostInterface], state: KernelState) -> dict[s
             "it was down": not link.up,
             "it was a port of another interface": bool(link.master),
             "its alias was changed": interface.alias not in {"", link.alias},
+            "its MAC address was changed": interface.mac not in {"", link.mac},
             "its bandwidth limit was missing": bool(interface.rate) and link.qdisc != "tbf",
             "an address was missing": any(
                 (link.index, each) not in addresses for each in interface.addresses

@@ -113,7 +113,7 @@ async def _put_entries(kernel: Rtnetlink, device: VxlanDevice, plan: RoutePlan) 
     )
     for endpoint in plan.tunnels.values():
         if current.neighbors.get(endpoint.gateway) != endpoint.mac:
-            await vxlan.put_neighbor(kernel, device.index, endpoint.gateway, endpoint.mac)
+            await kernel.put_neighbor(device.index, endpoint.gateway, endpoint.mac.hex(":"))
     # The IPv4 and IPv6 tunnels to a peer share one MAC address.
     for mac, remote in {(endpoint.mac, endpoint.remote) for endpoint in plan.tunnels.values()}:
         if current.forwarding.get(mac) != remote:

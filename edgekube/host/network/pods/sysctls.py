@@ -16,6 +16,12 @@ _POD_SYSCTLS = {
     "net.ipv4.ip_unprivileged_port_start": "0",
     "net.ipv4.ping_group_range": "0 2147483647",
 }
+_NOT_INHERITED = {
+    f"net.ipv4.conf.{interface}.{name}": "0"
+    for interface in ("all", "eth0")
+    for name in ("arp_ignore", "arp_filter", "rp_filter")
+}
+"""A new namespace copies these from the host, and they can make a pod ignore the node's ARP requests."""
 
 
 def enable_forwarding(*, ipv6: bool) -> None:
@@ -43,6 +49,12 @@ def restore_forwarding(*, ipv6: bool) -> None:
         enable_forwarding(ipv6=ipv6)
 
 
+def without_forwarding() -> list[str]:
+    """Return the names of the interfaces whose IPv4 packets are not forwarded."""
+    names = sysctl.children("net/ipv4/conf")
+    return [name for name in names if sysctl.read(f"net/ipv4/conf/{name}/forwarding") == "0"]
+
+
 def configure_vxlan(*, ipv6: bool) -> None:
     """Set the sysctls of the VXLAN device."""
     # VXLAN packets are not authenticated.
@@ -51,12 +63,17 @@ def configure_vxlan(*, ipv6: bool) -> None:
         sysctl.enable_ipv6(DEVICE)
     # Use loose mode (2), because routes can be asymmetric until the peer has programmed its routes.
     sysctl.write(f"net/ipv4/conf/{DEVICE}/rp_filter", "2", missing_ok=True)
-    sysctl.write(f"net/ipv4/conf/{DEVICE}/forwarding", "1", missing_ok=True)
+    sysctl.enable_ipv4_forwarding(DEVICE)
 
 
-def configure_pod(attachment: Attachment, sysctls: Mapping[str, str]) -> None:
-    """Set the sysctls in a pod's network namespace, including those that the pod requests."""
-    desired = _POD_SYSCTLS | {name: value for name, value in sysctls.items() if sysctl.is_network(name)}
+def configure_pod(attachment: Attachment, sysctls: Mapping[str, str], *, is_new: bool) -> None:
+    """Set the sysctls in a pod's network namespace, including those that the pod requests.
+
+    Args:
+        is_new: Whether the pod's interface is being configured for the first time.
+    """
+    desired = _POD_SYSCTLS | (_NOT_INHERITED if is_new else {})
+    desired |= {name: value for name, value in sysctls.items() if sysctl.is_network(name)}
 
     def inside() -> None:
         if _has_ipv6(attachment):
@@ -75,10 +92,12 @@ def configure_host_end(attachment: Attachment, *, loopback: bool) -> None:
     """
     if _has_ipv6(attachment):
         pod_interfaces.enable_ipv6_without_dad(attachment.interface)
+        # The kernel needs a link-local address to resolve the pod's MAC address for a forwarded packet.
+        sysctl.write(f"net/ipv6/conf/{attachment.interface}/addr_gen_mode", "0", missing_ok=True)
     pod_interfaces.ignore_route_advertisements(attachment.interface)
     # Drop packets with a spoofed source address, which could be used to bypass a NetworkPolicy.
     sysctl.write(f"net/ipv4/conf/{attachment.interface}/rp_filter", "1", missing_ok=True)
-    sysctl.write(f"net/ipv4/conf/{attachment.interface}/forwarding", "1", missing_ok=True)
+    sysctl.enable_ipv4_forwarding(attachment.interface)
     if loopback:
         pod_interfaces.allow_loopback_routing(attachment.interface)
 

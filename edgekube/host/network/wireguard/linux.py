@@ -97,6 +97,7 @@ class _LinuxTunnel:
 
     async def _bring_up(self) -> None:
         await self._kernel.set_link(self._index, mtu=MTU)
+        sysctl.enable_ipv4_forwarding(DEVICE)
         if any(":" in address for address in self._sources.values()):
             sysctl.enable_ipv6(DEVICE)
         self._changes.watch(DEVICE, self._index, mtu=MTU)

@@ -111,6 +111,19 @@ ENTRIES = {
         "does, run the pod with `hostNetwork: true`.",
         docs="network.md#a-route-leads-through-a-pod",
     ),
+    "PodRouteOverridden": Entry(
+        summary="has a route or a routing rule that cuts off pods",
+        remedy="Delete the route, or give the rule a priority above 90. If a VPN has added it, exclude the "
+        "CIDRs of pods and Services from the VPN.",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
+    "ForwardingDisabled": Entry(
+        severity="Warning",
+        summary="has a network that is cut off from pods and Services",
+        remedy="Remove the setting from /etc/sysctl.d or from the network manager, and enable forwarding:",
+        command="sudo sysctl {key}=1",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
     "FirewallBlocksPods": Entry(
         summary="has a firewall that blocks the cluster",
         remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "

@@ -1,6 +1,5 @@
 """Tests that the pod network returns after another program has changed it in the real kernel."""
 
-import asyncio
 import json
 import os
 import subprocess
@@ -13,6 +12,7 @@ import pytest
 from edgekube.host.network import netns
 from edgekube.host.network.base import Attachment, Bandwidth
 from edgekube.host.network.pods.linux import LinuxPodNetwork
+from tests.support.network.interfaces import has_changed
 from tests.support.network.node_namespace import DUAL, IPV6, TCP, Servers, ask, linux6
 
 pytestmark = pytest.mark.root
@@ -24,6 +24,7 @@ NOTIFIED_DAMAGE = (
     "ip route replace blackhole 10.244.1.2",
     f"ip link set {POD} down",
     f"ip link set {POD} mtu 1300",
+    f"ip link set {POD} address 02:00:00:00:00:07",
     f"ip link set {POD} master lan0",
     f"ip address del fd00:10:244:1::1/128 dev {POD}",
     f"tc qdisc del dev {POD} root",
@@ -61,20 +62,12 @@ def kernel_state() -> set[object]:
     for link in links:
         name = link["ifname"]
         state.add((name, "UP" in link["flags"], link["mtu"], link["qdisc"], link.get("master")))
+        state.add((name, name == POD and link["address"]))
         state |= {(name, each["local"]) for each in link["addr_info"] if each["scope"] == "global"}
     for path in (*SETTINGS, "ipv4/ip_forward", f"ipv4/conf/{POD}/forwarding"):
         file = Path("/proc/sys/net", path)
         state.add((path, file.exists() and file.read_text()))
     return state
-
-
-async def has_changed(network: LinuxPodNetwork) -> bool:
-    """Return whether `changed` returns at once. The kernel queues notifications before a command ends."""
-    waiting = asyncio.create_task(network.changed())
-    await asyncio.sleep(0)
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    return not waiting.cancelled()
 
 
 async def attach(network: LinuxPodNetwork) -> Attachment:

@@ -1,0 +1,130 @@
+"""Detects routes and routing rules of other programs that take traffic away from edgekube's routes.
+
+They belong to the owner, so they are reported and not removed. Many of them are harmless, such as the rules
+of wg-quick. Each suspect is therefore tested with a few route lookups in the kernel, like `ip route get`.
+"""
+
+import errno
+import socket
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from itertools import islice
+
+from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.netlink.messages import NetlinkError, ignoring
+from edgekube.host.network.netlink.rtnetlink import (
+    KERNEL_PROTOCOL,
+    PROTOCOL,
+    RULE_PRIORITY,
+    Route,
+    Rtnetlink,
+    address_bits,
+)
+from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX
+from edgekube.host.network.pods.repair import KernelState
+from edgekube.host.network.wireguard.base import TRAP
+from edgekube.lib.net.hosts import socket_family
+from edgekube.lib.problems import Problem
+
+ROUTE_OVERRIDDEN = "PodRouteOverridden"
+_MAX_SUSPECTS = 32
+_REJECTED = frozenset({errno.EINVAL, errno.EACCES, errno.EHOSTUNREACH, errno.ENETUNREACH})
+"""The results of a lookup that ends at `blackhole`, `prohibit` or `unreachable`."""
+_Network = IPv4Network | IPv6Network
+
+
+@dataclass(frozen=True, slots=True)
+class _Suspect:
+    """A route or rule that may take precedence for the destinations in `network`."""
+
+    network: _Network
+    description: str
+
+
+async def find_problems(kernel: Rtnetlink, state: KernelState, config: NodeNetworkConfig) -> list[Problem]:
+    """Return a problem about the first override that is found. Call this after programming the routes."""
+    # The packet trap's routes also cover the addresses that no node uses.
+    indexes = {link.index for link in state.links.values() if link.name != TRAP}
+    own = [route for route in state.routes if route.protocol == PROTOCOL and route.index in indexes]
+    suspects = [*await _early_rules(kernel), *_inner_routes(state.routes, config)]
+    for suspect in suspects[:_MAX_SUSPECTS]:
+        for address, expected in _samples(suspect.network, own):
+            pods = (each for each in own if _leads_to_pod(each) and (":" in each.target) == (":" in address))
+            for sender in (None, *islice(pods, 1)):
+                if not await _is_used(kernel, expected, address, sender=sender):
+                    return [_problem(address, suspects)]
+    return []
+
+
+def _problem(address: str, suspects: Sequence[_Suspect]) -> Problem:
+    causes = dict.fromkeys(
+        each.description for each in suspects if _contains(each.network, ip_network(address))
+    )
+    message = f"Packets for {address} are dropped or diverted by {' or '.join(islice(causes, 4))}."
+    return Problem(reason=ROUTE_OVERRIDDEN, message=message)
+
+
+async def _early_rules(kernel: Rtnetlink) -> list[_Suspect]:
+    """Return the rules between the kernel's rule for local addresses and edgekube's rules."""
+    found = []
+    for family, unspecified in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):
+        with ignoring(errno.EOPNOTSUPP), ignoring(errno.EAFNOSUPPORT):
+            async for rule in kernel.dump("routing rules", "rule", family=family):
+                priority = rule.get_attr("FRA_PRIORITY") or 0
+                if rule["family"] == family and 0 < priority < RULE_PRIORITY:
+                    target = (rule.get_attr("FRA_DST") or unspecified, rule["dst_len"])
+                    description = f"the routing rule with priority {priority}"
+                    found.append(_Suspect(ip_network(target, strict=False), description))
+    return found
+
+
+def _inner_routes(routes: Sequence[Route], config: NodeNetworkConfig) -> Iterator[_Suspect]:
+    """Yield the foreign routes inside the cluster's CIDRs. NetworkOverlapsCluster covers the kernel's."""
+    for route in routes:
+        if route.protocol not in {PROTOCOL, KERNEL_PROTOCOL}:
+            network = ip_network(route.target)
+            if any(_contains(ip_network(cidr), network) for cidr in config.cidrs):
+                yield _Suspect(network, f"the route to {route.target}")
+
+
+def _samples(network: _Network, own: Sequence[Route]) -> list[tuple[str, Route]]:
+    """Return an address in `network` and its route, once for each interface that has such a route."""
+    targets = {route: ip_network(route.target) for route in own}
+    addresses = {
+        route.index: max(target, network, key=lambda each: each.prefixlen)[-1]
+        for route, target in targets.items()
+        if _contains(target, network) or _contains(network, target)
+    }
+    ordered = sorted(own, key=lambda route: (-targets[route].prefixlen, route.metric))
+    return [
+        (str(address), next(route for route in ordered if address in targets[route]))
+        for address in addresses.values()
+    ]
+
+
+def _contains(outer: _Network, inner: _Network) -> bool:
+    return outer.prefixlen <= inner.prefixlen and inner.network_address in outer
+
+
+def _leads_to_pod(route: Route) -> bool:
+    return route.target.endswith(f"/{address_bits(route.target)}")
+
+
+async def _is_used(kernel: Rtnetlink, route: Route, address: str, *, sender: Route | None) -> bool:
+    """Return whether a packet for `address` takes `route`, or is delivered to the node itself.
+
+    Args:
+        sender: The route to the pod that sends the packet, or None if the node sends it.
+    """
+    origin = {"src": sender.target, "iif": sender.index} if sender else {}
+    try:
+        (found,) = await kernel.request(
+            f"get route {address}", "route", "get", family=socket_family(address), dst=address, **origin
+        )
+    except NetlinkError as error:
+        if error.number not in _REJECTED:
+            raise
+        return False
+    hop = (found.get_attr("RTA_OIF"), found.get_attr("RTA_GATEWAY") or "")
+    return hop in {(route.index, route.gateway), (LOOPBACK_INDEX, "")}
