@@ -13,13 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.agent.network.services.address_announcer import announced_addresses, read_subnets
+from edgekube.agent.network.services.address_announcer import announced_addresses
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.host.network import netns, sysctl
 from edgekube.host.network.neighbors import arp, ndp
 from edgekube.host.network.neighbors.address_claims import PacketKind
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
+from edgekube.host.network.neighbors.lan_interfaces import read_lans
 from edgekube.host.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from tests.support import waiting
 from tests.support.memory_lan import MemoryLan
@@ -304,7 +305,7 @@ async def test_address_is_announced_only_on_its_subnet_and_returns_with_it(kind,
     subnet = str(ip_interface(own).network)
 
     def subnets():
-        return netns.run_inside(testbed.path("one"), lambda: read_subnets(ipv6=True))
+        return netns.run_inside(testbed.path("one"), lambda: list(map(str, read_lans(ipv6=True).subnets)))
 
     announcer = AddressAnnouncer(testbed.open_socket("one"))
     announcer.set_addresses(set())

@@ -180,8 +180,8 @@ class Agent:
         parts = AgentParts(link=self.link, transport=self.transport, proxy=self.proxy)
         await self.network.follow_nodes(self.kubelet, parts)
 
-    def _report_subnets(self, subnets: list[str]) -> None:
-        self.kubelet.set_subnets(subnets)
+    def _report_subnets(self, subnets: list[str], routers: list[str]) -> None:
+        self.kubelet.set_subnets(subnets, routers)
         self.server_search.set_subnets(subnets)
 
     def _host_files_changed(self, files: HostFiles) -> None:

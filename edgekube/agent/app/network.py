@@ -212,8 +212,8 @@ class NodeNetwork:
                 ipv6=self._facts.ipv6_first,
             ).run()
 
-    async def follow_subnets(self, report: Callable[[list[str]], None]) -> None:
-        """Pass the node's current subnets to `report` at regular intervals, until canceled."""
+    async def follow_subnets(self, report: Callable[[list[str], list[str]], None]) -> None:
+        """Pass the node's subnets and routers to `report` at regular intervals, until canceled."""
         await address_announcer.follow_subnets(report, ipv6=bool(self._facts.cluster_cidr6))
 
     def rules_changed(self) -> None:

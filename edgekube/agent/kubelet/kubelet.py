@@ -150,9 +150,10 @@ class Kubelet:
         self._conditions.set_problems(problems)
         self._status_changed.set()
 
-    def set_subnets(self, subnets: list[str]) -> None:
-        """Report the subnets in which this node can announce load balancer addresses."""
-        if subnets != self._network.subnets:
+    def set_subnets(self, subnets: list[str], routers: list[str]) -> None:
+        """Report the subnets in which this node can announce load balancer addresses, and their routers."""
+        if (subnets, routers) != (self._network.subnets, self._network.routers):
+            self._network.routers = routers
             self._network.subnets = subnets
             self._status_changed.set()
 

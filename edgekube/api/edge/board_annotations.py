@@ -28,6 +28,8 @@ VERSION_ANNOTATION = "edgekube.io/version"
 """The Node annotation with the version of edgekube that the agent runs."""
 SUBNETS_ANNOTATION = "edgekube.io/subnets"
 """The Node annotation with the subnets of the node's connected LAN interfaces, separated by commas."""
+ROUTERS_ANNOTATION = "edgekube.io/routers"
+"""The Node annotation with the addresses of the default routers in those subnets, separated by commas."""
 MAX_SUBNETS = 32
 FIRMWARE_ANNOTATION = "edgekube.io/firmware"
 """The Node annotation with the version of the board's firmware."""

@@ -28,6 +28,7 @@ from edgekube.config.settings.table import (
 )
 from edgekube.host.network.own_address import own_address
 from edgekube.lib.net.hosts import local_address
+from edgekube.lib.net.reserved_addresses import find_reservation, fixed_reservations
 
 TOKEN_WITHOUT_SERVER = (
     "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - not a secret
@@ -392,3 +393,8 @@ def _check(options: ServerOptions) -> None:
             check()
         except ValueError as error:
             raise InvalidSettings(f"{flag}: {error}") from error
+    # A joining server receives the CIDRs from its cluster later.
+    cidrs = () if options.server else (*options.cluster_cidrs, *options.service_cidrs)
+    reservations = fixed_reservations(cidrs)
+    if options.virtual_ip and (found := find_reservation(options.virtual_ip, reservations)):
+        raise InvalidSettings(f"--virtual-ip is {found.description}. Choose an unused address of the LAN")

@@ -4,6 +4,7 @@ import ssl
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from ipaddress import ip_network
 
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS, SERVER_PORTS
 from edgekube.api.scheme import Scheme
@@ -22,6 +23,7 @@ from edgekube.config.membership import ClusterFacts
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.formats import yaml
+from edgekube.lib.net.reserved_addresses import Reservation, fixed_reservations
 from edgekube.lib.net.tls import empty_context
 from edgekube.protocol.base import Message
 from edgekube.protocol.options import TransportOptions
@@ -110,6 +112,7 @@ def controller_options(options: ServerOptions, secret: Credentials, scheme: Sche
         sign_board=board_signer(secret.authorities),
         cloud=open_cloud(options.cloud_url) if options.cloud else None,
         server_ports=options.server_ports,
+        reservations=pool_reservations(options),
         load_balancers=components.LOAD_BALANCER not in options.disable,
         local_storage=components.LOCAL_STORAGE not in options.disable,
     )
@@ -202,3 +205,11 @@ def auditor(options: ServerOptions) -> Auditor | None:
         max_backups=options.audit_log_maxbackup,
     )
     return Auditor(policy, LogBackend(file))
+
+
+def pool_reservations(options: ServerOptions) -> tuple[Reservation, ...]:
+    """Return the addresses that no load balancer gets in any LAN."""
+    found = list(fixed_reservations((*options.cluster_cidrs, *options.service_cidrs)))
+    if options.virtual_ip:
+        found.append(Reservation(ip_network(options.virtual_ip), "the virtual IP of the servers"))
+    return tuple(found)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.net.reserved_addresses import Reservation
 
 
 class CloudError(EdgekubeError):
@@ -85,6 +86,8 @@ class LoadBalancer:
     """The addresses that are currently in the Service's status."""
     machine_ips: frozenset[str] = frozenset()
     """The addresses of the cluster's nodes and servers, which must not be assigned from a pool."""
+    reservations: tuple[Reservation, ...] = ()
+    """The other addresses that must not be assigned from a pool."""
     node_ports: Mapping[Port, int] = field(default_factory=dict)
     source_ranges: tuple[str, ...] = ()
     provider: str = ""

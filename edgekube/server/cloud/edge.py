@@ -21,6 +21,7 @@ from itertools import chain
 from urllib.parse import parse_qs, urlsplit
 
 from edgekube.api.edge.labels import BOARD_MODEL
+from edgekube.lib.net.reserved_addresses import Reservation, find_reservation
 from edgekube.server.cloud.address_request import read_request
 from edgekube.server.cloud.base import (
     AddressUnavailable,
@@ -64,9 +65,16 @@ class AddressRange:
     def __contains__(self, address: Address) -> bool:
         return address.version == self.first.version and int(self.first) <= int(address) <= int(self.last)
 
-    def __iter__(self) -> Iterator[str]:
-        address_type = type(self.first)
-        return (str(address_type(number)) for number in range(int(self.first), int(self.last) + 1))
+    def unreserved(self, reservations: Sequence[Reservation]) -> Iterator[str]:
+        """Yield the addresses that are not reserved. A reserved IPv6 CIDR is too large to scan."""
+        number = int(self.first)
+        while number <= int(self.last):
+            address = str(type(self.first)(number))
+            if reservation := find_reservation(address, reservations):
+                number = int(reservation.network[-1])
+            else:
+                yield address
+            number += 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,10 +219,15 @@ def _first_free(
     """
     others = [assignment for uid, assignment in assignments.items() if uid != balancer.uid]
     current = assignments[balancer.uid].addresses if balancer.uid in assignments else ()
-    candidates = [address for address in current if any(ip_address(address) in part for part in ranges)]
+    certain = [each for each in balancer.reservations if not each.is_disputed]
+    candidates = [
+        address
+        for address in current
+        if any(ip_address(address) in part for part in ranges) and not find_reservation(address, certain)
+    ]
     request = read_request(balancer)
     key = request.sharing_key
-    for address in chain(candidates, *ranges):
+    for address in chain(candidates, *(part.unreserved(balancer.reservations) for part in ranges)):
         # Keep a current address even if a node claims it, because the node may report a false address.
         if address in balancer.machine_ips and address not in candidates:
             if address in request.addresses:
@@ -233,8 +246,17 @@ def _first_free(
             raise AddressUnavailable(
                 f"the requested load balancer IP {address} is taken by {holders[0].name}"
             )
+    reason = ""
+    for address in (str(end) for part in ranges for end in (part.first, part.last)):
+        if reservation := find_reservation(address, balancer.reservations):
+            if address in request.addresses:
+                raise AddressUnavailable(
+                    f"the requested load balancer IP {address} is {reservation.description}. "
+                    "Request another IP"
+                )
+            reason = f" ({address} is {reservation.description})"
     raise AddressUnavailable(
-        f"address pool {pool!r} has no address left. Add addresses to it in ConfigMap "
+        f"address pool {pool!r} has no address left{reason}. Add addresses to it in ConfigMap "
         "kube-system/cloud-config"
     )
 

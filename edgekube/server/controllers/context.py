@@ -13,6 +13,7 @@ from edgekube.client.control.informer import Informers
 from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock
+from edgekube.lib.net.reserved_addresses import Reservation
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.cloud.base import CloudProvider
 from edgekube.server.scheduler.placement import Placement, no_scheduler
@@ -63,6 +64,8 @@ class ControllerOptions:
     """Whether local-path volumes are provisioned. If not, the provisioner only removes its finalizers."""
     server_ports: frozenset[int] = frozenset({6443, 8883})
     """The TCP ports that the API servers and MQTT brokers listen on."""
+    reservations: tuple[Reservation, ...] = ()
+    """The addresses that no load balancer gets in any LAN."""
     clock: Clock = time.time
     tick: Clock = time.monotonic
     """The monotonic clock. Durations use it because a board's wall clock can be set while it is running."""

@@ -37,6 +37,7 @@ class NetworkState:
         pod_network: The pod network, or None until the node's pod CIDR is known.
         problem: The reason why other nodes cannot reach this node's pods, or "" if they can.
         subnets: The subnets of the node's LAN interfaces, or None until they have been read.
+        routers: The addresses of the default routers in those subnets.
     """
 
     def __init__(self, node_ip: str, other_ip: str, *, reported_ips: Callable[[], Sequence[str]]) -> None:
@@ -46,6 +47,7 @@ class NetworkState:
         self.pod_network: PodNetwork | None = None
         self.problem = ""
         self.subnets: Sequence[str] | None = None
+        self.routers: Sequence[str] = ()
         self._is_open = asyncio.Event()
 
     async def open_pod_network(self, open_network: OpenNetwork) -> None:

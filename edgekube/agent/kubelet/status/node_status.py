@@ -25,6 +25,7 @@ from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
 from edgekube.api.edge.board_annotations import (
     REBOOT_FAILURE_ANNOTATION,
+    ROUTERS_ANNOTATION,
     SUBNETS_ANNOTATION,
     VERSION_ANNOTATION,
 )
@@ -324,6 +325,7 @@ class NodeBuilder:
                 **self.plugins.annotations(),
                 **self.hardware().annotations,
                 **({} if subnets is None else {SUBNETS_ANNOTATION: ",".join(subnets)}),
+                **({} if subnets is None else {ROUTERS_ANNOTATION: ",".join(self.network.routers)}),
                 **({REBOOT_FAILURE_ANNOTATION: reboot_failure} if reboot_failure else {}),
             },
         )

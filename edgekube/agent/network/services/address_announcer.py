@@ -4,7 +4,6 @@ The node reports its subnets, and the cloud controller assigns each address to a
 """
 
 import asyncio
-import socket
 from collections.abc import Callable
 from functools import cached_property
 
@@ -14,9 +13,8 @@ from edgekube.api.edge.board_annotations import MAX_SUBNETS
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.client.control.reconcile import Controller
-from edgekube.host.board.interfaces import is_internal
 from edgekube.host.network.neighbors.announce import AddressAnnouncer
-from edgekube.host.network.neighbors.lan_interfaces import read_interfaces
+from edgekube.host.network.neighbors.lan_interfaces import read_lans
 from edgekube.lib.problems import Problem, Problems, Subject
 
 _KEY = "addresses"
@@ -39,25 +37,12 @@ def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, 
     return tuple(address for family in FAMILIES for address in family.of(addresses))
 
 
-def read_subnets(*, ipv6: bool) -> list[str]:
-    """Return the subnets in which this node can announce an address. `ipv6` adds those of IPv6."""
-    found: set[str] = set()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        for is_ipv6 in {False, ipv6}:
-            interfaces = read_interfaces(sock, ipv6=is_ipv6)
-            found.update(
-                str(route.network)
-                for route in interfaces.routes
-                if route.interface in interfaces.running
-                and not (is_internal(route.interface) or route.network.is_link_local)
-            )
-    return sorted(found, key=lambda subnet: (":" in subnet, subnet))[:MAX_SUBNETS]
-
-
-async def follow_subnets(report: Callable[[list[str]], None], *, ipv6: bool) -> None:
-    """Pass the result of `read_subnets` to `report` at regular intervals, until canceled."""
+async def follow_subnets(report: Callable[[list[str], list[str]], None], *, ipv6: bool) -> None:
+    """Pass this node's subnets and routers to `report` at regular intervals, until canceled."""
     while True:
-        report(read_subnets(ipv6=ipv6))
+        lans = read_lans(ipv6=ipv6)
+        subnets = [str(subnet) for subnet in lans.subnets[:MAX_SUBNETS]]
+        report(subnets, [str(router[0]) for router in lans.routers[:MAX_SUBNETS]])
         await asyncio.sleep(SUBNET_SECONDS)
 
 

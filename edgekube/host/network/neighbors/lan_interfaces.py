@@ -15,6 +15,9 @@ from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from edgekube.host.board.interfaces import is_internal
+from edgekube.lib.net.reserved_addresses import Lans, Network
+
 POD_INTERFACE_PREFIX = "ek"
 """The name prefix of the pod network's interfaces. Nothing is announced on them."""
 _SIOCGIFFLAGS = 0x8913
@@ -63,6 +66,39 @@ def read_interfaces(sock: socket.socket, *, ipv6: bool) -> LanInterfaces:
     )
     lan_routes = tuple(route for route in routes if route.interface in macs)
     return LanInterfaces(macs=macs, running=frozenset(running), routes=lan_routes)
+
+
+def read_lans(*, ipv6: bool) -> Lans:
+    """Return the subnets in which this machine can announce an address, and their routers.
+
+    Args:
+        ipv6: Whether to include those of IPv6.
+    """
+    subnets: set[Network] = set()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        for is_ipv6 in {False, ipv6}:
+            interfaces = read_interfaces(sock, ipv6=is_ipv6)
+            subnets.update(
+                route.network
+                for route in interfaces.routes
+                if route.interface in interfaces.running
+                and not (is_internal(route.interface) or route.network.is_link_local)
+            )
+    routers = {each for each in _default_routers() if any(each[0] in subnet for subnet in subnets)}
+    return Lans(_ordered(subnets), _ordered(routers))
+
+
+def _ordered(networks: set[Network]) -> tuple[Network, ...]:
+    return tuple(sorted(networks, key=lambda network: (network.version, str(network))))
+
+
+def _default_routers() -> Iterator[Network]:
+    for _, _, gateway, _, _, _, _, mask, *_ in _rows("route")[1:]:
+        if not int(mask, 16):
+            yield IPv4Network(int(gateway, 16).to_bytes(4, sys.byteorder))
+    for _, length, _, _, gateway, *_ in _rows("ipv6_route"):
+        if not int(length, 16):
+            yield IPv6Network(int(gateway, 16))
 
 
 def _is_subnet(route: LanRoute) -> bool:

@@ -79,6 +79,12 @@ ENTRIES = {
         },
         docs="network.md#the-machine-conflicts-with-the-cluster",
     ),
+    "VirtualIpUnusable": Entry(
+        summary="has a virtual IP at which clients cannot reach the servers",
+        remedy="If another device has the address, give that device a different one. Otherwise, change the "
+        "setting virtual-ip on each server to an unused address of the LAN.",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
     "ServerClockDiffers": Entry(
         severity="Warning",
         summary="has another time than the other servers",

@@ -6,14 +6,15 @@ node lists its subnets in an annotation. The functions in this module do no I/O.
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 
-from edgekube.api.edge.board_annotations import MAX_SUBNETS, SUBNETS_ANNOTATION
+from edgekube.api.edge.board_annotations import MAX_SUBNETS, ROUTERS_ANNOTATION, SUBNETS_ANNOTATION
 from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
+from edgekube.lib.net.reserved_addresses import Lans, Network, Reservation, find_reservation
 from edgekube.lib.problems import Problem
 from edgekube.server.cloud.base import LoadBalancerStatus
 from edgekube.server.controllers.cloud.plan import FINALIZER, load_balancer_of
@@ -70,7 +71,9 @@ def plan_announcement(
     users = sorted((user, *sharers), key=_age)
     shared = (address for each in sharers for address in load_balancer_of(each.service).current_ips)
     addresses = sorted({*assigned.addresses, *shared}, key=lambda address: (":" in address, address))
-    local = {node.metadata.name: _local_addresses(node, addresses) for node in nodes}
+    reports = {node.metadata.name: _report_of(node) for node in nodes}
+    usable = {report: _local_addresses(_parse(report), addresses) for report in set(reports.values())}
+    local = {name: usable[report] for name, report in reports.items()}
     # Lists compare by their first difference, so IPv4 and older Services win if no node suits all.
     ranks = {
         name: [address in found for address in addresses] + [name in each.targets for each in users]
@@ -97,14 +100,52 @@ def _age(user: AddressUser) -> tuple[str, str]:
     return user.service.metadata.creation_timestamp, user.service.metadata.uid
 
 
-def _local_addresses(node: core_v1.Node, addresses: Sequence[str]) -> set[str]:
-    """Return the addresses that are in a subnet of a node. The node can report any text as its subnets."""
-    found: set[str] = set()
-    for text in node.metadata.annotations.get(SUBNETS_ANNOTATION, "").split(",")[:MAX_SUBNETS]:
+def lan_reservations(nodes: Iterable[core_v1.Node]) -> list[Reservation]:
+    """Return the addresses that have another purpose in the LANs of the nodes."""
+    reports = map(_parse, sorted(set(map(_report_of, nodes))))
+    reserved = [(lans, {each.network: each for each in lans.reservations()}) for lans in reports]
+    # An address is undisputed if all nodes in a subnet that contains it reserve it.
+    agreed: dict[Network, set[Network]] = {}
+    for lans, found in reserved:
+        for subnet in lans.subnets:
+            agreed.setdefault(subnet, set(found)).intersection_update(found)
+    prefixes = {(subnet.version, subnet.prefixlen) for subnet in agreed}
+
+    def is_disputed(address: Network) -> bool:
+        around = (
+            address.supernet(new_prefix=bits) for version, bits in prefixes if version == address.version
+        )
+        votes = {address in agreed[subnet] for subnet in around if subnet in agreed}
+        return votes != {True}
+
+    merged = {address: each for _, found in reserved for address, each in found.items()}
+    return [replace(each, is_disputed=is_disputed(address)) for address, each in merged.items()]
+
+
+def _report_of(node: core_v1.Node) -> tuple[str, str]:
+    annotations = node.metadata.annotations
+    return annotations.get(SUBNETS_ANNOTATION, ""), annotations.get(ROUTERS_ANNOTATION, "")
+
+
+def _parse(report: tuple[str, str]) -> Lans:
+    """Parse the subnets and routers of a node, which can report any text."""
+    subnets, routers = map(_networks, report)
+    return Lans(tuple(subnets), tuple(each for each in routers if each.num_addresses == 1))
+
+
+def _networks(text: str) -> list[Network]:
+    found = []
+    for word in text.split(",")[:MAX_SUBNETS]:
         with suppress(ValueError):
-            subnet = ip_network(text)
-            found.update(address for address in addresses if ip_address(address) in subnet)
+            found.append(ip_network(word))
     return found
+
+
+def _local_addresses(lans: Lans, addresses: Sequence[str]) -> set[str]:
+    """Return the addresses that a node in these LANs can announce."""
+    return {
+        each for each in addresses if lans.contains(each) and not find_reservation(each, lans.reservations())
+    }
 
 
 def _problem(address: str, pool: str, *, members: Sequence[str]) -> Problem:

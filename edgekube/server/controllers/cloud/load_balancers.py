@@ -42,6 +42,7 @@ from edgekube.server.controllers.cloud import config
 from edgekube.server.controllers.cloud.announcer import (
     AddressUser,
     Announcement,
+    lan_reservations,
     plan_announcement,
     sharers_of,
 )
@@ -87,6 +88,7 @@ class LoadBalancerReconciler:
         self._balancers = cloud.load_balancers if cloud else None
         self._is_enabled = context.options.load_balancers and self._balancers is not None
         self._server_ports = context.options.server_ports
+        self._reservations = context.options.reservations
         self._overwrites = OverwriteBackoff(context.tick)
         self._owners: dict[Key, FieldOwners] = {}
         self._problems = context.options.problems
@@ -186,8 +188,9 @@ class LoadBalancerReconciler:
         machines = servers.union(*(cloud_node(node).addresses for node in self.nodes))
         nodes = target_nodes(service, self.nodes, self._slices_of.of(key))
         nodes = reserve_ports(nodes, servers, self._server_ports)
+        reservations = (*self._reservations, *lan_reservations(self.nodes))
         try:
-            desired = replace(load_balancer_of(service), machine_ips=machines)
+            desired = replace(load_balancer_of(service), machine_ips=machines, reservations=reservations)
             assigned = await balancers.ensure(desired, nodes)
         except CloudError as error:
             self._report_failure(service, error)

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.edge.board_annotations import SUBNETS_ANNOTATION
+from edgekube.api.edge.board_annotations import ROUTERS_ANNOTATION, SUBNETS_ANNOTATION
 from edgekube.api.edge.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS
@@ -128,7 +128,7 @@ def _node(node: core_v1.Node) -> core_v1.Node:
             annotations={
                 name: text
                 for name, text in meta.annotations.items()
-                if name not in {INVENTORY_ANNOTATION, SUBNETS_ANNOTATION}
+                if name not in {INVENTORY_ANNOTATION, ROUTERS_ANNOTATION, SUBNETS_ANNOTATION}
             },
             creation_timestamp=meta.creation_timestamp,
             deletion_timestamp=meta.deletion_timestamp,

@@ -263,7 +263,8 @@ async def test_subnets_are_reported_only_once_they_are_known(harness):
     harness.start()
     await harness.until(lambda: harness.reporter.nodes)
     assert reported() is None
-    harness.kubelet.set_subnets(["192.0.2.0/24", "198.51.100.0/24"])
+    harness.kubelet.set_subnets(["192.0.2.0/24", "198.51.100.0/24"], ["192.0.2.1"])
     await harness.until(lambda: reported() == "192.0.2.0/24,198.51.100.0/24", seconds=1)
-    harness.kubelet.set_subnets([])
+    assert harness.reporter.nodes[-1].metadata.annotations["edgekube.io/routers"] == "192.0.2.1"
+    harness.kubelet.set_subnets([], [])
     await harness.until(lambda: reported() == "", seconds=1)

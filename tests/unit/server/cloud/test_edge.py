@@ -7,7 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.config.options import ServerOptions
 from edgekube.host.board.linux import LinuxBoard
+from edgekube.server.app.config import pool_reservations
 from edgekube.server.cloud.address_request import POOL_ANNOTATION, SHARING_ANNOTATION
 from edgekube.server.cloud.base import (
     AddressUnavailable,
@@ -23,6 +26,7 @@ from edgekube.server.cloud.edge import (
     open_cloud,
     parse_config,
 )
+from edgekube.server.controllers.cloud.announcer import lan_reservations
 from tests.support.boards import file_trees
 
 POOLS = parse_config(
@@ -316,3 +320,40 @@ async def test_load_balancer_keeps_its_port_while_it_has_no_ready_node(requested
         await cloud.ensure(thief, NODES[:1])
     await cloud.delete(owner.uid)
     assert (await cloud.ensure(thief, NODES)).addresses
+
+
+@pytest.mark.parametrize(
+    ("entry", "reason"),
+    [
+        ("192.0.2.0", "the network address of 192.0.2.0/23"),
+        ("192.0.3.255", "the broadcast address of 192.0.2.0/23"),
+        ("2001:db8::", "the Subnet-Router anycast address"),
+        ("192.0.2.1", "the address of the router"),
+        ("192.0.2.9", "the virtual IP"),
+        ("224.0.0.251", "a multicast address"),
+        ("ff02::1-ff03::", "a multicast address"),
+        ("127.0.0.1", "a loopback address"),
+        ("255.255.255.255", "a reserved address"),
+        ("fe80::1", "a link-local"),
+        ("10.244.0.0-10.244.9.9", "in the cluster's CIDR"),
+        ("10.96.0.10", "in the cluster's CIDR"),
+    ],
+)
+def test_address_that_cannot_work_is_skipped_or_refused_with_the_reason(entry, reason):
+    annotations = {
+        "edgekube.io/subnets": "192.0.2.0/23,2001:db8::/64,text",
+        "edgekube.io/routers": "192.0.2.1,0.0.0.0/0,fe80::1%x",
+    }
+    node = core_v1.Node(metadata=meta_v1.ObjectMeta(annotations=annotations))
+    reservations = (*pool_reservations(ServerOptions(virtual_ip="192.0.2.9")), *lan_reservations([node]))
+    family, usable = ("IPv6", "2001:db8::7") if ":" in entry else ("IPv4", "192.0.2.255")
+    balancer = replace(load_balancer(), ip_families=(family,), reservations=reservations)
+    address = entry.partition("-")[0]
+    pools = parse_config({"pool.default": f"{entry}, {usable}"})
+    for current in ({}, {"u": assignment(address)}):
+        assert assign_addresses(balancer, NODES, pools, current).addresses == (usable,)
+    requesting = replace(balancer, annotations={"metallb.io/loadBalancerIPs": address})
+    with pytest.raises(AddressUnavailable, match=f"requested load balancer IP {address} is {reason}"):
+        assign_addresses(requesting, NODES, pools, {})
+    with pytest.raises(AddressUnavailable, match=f"no address left .* is {reason}"):
+        assign_addresses(balancer, NODES, parse_config({"pool.default": entry}), {})

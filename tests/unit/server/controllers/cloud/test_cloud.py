@@ -203,6 +203,23 @@ async def test_address_in_a_vlan_follows_the_node_that_is_in_that_vlan(control_p
         await wait_for_addresses(control_plane, "a", "198.51.100.7", **{ANNOUNCED_BY_ANNOTATION: None})
 
 
+@pytest.mark.parametrize("change", [{SUBNETS: "192.0.2.0/25"}, {"edgekube.io/routers": "192.0.2.127"}])
+async def test_service_leaves_an_address_once_it_is_unusable_for_all_nodes(control_plane, change):
+    async def report(name):
+        patch = {"metadata": {"annotations": change}}
+        await control_plane.client.patch(core.NODES, Key("", name), patch, kind=MERGE_PATCH)
+
+    await create_cloud_config(control_plane, {"pool.default": "192.0.2.0, 192.0.2.127, 192.0.2.9"})
+    await add_node(control_plane, node("n1", address="192.0.2.101"))
+    await create(control_plane, service("a"))
+    await wait_for_addresses(control_plane, "a", "192.0.2.127", **{ANNOUNCED_BY_ANNOTATION: "n1"})
+    await add_node(control_plane, node("n2", address="192.0.2.102"))
+    await report("n1")
+    await wait_for_addresses(control_plane, "a", "192.0.2.127", **{ANNOUNCED_BY_ANNOTATION: "n2"})
+    await report("n2")
+    await wait_for_addresses(control_plane, "a", "192.0.2.9")
+
+
 async def test_services_that_share_an_address_are_announced_by_one_node(control_plane):
     await create_cloud_config(control_plane, {"pool.default": "192.0.2.53"})
     for number in range(4):
