@@ -233,6 +233,8 @@ class NodeAddress(NamedTuple):
     """Whether this is a static /32 or /128 address on a LAN interface, as keepalived and kube-vip add."""
     is_leased: bool = False
     """Whether the address has a lifetime, as one from DHCP or a router advertisement has."""
+    metric: int | None = None
+    """The lowest metric of the interface's default routes in this IP family, or None if it has none."""
 
 
 class HostAddresses(Protocol):

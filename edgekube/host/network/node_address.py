@@ -52,9 +52,10 @@ def choose_address(
 ) -> str:
     """Select the node's primary IP address.
 
-    The interface with the default route is preferred, followed by other LAN interfaces and then VPNs. The
-    current address is kept if no other ranks higher. If it has disappeared, it is not replaced by a virtual
-    or link-local address, or by that of a VPN or a container bridge, because those exist without the router.
+    The interface with the best default route comes first, followed by other LAN interfaces and then VPNs.
+    The current address is kept if no other ranks higher. If it has disappeared, it is not replaced by a
+    virtual or link-local address, or by that of a VPN or a container bridge, because those exist without
+    the router.
 
     Args:
         addresses: All addresses on the node's interfaces.
@@ -137,7 +138,7 @@ def _is_lan(item: NodeAddress) -> bool:
     return not (is_local or item.interface.startswith(_VPN_INTERFACE_PREFIXES))
 
 
-def _rank(item: NodeAddress) -> tuple[bool, ...]:
+def _rank(item: NodeAddress) -> tuple[int, ...]:
     """Return a sort key that puts the best candidate for the node's IP address first.
 
     Addresses with equal keys keep the order in which the kernel lists them.
@@ -149,6 +150,8 @@ def _rank(item: NodeAddress) -> tuple[bool, ...]:
         item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
         is_vpn,
         item.may_be_virtual,
+        item.metric is None,
+        item.metric or 0,
     )
 
 

@@ -121,6 +121,9 @@ def plan_routes(
     local_lans6 = [lan for lan in lans if ":" in lan.address and not _is_link_local(lan.address)]
     lans = local_lans6 if only6 else [lan for lan in lans if ":" not in lan.address]
     local_lans = [lan for lan in lans if lan.address == own] or lans
+    own_indexes = {lan.index for lan in local_lans}
+    # With Ethernet and Wi-Fi in one LAN, both families use the same interface.
+    local_lans6.sort(key=lambda lan: lan.index not in own_indexes)
     routes: dict[str, NextHop] = {}
     tunnels: dict[str, TunnelEndpoint] = {}
     unreachable: dict[str, str] = {}

@@ -5,6 +5,7 @@ wakes up once for all pending notifications, and only for those that can affect 
 """
 
 import asyncio
+import math
 import socket
 from typing import Self
 
@@ -68,12 +69,11 @@ class LinuxHostAddresses:
             for link in await kernel.links()
             if link.up and not link.loopback and not _is_ours(link.name)
         }
-        gateways = {index: number for number, index in enumerate(await kernel.default_interfaces())}
+        gateways = await kernel.default_metrics(socket.AF_INET)
+        gateways6 = await kernel.default_metrics(socket.AF_INET6)
         found = [item for item in await kernel.addresses() if item.index in links]
         # sorted() is stable, so addresses of equal rank keep the kernel's order.
-        ranked = sorted(
-            found, key=lambda item: (":" in item.address, gateways.get(item.index, len(gateways)))
-        )
+        ranked = sorted(found, key=lambda item: (":" in item.address, gateways.get(item.index, math.inf)))
         return [
             NodeAddress(
                 links[item.index].name,
@@ -83,6 +83,7 @@ class LinuxHostAddresses:
                 and item.is_permanent
                 and item.prefix == address_bits(item.address),
                 is_leased=not item.is_permanent,
+                metric=(gateways6 if ":" in item.address else gateways).get(item.index),
             )
             for item in ranked
         ]

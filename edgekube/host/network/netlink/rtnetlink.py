@@ -375,14 +375,14 @@ class Rtnetlink:
             async for message in self._routes(family)
         ]
 
-    async def default_interfaces(self) -> Sequence[int]:
-        """Return the interface indexes of the IPv4 default routes, with the lowest metric first."""
+    async def default_metrics(self, family: int) -> dict[int, int]:
+        """Return the lowest metric of each interface's default routes, by interface index."""
         found = [
             (message.get_attr("RTA_PRIORITY") or 0, message.get_attr("RTA_OIF"))
-            async for message in self._routes(socket.AF_INET)
+            async for message in self._routes(family)
             if message["dst_len"] == 0 and message.get_attr("RTA_OIF")
         ]
-        return list(dict.fromkeys(index for _metric, index in sorted(found, key=lambda item: item[0])))
+        return {index: metric for metric, index in sorted(found, reverse=True)}
 
     async def _routes(self, family: int) -> AsyncIterator[Message]:
         async for message in self.dump("routes", "route", family=family):

@@ -106,3 +106,13 @@ async def test_virtual_address_with_the_prefix_of_the_lan_does_not_replace_a_lea
             ip(*commands)
             await loop._check()
     assert reported == list(dict.fromkeys(["192.168.1.10", expected]))
+
+
+@pytest.mark.parametrize(("prefix", "bits"), [("192.168.1.", "24"), ("fd00::", "64 nodad")])
+@pytest.mark.parametrize(("metric", "host"), [(100, 10), (700, 11)])
+async def test_node_leaves_wifi_when_the_preferred_default_route_returns(lan, prefix, bits, metric, host):
+    ip("link add wlan0 up type veth peer name lan2", "link set lan2 up")
+    ip(f"address add {prefix}11/{bits} dev wlan0", f"route add default via {prefix}1 dev wlan0 metric 600")
+    ip(f"address add {prefix}10/{bits} dev eth0", f"route add default via {prefix}1 dev eth0 metric {metric}")
+    found = choose_address(await addresses(), AddressPreference(), current=f"{prefix}11", ipv6=":" in prefix)
+    assert found == f"{prefix}{host}"

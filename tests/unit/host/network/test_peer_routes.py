@@ -195,3 +195,19 @@ def test_ipv6_only_nodes_get_ipv6_routes_and_tunnels():
     assert list(plan.unreachable) == ["nowhere"]
     # The outer header is 20 bytes longer.
     assert plan.pod_mtu == 1430
+
+
+@pytest.mark.parametrize("index", [2, 3])
+def test_routes_of_both_families_use_the_interface_with_the_address_of_the_node(index):
+    lans = [LanAddress(each, f"192.0.2.{each}", 24, 1500) for each in (2, 3)]
+    lans += [LanAddress(each, f"fd00::{each}", 64, 1500) for each in (2, 3)]
+    peers = {"peer": Peer("192.0.2.9", "10.244.2.0/24", "fd00::9", "fd01:2::/64")}
+    plan = plan_routes(
+        peers,
+        lans,
+        mode=RoutingMode.AUTO,
+        own=f"192.0.2.{index}",
+        pod_cidr="10.244.1.0/24",
+        pod_cidr6="fd01:1::/64",
+    )
+    assert [hop.index for hop in plan.routes.values()] == [index, index]
