@@ -108,7 +108,11 @@ class SiteRoutes:
         try:
             self.sites.set_peers(peers, own, routed=routed)
         finally:
-            await self._network.set_peers(self.sites.neighbors(), own=own)
+            neighbors = self.sites.neighbors()
+            remote = [
+                cidr for name, peer in peers.items() if name not in neighbors for cidr in peer.pod_cidrs
+            ]
+            await self._network.set_peers(neighbors, own=own, remote=remote)
 
     async def restore(self) -> None:
         """Restore the pod network's nftables rules."""

@@ -262,7 +262,9 @@ class LinuxPodNetwork:
 
         return await self._run_with_netlink(work)
 
-    async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
+    async def set_peers(
+        self, peers: Mapping[str, Peer], *, own: str = "", remote: Sequence[str] = ()
+    ) -> None:
         """Route traffic to the pods of each peer, and remove the routes to all other nodes.
 
         A peer on the same LAN gets a direct route, and other peers get a VXLAN tunnel. Each call also
@@ -271,8 +273,9 @@ class LinuxPodNetwork:
         Args:
             peers: The other nodes, by node name.
             own: The IP address by which the peers know this node, or "" if it is unknown.
+            remote: The pod CIDRs behind the WireGuard tunnel. They are only checked for foreign routes.
         """
-        await self._run_with_netlink(lambda kernel: self._set_peers(kernel, peers, own))
+        await self._run_with_netlink(lambda kernel: self._set_peers(kernel, peers, own, remote))
 
     async def changed(self) -> None:
         """Wait until another program may have changed the pod network, which `set_peers` then repairs.
@@ -545,7 +548,9 @@ class LinuxPodNetwork:
     def _list(self) -> Sequence[Attachment]:
         return [self._attachment(uid, address) for uid, address in self._addresses.all().items()]
 
-    async def _set_peers(self, kernel: Rtnetlink, peers: Mapping[str, Peer], own: str) -> None:
+    async def _set_peers(
+        self, kernel: Rtnetlink, peers: Mapping[str, Peer], own: str, remote: Sequence[str]
+    ) -> None:
         await self._in_thread(self._masquerade)
         config = self._config
         errors = await self._repair(kernel)
@@ -570,7 +575,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
         await self._update_pod_mtus(kernel)
-        await self._check_host_settings(kernel, own)
+        await self._check_host_settings(kernel, own, remote)
         unreachable = [
             f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
             for name, reason in plan.unreachable.items()
@@ -578,7 +583,7 @@ class LinuxPodNetwork:
         if errors or unreachable or problems:
             raise NetworkError("; ".join([*errors, *unreachable, *problems]))
 
-    async def _check_host_settings(self, kernel: Rtnetlink, own: str) -> None:
+    async def _check_host_settings(self, kernel: Rtnetlink, own: str, remote: Sequence[str]) -> None:
         """Restore or report the host's settings that keep packets from using the programmed routes."""
         state = await repair.observe(kernel)
         disabled = await self._in_thread(network_sysctls.without_forwarding) if self._config.pod_cidr else ()
@@ -587,7 +592,7 @@ class LinuxPodNetwork:
             log.info("enabling IP forwarding on %s, because pods need it", name)
             await self._in_thread(partial(sysctl.enable_ipv4_forwarding, name))
         current_problems().update(forwarding.FORWARDING_DISABLED, plan.problems)
-        overrides = await route_overrides.find_problems(kernel, state, self._config)
+        overrides = await route_overrides.find_problems(kernel, state, self._config, remote=remote)
         current_problems().update(route_overrides.ROUTE_OVERRIDDEN, overrides)
 
     async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:

@@ -23,7 +23,7 @@ from edgekube.host.network.netlink.rtnetlink import (
 )
 from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX
 from edgekube.host.network.pods.repair import KernelState
-from edgekube.host.network.wireguard.base import TRAP
+from edgekube.host.network.wireguard.base import DEVICE, TRAP
 from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import Problem
 
@@ -42,17 +42,26 @@ class _Suspect:
     description: str
 
 
-async def find_problems(kernel: Rtnetlink, state: KernelState, config: NodeNetworkConfig) -> list[Problem]:
-    """Return a problem about the first override that is found. Call this after programming the routes."""
-    # The packet trap's routes also cover the addresses that no node uses.
-    indexes = {link.index for link in state.links.values() if link.name != TRAP}
-    own = [route for route in state.routes if route.protocol == PROTOCOL and route.index in indexes]
+async def find_problems(
+    kernel: Rtnetlink, state: KernelState, config: NodeNetworkConfig, *, remote: Sequence[str]
+) -> list[Problem]:
+    """Return a problem about the first override that is found. Call this after programming the routes.
+
+    Args:
+        remote: The pod CIDRs whose packets must reach the packet trap or the WireGuard tunnel.
+    """
+    # The packet trap's routes also cover the addresses that no node uses, so `remote` replaces them.
+    tunnel = [state.links[name].index for name in (TRAP, DEVICE) if name in state.links]
+    own = [route for route in state.routes if route.protocol == PROTOCOL and route.index not in tunnel]
+    own += [Route(cidr, "", index) for cidr in remote for index in tunnel[:1]]
+    accepted = {(index, "") for index in (LOOPBACK_INDEX, *tunnel)}
     suspects = [*await _early_rules(kernel), *_inner_routes(state.routes, config)]
     for suspect in suspects[:_MAX_SUSPECTS]:
         for address, expected in _samples(suspect.network, own):
             pods = (each for each in own if _leads_to_pod(each) and (":" in each.target) == (":" in address))
             for sender in (None, *islice(pods, 1)):
-                if not await _is_used(kernel, expected, address, sender=sender):
+                hop = await _look_up(kernel, address, sender=sender)
+                if hop != (expected.index, expected.gateway) and hop not in accepted:
                     return [_problem(address, suspects)]
     return []
 
@@ -111,8 +120,8 @@ def _leads_to_pod(route: Route) -> bool:
     return route.target.endswith(f"/{address_bits(route.target)}")
 
 
-async def _is_used(kernel: Rtnetlink, route: Route, address: str, *, sender: Route | None) -> bool:
-    """Return whether a packet for `address` takes `route`, or is delivered to the node itself.
+async def _look_up(kernel: Rtnetlink, address: str, *, sender: Route | None) -> tuple[int, str] | None:
+    """Return the interface index and the gateway for a packet to `address`, or None if it is dropped.
 
     Args:
         sender: The route to the pod that sends the packet, or None if the node sends it.
@@ -125,6 +134,5 @@ async def _is_used(kernel: Rtnetlink, route: Route, address: str, *, sender: Rou
     except NetlinkError as error:
         if error.number not in _REJECTED:
             raise
-        return False
-    hop = (found.get_attr("RTA_OIF"), found.get_attr("RTA_GATEWAY") or "")
-    return hop in {(route.index, route.gateway), (LOOPBACK_INDEX, "")}
+        return None
+    return found.get_attr("RTA_OIF"), found.get_attr("RTA_GATEWAY") or ""

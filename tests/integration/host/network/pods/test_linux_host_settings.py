@@ -14,10 +14,12 @@ import pytest
 
 from edgekube.host.network import netns
 from edgekube.host.network.base import Backend, ForwardingRule, Frontend, Peer
+from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.nftables.service_layout import ClusterCidrs
 from edgekube.host.network.nftables.service_rules import NftablesServiceRules
 from edgekube.host.network.peer_routes import RoutingMode
 from edgekube.host.network.pods import linux
+from edgekube.host.network.wireguard.trap import PacketTrap
 from edgekube.lib.problems import Problems
 from tests.support.network.interfaces import has_changed, skip_duplicate_address_detection, wait_for_carrier
 from tests.support.network.node_namespace import DUAL, IPV4, IPV6, TCP, UDP, Servers, ask
@@ -288,3 +290,17 @@ async def test_routes_and_rules_of_other_programs_are_reported_only_if_they_cut_
         await lan.repair()
         assert not lan.problems.current, commands
     assert not lan.broken_path()
+
+
+async def test_route_that_hides_the_packet_trap_is_reported_only_if_a_node_needs_the_tunnel(lan):
+    async def reasons(*remote: str) -> list[str]:
+        await lan.network.set_peers({"peer": PEER}, own=NODE.address, remote=remote)
+        return [each.reason for each in lan.problems.current]
+
+    with closing(PacketTrap(lambda _destination, _packet: None)) as trap, closing(Rtnetlink()) as kernel:
+        await trap.ensure(kernel, DUAL, cidrs=[DUAL.cluster_cidr])
+        ip("route add blackhole 10.244.0.0/16 metric 9000")
+        assert await reasons("10.244.3.0/24") == []
+        ip("route add blackhole 10.244.0.0/16")
+        assert await reasons() == []
+        assert await reasons("10.244.3.0/24") == ["PodRouteOverridden"]
