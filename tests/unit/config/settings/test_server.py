@@ -4,6 +4,8 @@ import pytest
 
 from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
+from edgekube.config.settings.server import options_of
+from edgekube.config.settings.table import InvalidSettings
 from edgekube.server.app.config import api_config
 from edgekube.server.security import credentials
 from tests.support.service_options import server_options
@@ -41,3 +43,13 @@ def test_negative_switches_turn_their_features_off():
     assert (server_options().anonymous_auth, server_options().discovery) == (True, True)
     assert not server_options("--no-anonymous-auth").anonymous_auth
     assert not server_options("--no-discovery").discovery
+
+
+@pytest.mark.parametrize(
+    ("address", "reason"),
+    [("224.0.0.9", "a multicast"), ("127.0.0.9", "a loopback"), ("10.96.0.9", "in the cluster's CIDR")],
+)
+def test_virtual_ip_that_works_in_no_lan_is_rejected(address, reason):
+    assert options_of({"advertise": "192.0.2.2", "virtual-ip": "192.0.2.9"}).virtual_ip == "192.0.2.9"
+    with pytest.raises(InvalidSettings, match=f"--virtual-ip is {reason}"):
+        options_of({"advertise": "192.0.2.2", "virtual-ip": address})
