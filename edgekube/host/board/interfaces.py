@@ -1,21 +1,12 @@
 """Find the network interfaces that connect to a LAN, using psutil."""
 
 import contextlib
-import re
 import socket
 from ipaddress import IPv4Interface, IPv6Interface
 
 import psutil
 
-_INTERNAL = re.compile(r"ek|br-[0-9a-f]{12}|cni|docker|flannel|kube|lxc|lxdbr|podman|veth|wwan")
-
-
-def is_internal(name: str) -> bool:
-    """Return whether an interface connects to pods, containers or a mobile network.
-
-    Docker names a bridge after the ID of its network. A name such as `br-lan` belongs to the owner's bridge.
-    """
-    return _INTERNAL.match(name) is not None
+from edgekube.lib.net.interface_names import is_internal
 
 
 def lan_interfaces() -> dict[int, tuple[IPv4Interface | IPv6Interface, ...]]:

@@ -15,7 +15,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.host.board.interfaces import is_internal
+from edgekube.lib.net.interface_names import is_internal
 from edgekube.lib.net.reserved_addresses import Lans, Network
 
 POD_INTERFACE_PREFIX = "ek"

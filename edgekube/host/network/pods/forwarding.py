@@ -8,9 +8,9 @@ the cluster cannot work without it.
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from edgekube.host.board.interfaces import is_internal
 from edgekube.host.network.netlink.rtnetlink import PROTOCOL
 from edgekube.host.network.pods.repair import KernelState
+from edgekube.lib.net.interface_names import is_internal
 from edgekube.lib.problems import Problem
 
 FORWARDING_DISABLED = "ForwardingDisabled"
@@ -39,7 +39,7 @@ def plan(disabled: Collection[str], state: KernelState, *, own: str) -> Forwardi
     problems = [
         Problem(
             reason=FORWARDING_DISABLED,
-            message=f"IP forwarding is disabled on {link.name}, so no packet from that network reaches a pod.",
+            message=f"IP forwarding is disabled on {link.name}, so that network cannot reach pods.",
             values={"key": f"net.ipv4.conf.{link.name.replace('.', '/')}.forwarding"},
         )
         for link in links
