@@ -46,6 +46,7 @@ SCRAPE_INTERVAL_SECONDS = 5
 PULLED_LAYERS = 3
 PULLED_LAYER_MB = 36
 BACKUP_MB = 36
+FILL_VOLUME = ("dd", "if=/dev/urandom", "of=/data/file", f"bs={MB}", f"count={BACKUP_MB}")
 DELTA_LAYER_MB = 133
 LARGE_IMAGE = "large:1"
 LARGE_IMAGE_MB = 310
@@ -125,17 +126,23 @@ def peak_row(title, samples, *, expected=""):
     return {f"{title} (MiB)": peak.total()}
 
 
-def create_scraper(cluster):
-    """Return a function that scrapes the node once. The memory of its curl process is not counted."""
+def scrape_command(cluster, address):
+    """Allow a service account to read metrics, and return the command with which it scrapes a node once."""
     cluster.kubectl("create", "clusterrole", "scrape", "--verb=get", "--resource=nodes/metrics")
     account = "--serviceaccount=default:default"
     cluster.kubectl("create", "clusterrolebinding", "scrape", "--clusterrole=scrape", account)
     token = cluster.kubectl("create", "token", "default").strip()
     flags = ("--silent", "--show-error", "--insecure", "--fail", "--fail-early", "--noproxy", "*")
-    urls = [f"https://127.0.0.1:{KUBELET_PORT}/{page}" for page in SCRAPED_PAGES]
+    urls = [f"https://{address}:{KUBELET_PORT}/{page}" for page in SCRAPED_PAGES]
+    return ("curl", *flags, "--oauth2-bearer", token, *urls)
+
+
+def create_scraper(cluster):
+    """Return a function that scrapes the node once. The memory of its curl process is not counted."""
+    command = scrape_command(cluster, "127.0.0.1")
 
     def scrape():
-        result = cluster.lab.run(NODE, ("curl", *flags, "--oauth2-bearer", token, *urls))
+        result = cluster.lab.run(NODE, command)
         assert result.returncode == 0, result.stderr
 
     return scrape
@@ -168,10 +175,15 @@ def measure_scrape():
     }
 
 
-def measure_pull():
-    layers = {"ADD busybox": busybox_layer()}
+def pulled_layers(base):
+    layers = {"ADD busybox": base}
     for seed in range(PULLED_LAYERS):
         layers[f"COPY {seed}"] = tar({f"file-{seed}": data_of(1, size=PULLED_LAYER_MB * MB, seed=seed)})
+    return layers
+
+
+def measure_pull():
+    layers = pulled_layers(busybox_layer())
     *base_layers, layer = (gzip.compress(each, 1) for each in layers.values())
     with server_and_node() as (cluster, folder), Registry(cluster.lab).running(folder) as registry:
         registry.push("app", config=configuration(layers), layer=layer, base_layers=base_layers)
@@ -196,8 +208,7 @@ def measure_backup():
         # A new volume is backed up at once. That backup must end before the data is written.
         back_up = partial(edgekube, cluster, "backup", "add", f"--timeout={TIMEOUT_SECONDS}s")
         back_up()
-        fill = ("dd", "if=/dev/urandom", "of=/data/file", f"bs={MB}", f"count={BACKUP_MB}")
-        cluster.kubectl("exec", "app", "--", *fill)
+        cluster.kubectl("exec", "app", "--", *FILL_VOLUME)
         wait_until_podman_exits(cluster)
         with scraping(cluster), observers.memory_samples(init_pid(cluster)) as samples:
             back_up()

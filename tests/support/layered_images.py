@@ -63,9 +63,9 @@ def data_of(version, *, size=DATA_BYTES, seed=0):
     return data[: size // 2] + b"version %d" % version * version + data[size // 2 :]
 
 
-def busybox_layer():
+def busybox_layer(busybox=Path("/bin/busybox")):
     links = {f"bin/{name}": "busybox" for name in ("sh", "sleep", "sha256sum")}
-    return tar({"bin/busybox": Path("/bin/busybox").read_bytes()} | links)
+    return tar({"bin/busybox": busybox.read_bytes()} | links)
 
 
 def layout_of(folder, image, layers):

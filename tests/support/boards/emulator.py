@@ -36,7 +36,7 @@ QEMU = (
         "-accel",
         "tcg",
     ),
-    *("-smp", "1", "-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
+    *("-smp", "1", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
     *(
         "-device",
         "i6300esb",
@@ -65,8 +65,9 @@ class Emulator:
     A power cut loses everything that the board's kernel has not yet written to disk.
     """
 
-    def __init__(self, lan: Lan) -> None:
+    def __init__(self, lan: Lan, *, memory_mib: int = 1024) -> None:
         self.lan = lan
+        self._memory_mib = memory_mib
         self.plug, self.disk, self.card = (lan.directory / name for name in ("plug", "root.img", "boot.img"))
         self.boots: list[firmware.Boot] = []
         self.kernel_arguments = ""
@@ -144,6 +145,8 @@ class Emulator:
         )
         args = [
             *QEMU,
+            "-m",
+            self._memory_mib,
             "-kernel",
             boot.kernel,
             "-initrd",

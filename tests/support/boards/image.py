@@ -30,6 +30,7 @@ PACKAGES = (
     *("mount", "util-linux", "kmod", "procps", "iproute2", "nftables", "dosfstools", "tzdata", "diffutils"),
     *("systemd-sysv", "dbus", "udev", "openssh-server", "sudo"),
     *("podman", "crun", "conmon", "netavark", "busybox-static", "linux-image-arm64"),
+    *("btrfs-progs", "e2fsprogs", "rsync", "restic", "xdelta3"),
     *(name.split()[0] for name in LIBRARIES),
 )
 UNUSED = (

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.support.e2e.harness import BIN
+from tests.support.machines.images import output_of
 from tests.support.machines.nspawn import LAPTOP, Lan
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
@@ -46,9 +47,13 @@ class Laptop:
     def kubectl(self, *args: str) -> str:
         return self.lan.run([BIN / "kubectl", "--kubeconfig", self.kubeconfig, *args], timeout=None)
 
+    def edgekube(self, *args: object) -> "subprocess.CompletedProcess[str]":
+        """Run an edgekube command against the server, without checking its exit code."""
+        return self.lan.attempt([BIN / "edgekube", *args, "--kubeconfig", self.kubeconfig], timeout=None)
+
     def prepare(self, boot: Path, name: str, *more: object) -> None:
         token = self.lan.directory / "token"
-        token.write_text(self.lan.run([BIN / "edgekube", "token", "add", "--kubeconfig", self.kubeconfig]))
+        token.write_text(output_of(self.edgekube("token", "add")))
         joining = ["--name", name, "--server", f"https://{LAPTOP}:6443", "--token-file", token]
         self.lan.run(
             [

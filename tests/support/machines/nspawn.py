@@ -48,6 +48,10 @@ NSPAWN = (
     "--system-call-filter=@keyring bpf pidfd_getfd adjtimex clock_adjtime",
     *("--bind=/dev/net/tun", "--bind=/dev/fuse"),
 )
+# Labs and protected volumes need loop devices, which systemd-nspawn does not create.
+LOOP_DEVICES = "c /dev/loop-control 0600 - - - 10:237\n" + "".join(
+    f"b /dev/loop{number} 0600 - - - 7:{number}\n" for number in range(64)
+)
 SSH_CONFIG = """\
 User root
 IdentityFile {key}
@@ -287,6 +291,10 @@ class Machine:
 
     def run(self, script: str, **options: Any) -> str:
         return output_of(self.attempt(script, **options))
+
+    def add_loop_devices(self) -> None:
+        """Let the machine use the host's loop devices. Call this before the first boot."""
+        self.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
 
     def require_sudo_password(self) -> None:
         """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does.

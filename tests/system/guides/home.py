@@ -43,10 +43,6 @@ UserKnownHostsFile /dev/null
 KexAlgorithms curve25519-sha256
 LogLevel QUIET
 """
-# Labs and protected volumes need loop devices, which systemd-nspawn does not create.
-LOOP_DEVICES = "c /dev/loop-control 0600 - - - 10:237\n" + "".join(
-    f"b /dev/loop{number} 0600 - - - 7:{number}\n" for number in range(64)
-)
 KINDS = "nodes,namespaces,deployments,statefulsets,daemonsets,cronjobs,services,ingresses,pvc"
 UNINSTALL = "! command -v edgekube || edgekube uninstall --yes"
 
@@ -84,7 +80,7 @@ class Home:
         read_only = {"/srv/wheels": internet.locked_wheels(IMAGE.suite)}
         machine = self._lan.create(name, IMAGE, host=HOSTS[name], read_only=read_only)
         internet.connect(machine)
-        machine.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
+        machine.add_loop_devices()
         machine.put(package, "/srv/edgekube.deb")
         machine.path("/etc/ssh/ssh_config.d/guides.conf").write_text(SSH_CONFIG)
         with machine.path("/etc/hosts").open("a") as hosts:
