@@ -18,6 +18,7 @@ import aiohttp
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.net.tls import verifying_context
+from edgekube.lib.process.expendable import KILLED, SERVICE, killed_message
 from edgekube.lib.process.helper_users import ALERT_USER, helper_environment
 from edgekube.lib.process.programs import ProgramResult, memory_file, run_program
 from edgekube.lib.tasks import time_limit
@@ -117,16 +118,19 @@ class Delivery:
             **{name: value for name, value in os.environ.items() if name.lower() in PROXY_VARIABLES},
         )
         try:
-            command = ALERT_USER.command(*_program(url), "--disable-async", *arguments)
+            command = (*SERVICE, *ALERT_USER.command(*_program(url), "--disable-async", *arguments))
             async with self._running, time_limit(APPRISE_SECONDS):
                 with memory_file(body.encode()) as stdin:
-                    return await run_program(
+                    result = await run_program(
                         *command, stdin=stdin, cwd="/", env=environment, max_output_bytes=MAX_OUTPUT_BYTES
                     )
         except TimeoutError as error:
             raise DeliveryError("Apprise did not finish in time") from error
         except OSError as error:
             raise DeliveryError(f"Apprise could not run: {error.strerror or 'it hung'}") from error
+        if result.exit_code == KILLED:
+            raise DeliveryError(killed_message("Apprise", "server"))
+        return result
 
 
 def _program(url: str) -> tuple[str, ...]:

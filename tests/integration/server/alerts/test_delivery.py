@@ -54,3 +54,10 @@ async def test_heartbeat_succeeds_only_if_the_service_has_counted_it():
                 await sender.ping(url)
     with pytest.raises(delivery.DeliveryError, match=r"^the connection was refused$"):
         await sender.ping(url)
+
+
+async def test_killed_apprise_is_reported_as_a_lack_of_memory(monkeypatch):
+    assert await delivery.Delivery().resolve("json://localhost")
+    monkeypatch.setattr(delivery, "_program", lambda _: ("sh", "-c", "kill -9 $$"))
+    with pytest.raises(delivery.DeliveryError, match="server was low on memory"):
+        await delivery.Delivery().resolve("json://localhost")

@@ -14,6 +14,7 @@ from edgekube.lib.process import expendable
 from edgekube.lib.process.expendable import BACKGROUND, SERVICE, URGENT, kill_expendable
 from edgekube.lib.process.helper_users import BACKUP_USER, HelperUser
 from edgekube.lib.process.programs import run_program
+from edgekube.server.alerts.delivery import Delivery
 from edgekube.server.backups.programs import background_command, go_environment
 from edgekube.server.images import process as registry
 
@@ -94,6 +95,7 @@ JOBS = {
     "docker-registry": lambda *_: registry.RegistryProcess._serve(Mock(), Mock()),
     "rclone": lambda *_: run_program(*background_command("rclone", BACKUP_USER, is_service=True)),
     "restic": lambda *_: run_program(*background_command("restic", BACKUP_USER), env=go_environment()),
+    "apprise": lambda *_: Delivery().resolve("json://localhost"),
     "zstd": lambda path, _: saved_images.read_images(path / "image"),
     "metrics": lambda _, file: run_with_streams("metrics", clients=file, node="pi", handler=Mock()),
 }
@@ -104,7 +106,7 @@ async def test_helper_program_is_expendable(program, tmp_path, monkeypatch):
     def start(*command, **_options):
         line = " ".join(map(str, command))
         launcher = BACKGROUND if program in {"btrfs", "restic"} else URGENT
-        if program in {"docker-registry", "rclone", "metrics"}:
+        if program in {"docker-registry", "rclone", "apprise", "metrics"}:
             launcher = SERVICE
         before, found, after = line.partition(" ".join(launcher))
         assert found
