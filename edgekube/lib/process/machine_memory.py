@@ -19,6 +19,12 @@ def machine_memory_bytes(root: Path = Path("/")) -> int:
     return min(sizes)
 
 
+def available_bytes() -> int:
+    """Return the memory that a new program can use without swapping, from proc_meminfo(5)."""
+    words = Path("/proc/meminfo").read_bytes().split()
+    return int(words[words.index(b"MemAvailable:") + 1]) << 10
+
+
 def resident_bytes() -> int:
     """Return the resident memory of this process, from proc_pid_statm(5).
 

@@ -30,7 +30,7 @@ from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
 from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
-from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.process.machine_memory import available_bytes, machine_memory_bytes
 
 MAX_BASE_IMAGES = 8
 """The maximum number of images that a node offers as bases."""
@@ -45,6 +45,11 @@ FRUGAL_FLAGS = ("-3", "-B", str(32 << 20), "-W", str(1 << 20))
 """With these windows for the base and the layer, it needs about 60 MiB and searches half as far."""
 THOROUGH_MEMORY_BYTES = 768 << 20
 """The memory from which a machine uses THOROUGH_FLAGS. A board with 1 GB has more than this."""
+THOROUGH_AVAILABLE_BYTES = 256 << 20
+"""The available memory that THOROUGH_FLAGS also require, which includes the default eviction threshold.
+
+No cgroup limits the programs of an installed server, and xdelta3 can fill the memory before the agent reacts.
+"""
 APPLY_FLAGS = ("-d", "-B", str(16 << 20))
 """`-B` is the size of the cache for the base. It limits the memory usage, and does not affect the result."""
 NICENESS = 5
@@ -122,7 +127,7 @@ async def create_delta(base: IO[bytes], layer: IO[bytes], *, output: IO[bytes], 
         async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS):
             await _run((*CREATE_FLAGS, *flags), base, source=layer, output=output, max_bytes=max_bytes)
 
-    if machine_memory_bytes() >= THOROUGH_MEMORY_BYTES:
+    if machine_memory_bytes() >= THOROUGH_MEMORY_BYTES and available_bytes() >= THOROUGH_AVAILABLE_BYTES:
         with contextlib.suppress(_Killed):
             await create(THOROUGH_FLAGS)
             return

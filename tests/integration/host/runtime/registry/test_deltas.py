@@ -19,11 +19,14 @@ async def delta_bytes(folder, old, new):
         return os.fstat(out.fileno()).st_size
 
 
-@pytest.mark.parametrize(("memory", "is_found"), [(900 * MI, True), (420 * MI, False)])
+@pytest.mark.parametrize(
+    ("memory", "available", "is_found"), [(900, 300, True), (420, 300, False), (900, 200, False)]
+)
 async def test_server_with_enough_memory_finds_data_that_has_moved_far(
-    tmp_path, monkeypatch, memory, is_found
+    tmp_path, monkeypatch, memory, available, is_found
 ):
-    monkeypatch.setattr(deltas, "machine_memory_bytes", lambda: memory)
+    monkeypatch.setattr(deltas, "machine_memory_bytes", lambda: memory * MI)
+    monkeypatch.setattr(deltas, "available_bytes", lambda: available * MI)
     kept = random.Random(1).randbytes(MI)
     size = await delta_bytes(tmp_path, bytes(40 * MI) + kept, kept)
     assert (size < MI // 10) == is_found
