@@ -4,6 +4,9 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+SMALL_NODE_BYTES = 768 << 20
+"""The memory below which a node's helper programs trade speed for memory. A board with 1 GB has more."""
+
 
 def machine_memory_bytes(root: Path = Path("/")) -> int:
     """Return the size of the physical memory, or the limit of this process's cgroups if that is lower."""

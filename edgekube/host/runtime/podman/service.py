@@ -39,6 +39,7 @@ from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.process.children import Child, Program, running
+from edgekube.lib.process.machine_memory import SMALL_NODE_BYTES, machine_memory_bytes
 from edgekube.lib.process.restarts import ProgramSupervisor
 
 _CONFIGURATION = """\
@@ -61,6 +62,8 @@ seccomp_profile = {seccomp}
 [engine]
 cgroup_manager = "cgroupfs"
 events_logger = "file"
+# Each layer that is being downloaded has its own buffers. 0 selects podman's default.
+image_parallel_copies = {parallel_layers}
 {monitors}
 [network]
 network_backend = "netavark"
@@ -296,6 +299,7 @@ class PodmanService:
             processes=_limit(resource.RLIMIT_NPROC, PROCESSES),
             apparmor=apparmor.NAME,
             seccomp=json.dumps(str(seccomp.absolute()), ensure_ascii=False),
+            parallel_layers=1 if machine_memory_bytes() < SMALL_NODE_BYTES else 0,
             monitors=f"conmon_path = {json.dumps(conmon)}" if conmon else "",
         )
         write_atomic(settings, text.encode(), mode=0o644)

@@ -28,11 +28,10 @@ from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.expendable import BACKGROUND, URGENT, killed_message
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
-from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.process.machine_memory import SMALL_NODE_BYTES, machine_memory_bytes
 from edgekube.lib.supervisor import Component, supervise
 
 INCOMPLETE_EXIT_CODE = 3
-SMALL_NODE_BYTES = 768 << 20
 STALL_SECONDS = 75.0
 IDLE_BYTES = 4096
 """A stalled restic still renews its lock, which transfers less than this."""

@@ -33,12 +33,14 @@ from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.process.children import Child, ProgramFailed, running
 from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
 from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
-from edgekube.lib.process.machine_memory import machine_memory_bytes
+from edgekube.lib.process.machine_memory import SMALL_NODE_BYTES, machine_memory_bytes
 
 T = TypeVar("T")
 Work = Callable[[PodmanClientPool], Coroutine[Any, Any, T]]
 
 MIN_LIMIT_BYTES = 256 << 20
+SMALL_SOFT_LIMIT_BYTES = 24 << 20
+"""The usage above which podman returns freed memory at once on a small node. That can double the CPU time."""
 MAX_TMPFS_BYTES = 24 << 20
 """The space for tar headers that have not been moved to the disk yet."""
 MEMORY_POLL_SECONDS = 0.2
@@ -63,8 +65,9 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
     socket = service.paths.run / name
     temporary = service.paths.temporary / name
     limit_bytes = max(MIN_LIMIT_BYTES, machine_memory_bytes() // 4)
+    soft_limit = SMALL_SOFT_LIMIT_BYTES if machine_memory_bytes() < SMALL_NODE_BYTES else limit_bytes // 2
     # Go lets the heap double by default. It collects its garbage even more often above GOMEMLIMIT.
-    variables = {"GOGC": "20", "GOMEMLIMIT": str(limit_bytes // 2)}
+    variables = {"GOGC": "20", "GOMEMLIMIT": str(soft_limit)}
     async with heavy_job(wait_seconds=URGENT_WAIT_SECONDS), AsyncExitStack() as stack:
         await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
         stack.push_async_callback(finish_in_thread, partial(_remove, temporary))
