@@ -592,7 +592,9 @@ class LinuxPodNetwork:
             log.info("enabling IP forwarding on %s, because pods need it", name)
             await self._in_thread(partial(sysctl.enable_ipv4_forwarding, name))
         current_problems().update(forwarding.FORWARDING_DISABLED, plan.problems)
-        overrides = await route_overrides.find_problems(kernel, state, self._config, remote=remote)
+        overrides = await route_overrides.find_problems(
+            kernel, state, self._config, node_ip=own, remote=remote
+        )
         current_problems().update(route_overrides.ROUTE_OVERRIDDEN, overrides)
 
     async def _update_pod_mtus(self, kernel: Rtnetlink) -> None:

@@ -21,7 +21,7 @@ from edgekube.host.network.netlink.rtnetlink import (
     Rtnetlink,
     address_bits,
 )
-from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX
+from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX, host_cidr
 from edgekube.host.network.pods.repair import KernelState
 from edgekube.host.network.wireguard.base import DEVICE, TRAP
 from edgekube.lib.net.hosts import socket_family
@@ -29,8 +29,8 @@ from edgekube.lib.problems import Problem
 
 ROUTE_OVERRIDDEN = "PodRouteOverridden"
 _MAX_SUSPECTS = 32
-_REJECTED = frozenset({errno.EINVAL, errno.EACCES, errno.EHOSTUNREACH, errno.ENETUNREACH})
-"""The results of a lookup that ends at `blackhole`, `prohibit` or `unreachable`."""
+_REJECTED = frozenset({errno.EINVAL, errno.EACCES, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EXDEV})
+"""The results of a lookup that ends at `blackhole`, `prohibit` or `unreachable`, or that fails rp_filter."""
 _Network = IPv4Network | IPv6Network
 
 
@@ -40,14 +40,27 @@ class _Suspect:
 
     network: _Network
     description: str
+    sources: _Network | None = None
+    """The source addresses that a rule matches, or None for a route, which treats all senders alike."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Sender:
+    """The origin of a sample packet."""
+
+    address: str = ""
+    """The source address, or "" to let the kernel choose one of the node's."""
+    index: int = 0
+    """The interface on which the packet arrives, or 0 if the node sends it."""
 
 
 async def find_problems(
-    kernel: Rtnetlink, state: KernelState, config: NodeNetworkConfig, *, remote: Sequence[str]
+    kernel: Rtnetlink, state: KernelState, config: NodeNetworkConfig, *, node_ip: str, remote: Sequence[str]
 ) -> list[Problem]:
     """Return a problem about the first override that is found. Call this after programming the routes.
 
     Args:
+        node_ip: The node's address, or "" if it is unknown.
         remote: The pod CIDRs whose packets must reach the packet trap or the WireGuard tunnel.
     """
     # The packet trap's routes also cover the addresses that no node uses, so `remote` replaces them.
@@ -57,9 +70,9 @@ async def find_problems(
     accepted = {(index, "") for index in (LOOPBACK_INDEX, *tunnel)}
     suspects = [*await _early_rules(kernel), *_inner_routes(state.routes, config)]
     for suspect in suspects[:_MAX_SUSPECTS]:
+        senders = list(_senders(suspect.sources, state, own=own, node_ip=node_ip))
         for address, expected in _samples(suspect.network, own):
-            pods = (each for each in own if _leads_to_pod(each) and (":" in each.target) == (":" in address))
-            for sender in (None, *islice(pods, 1)):
+            for sender in senders:
                 hop = await _look_up(kernel, address, sender=sender)
                 if hop != (expected.index, expected.gateway) and hop not in accepted:
                     return [_problem(address, suspects)]
@@ -83,8 +96,14 @@ async def _early_rules(kernel: Rtnetlink) -> list[_Suspect]:
                 priority = rule.get_attr("FRA_PRIORITY") or 0
                 if rule["family"] == family and 0 < priority < RULE_PRIORITY:
                     target = (rule.get_attr("FRA_DST") or unspecified, rule["dst_len"])
-                    description = f"the routing rule with priority {priority}"
-                    found.append(_Suspect(ip_network(target, strict=False), description))
+                    source = (rule.get_attr("FRA_SRC") or unspecified, rule["src_len"])
+                    found.append(
+                        _Suspect(
+                            ip_network(target, strict=False),
+                            f"the routing rule with priority {priority}",
+                            sources=ip_network(source, strict=False),
+                        )
+                    )
     return found
 
 
@@ -112,6 +131,42 @@ def _samples(network: _Network, own: Sequence[Route]) -> list[tuple[str, Route]]
     ]
 
 
+def _senders(
+    sources: _Network | None, state: KernelState, *, own: Sequence[Route], node_ip: str
+) -> Iterator[_Sender]:
+    """Yield one sender in `sources` of each kind: the node, its pods, other nodes' pods and its LAN.
+
+    Other networks are left out, because the owner may isolate them on purpose.
+    """
+    yield _Sender()
+    if sources is None:
+        return
+    if node_ip and _contains(sources, ip_network(node_ip)):
+        yield _Sender(node_ip)
+    local = {each.address for each in state.addresses}
+    lan = {each.index for each in state.addresses if each.address == node_ip}
+    kinds = (
+        [(each.target, each.index) for each in own if _leads_to_pod(each)],
+        [(each.target, each.index) for each in own if each.gateway],
+        [(f"{each.address}/{each.prefix}", each.index) for each in state.addresses if each.index in lan],
+    )
+    for networks in kinds:
+        candidates = (
+            _Sender(address, index)
+            for cidr, index in networks
+            for address in _common_hosts(ip_network(cidr, strict=False), sources)
+            if address not in local
+        )
+        yield from islice(candidates, 1)
+
+
+def _common_hosts(one: _Network, other: _Network) -> Iterator[str]:
+    if _contains(one, other):
+        yield from map(str, other.hosts())
+    elif _contains(other, one):
+        yield from map(str, one.hosts())
+
+
 def _contains(outer: _Network, inner: _Network) -> bool:
     return outer.prefixlen <= inner.prefixlen and inner.network_address in outer
 
@@ -120,13 +175,13 @@ def _leads_to_pod(route: Route) -> bool:
     return route.target.endswith(f"/{address_bits(route.target)}")
 
 
-async def _look_up(kernel: Rtnetlink, address: str, *, sender: Route | None) -> tuple[int, str] | None:
-    """Return the interface index and the gateway for a packet to `address`, or None if it is dropped.
-
-    Args:
-        sender: The route to the pod that sends the packet, or None if the node sends it.
-    """
-    origin = {"src": sender.target, "iif": sender.index} if sender else {}
+async def _look_up(kernel: Rtnetlink, address: str, *, sender: _Sender) -> tuple[int, str] | None:
+    """Return the interface index and the gateway for a packet to `address`, or None if it is dropped."""
+    origin: dict[str, str | int] = {}
+    if sender.address:
+        origin["src"] = host_cidr(sender.address)
+    if sender.index:
+        origin["iif"] = sender.index
     try:
         (found,) = await kernel.request(
             f"get route {address}", "route", "get", family=socket_family(address), dst=address, **origin

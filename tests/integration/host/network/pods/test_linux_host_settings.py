@@ -70,6 +70,9 @@ HARMLESS_ROUTING = (
     "rule add priority 100 to 10.244.0.0/16 prohibit",
     "rule add priority 50 fwmark 0x80000 prohibit",
     "rule add priority 50 table 7; route add blackhole 192.0.2.0/24 table 7",
+    "rule add from 10.50.0.0/24 table 7; route add 10.50.0.0/24 dev lan0 table 7",
+    "rule add from 10.50.0.1 table main",
+    "rule add iif vpn0 prohibit",
     # wg-quick gives its rules no priority, so the kernel puts them before edgekube's.
     "rule add table 7; rule add table main suppress_prefixlength 0; route add default dev vpn0 table 7",
 )
@@ -80,6 +83,13 @@ HARMFUL_ROUTING = {
     "route add blackhole fd00:10:244:2::/64 metric 1": "route to fd00:10:244:2::/64",
     "rule add priority 50 to 10.244.1.3 prohibit": "priority 50",
     "rule add priority 50 from 10.244.1.0/24 blackhole": "priority 50",
+    "rule add priority 50 from 10.244.1.3 blackhole": "priority 50",
+    "rule add priority 50 from 10.244.2.0/24 blackhole": "priority 50",
+    "rule add from 10.50.0.0/24 table 7; route add default dev lan0 table 7": "priority 89",
+    "rule add from 10.50.0.1 table 7; route add default dev lan0 table 7": "priority 89",
+    "rule add priority 50 from 10.50.0.2 prohibit": "priority 50",
+    "rule add priority 50 iif lan0 prohibit": "priority 50",
+    "-6 rule add priority 50 iif lan0 prohibit": "priority 50",
     "-6 rule add priority 50 to fd00::/16 prohibit": "priority 50",
     "rule add table 7; route add default dev vpn0 table 7": "priority 89",
 }
