@@ -44,6 +44,9 @@ class Lans:
             # A subnet of two addresses reserves neither (RFC 3021 and RFC 6164).
             if subnet.num_addresses <= 2:
                 continue
+            # A route to a part of the LAN, such as one for Docker's macvlan, has no special addresses.
+            if any(other.prefixlen < subnet.prefixlen and subnet[0] in other for other in self.subnets):
+                continue
             names = {0: "network", -1: "broadcast"} if subnet.version == 4 else {0: "Subnet-Router anycast"}
             for position, name in names.items():
                 yield Reservation(ip_network(subnet[position]), f"the {name} address of {subnet}")
