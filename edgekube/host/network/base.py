@@ -235,6 +235,8 @@ class NodeAddress(NamedTuple):
     """Whether the address has a lifetime, as one from DHCP or a router advertisement has."""
     metric: int | None = None
     """The lowest metric of the interface's default routes in this IP family, or None if it has none."""
+    subnet: str = ""
+    """The CIDR of the address's subnet."""
 
 
 class HostAddresses(Protocol):

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address
 
 from edgekube.host.network.base import HostAddresses, NetworkError, NodeAddress
@@ -37,6 +38,8 @@ _LOCAL_INTERFACE_PREFIXES = (
 """Name prefixes of interfaces that lead to local containers and virtual machines, not to other nodes."""
 _VPN_INTERFACE_PREFIXES = ("nordlynx", "proton", "tailscale", "tap", "tun", "wg", "zt")
 """Name prefixes of VPN interfaces. A VPN can have the default route, but other nodes are not behind it."""
+_MODEM_INTERFACE_PREFIXES = ("ppp", "usb", "ww")
+"""Name prefixes of modems and tethered phones, which lead to the Internet but usually not to a LAN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +51,12 @@ class AddressPreference:
 
 
 def choose_address(
-    addresses: Sequence[NodeAddress], preference: AddressPreference, *, current: str = "", ipv6: bool = False
+    addresses: Sequence[NodeAddress],
+    preference: AddressPreference,
+    *,
+    current: str = "",
+    ipv6: bool = False,
+    home: Collection[str] = (),
 ) -> str:
     """Select the node's primary IP address.
 
@@ -61,10 +69,13 @@ def choose_address(
         addresses: All addresses on the node's interfaces.
         current: The node's current address, or "" if it has none.
         ipv6: Whether to select an IPv6 address instead of an IPv4 address.
+        home: The result of `home_interfaces`. A lower route metric alone does not move the node to other
+            interfaces, because the best route to the Internet may not lead to its LAN.
     """
     if preference.address:
         return preference.address
-    ranked = sorted((item for item in addresses if (":" in item.address) == ipv6), key=_rank)
+    rank = partial(_rank, home=home)
+    ranked = sorted((item for item in addresses if (":" in item.address) == ipv6), key=rank)
     if preference.interface:
         ranked = [item for item in ranked if item.interface == preference.interface]
     if current not in {"", FALLBACK_IPV4, FALLBACK_IPV6, *(item.address for item in ranked)}:
@@ -81,8 +92,30 @@ def choose_address(
         ranked = [item for item in ranked if item.default or not item.may_be_virtual]
     if not ranked:
         return current or (FALLBACK_IPV6 if ipv6 else FALLBACK_IPV4)
-    best = [item.address for item in ranked if _rank(item) == _rank(ranked[0])]
+    best = [item.address for item in ranked if rank(item) == rank(ranked[0])]
     return current if current in best else best[0]
+
+
+def home_interfaces(
+    addresses: Sequence[NodeAddress], current: str, *, known: frozenset[str]
+) -> frozenset[str]:
+    """Return the interfaces of the first LAN with a router in which the node has had its address.
+
+    Args:
+        addresses: All addresses on the node's interfaces.
+        current: The node's current address.
+        known: The previous result. These interfaces stay, so that the node returns after an outage.
+    """
+    routed = [
+        item
+        for item in addresses
+        if item.metric is not None
+        and _is_lan(item)
+        and not (_is_link_local(item.address) or item.interface.startswith(_MODEM_INTERFACE_PREFIXES))
+    ]
+    home = known or frozenset(item.interface for item in routed if item.address == current)
+    subnets = {item.subnet for item in routed if item.interface in home}
+    return home | {item.interface for item in routed if item.subnet in subnets}
 
 
 def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, current: str = "") -> str:
@@ -138,7 +171,7 @@ def _is_lan(item: NodeAddress) -> bool:
     return not (is_local or item.interface.startswith(_VPN_INTERFACE_PREFIXES))
 
 
-def _rank(item: NodeAddress) -> tuple[int, ...]:
+def _rank(item: NodeAddress, *, home: Collection[str]) -> tuple[int, ...]:
     """Return a sort key that puts the best candidate for the node's IP address first.
 
     Addresses with equal keys keep the order in which the kernel lists them.
@@ -151,6 +184,8 @@ def _rank(item: NodeAddress) -> tuple[int, ...]:
         is_vpn,
         item.may_be_virtual,
         item.metric is None,
+        item.interface.startswith(_MODEM_INTERFACE_PREFIXES),
+        item.interface not in home,
         item.metric or 0,
     )
 
@@ -181,6 +216,7 @@ class NodeAddressLoop:
         self._primary, self._secondary = initial
         self._dual = dual
         self._ipv6 = ipv6
+        self._home = frozenset[str]()
         self._suspects = frozenset[str]()
         """The result of `static_beside_lease` when the primary address last existed."""
 
@@ -205,7 +241,11 @@ class NodeAddressLoop:
             log.warning("cannot read this node's IP addresses: %s", error)
             return
         candidates = without_virtual(addresses, self._suspects)
-        primary = choose_address(candidates, self._preference, current=self._primary, ipv6=self._ipv6)
+        home = home_interfaces(candidates, self._primary, known=self._home)
+        primary = choose_address(
+            candidates, self._preference, current=self._primary, ipv6=self._ipv6, home=home
+        )
+        self._home = home_interfaces(candidates, primary, known=home)
         if any(item.address == primary for item in addresses):
             self._suspects = static_beside_lease(addresses, primary)
         secondary = (

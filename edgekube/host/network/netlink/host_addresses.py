@@ -7,6 +7,7 @@ wakes up once for all pending notifications, and only for those that can affect 
 import asyncio
 import math
 import socket
+from ipaddress import ip_network
 from typing import Self
 
 from pyroute2.netlink import rtnl
@@ -84,6 +85,7 @@ class LinuxHostAddresses:
                 and item.prefix == address_bits(item.address),
                 is_leased=not item.is_permanent,
                 metric=(gateways6 if ":" in item.address else gateways).get(item.index),
+                subnet=str(ip_network((item.address, item.prefix), strict=False)),
             )
             for item in ranked
         ]

@@ -116,3 +116,54 @@ async def test_node_leaves_wifi_when_the_preferred_default_route_returns(lan, pr
     ip(f"address add {prefix}10/{bits} dev eth0", f"route add default via {prefix}1 dev eth0 metric {metric}")
     found = choose_address(await addresses(), AddressPreference(), current=f"{prefix}11", ipv6=":" in prefix)
     assert found == f"{prefix}{host}"
+
+
+def add_uplink(name, *, metric):
+    ip(f"link add {name} up type veth peer name modem", "link set modem up")
+    ip(f"address add 192.168.8.100/24 dev {name}", f"route add default via 192.168.8.1 metric {metric}")
+
+
+@pytest.mark.parametrize("name", ["usb0", "eth1"])
+async def test_node_uses_a_second_uplink_only_while_its_lan_is_gone(lan, name):
+    reported = []
+    async with LinuxHostAddresses() as host:
+        loop = NodeAddressLoop(host, AddressPreference(), lambda address, _: reported.append(address))
+        ip(LEASE, f"{GATEWAY} metric 600")
+        await loop._check()
+        add_uplink(name, metric=100)
+        await loop._check()
+        assert reported == ["192.168.1.10"]
+        ip("address flush dev eth0")
+        await loop._check()
+        ip(LEASE, f"{GATEWAY} metric 600")
+        await loop._check()
+    assert reported == ["192.168.1.10", "192.168.8.100", "192.168.1.10"]
+
+
+@pytest.mark.parametrize("name", ["usb0", "wwan0", "ppp0"])
+async def test_node_that_starts_with_only_a_modem_moves_to_the_lan(lan, name):
+    reported = []
+    async with LinuxHostAddresses() as host:
+        loop = NodeAddressLoop(host, AddressPreference(), lambda address, _: reported.append(address))
+        add_uplink(name, metric=700)
+        await loop._check()
+        # NetworkManager adds 20000 to the metric of a connection without Internet access.
+        ip(LEASE, f"{GATEWAY} metric 20100")
+        await loop._check()
+    assert reported == ["192.168.8.100", "192.168.1.10"]
+    assert await chosen("") == "192.168.1.10"
+
+
+async def test_node_that_starts_on_wifi_moves_to_a_cable_in_the_same_subnet(lan):
+    reported = []
+    ip("link add wlan0 up type veth peer name lan2", "link set lan2 up")
+    ip("address add 192.168.1.11/24 dev wlan0", "route add default via 192.168.1.1 metric 600")
+    async with LinuxHostAddresses() as host:
+        loop = NodeAddressLoop(host, AddressPreference(), lambda address, _: reported.append(address))
+        await loop._check()
+        ip(LEASE, f"{GATEWAY} metric 100")
+        await loop._check()
+        ip("address flush dev wlan0")
+        add_uplink("eth1", metric=50)
+        await loop._check()
+    assert reported == ["192.168.1.11", "192.168.1.10"]
