@@ -19,6 +19,7 @@ from edgekube.config.joining import authority_history
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import ServerOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.host.board.interfaces import own_addresses
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import write_mirrored
 from edgekube.lib.filesystem.files import write_changed
@@ -186,7 +187,8 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime, *, force: b
         chain = cross_certificates if signer == authorities.server else b""
         files = (tls / f"{stem}.crt", tls / f"{stem}.key")
         if force or not _is_usable(files, signer, subject, chain=chain, now=None if clock_problem else now):
-            pair = pki.issue(signer, subject, datetime.now(UTC) if clock_problem else now)
+            extended = _with_earlier_addresses(subject, files[0])
+            pair = pki.issue(signer, extended, datetime.now(UTC) if clock_problem else now)
             pki.KeyPair(pair.certificate + chain, pair.key).save(*files)
             is_issued = True
     access = kubeconfig.ClientConfig(
@@ -202,6 +204,20 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime, *, force: b
     else:
         paths.remote_kubeconfig.unlink(missing_ok=True)
     return is_issued
+
+
+def _with_earlier_addresses(subject: pki.Subject, certificate: Path) -> pki.Subject:
+    """Add the addresses of the previous serving certificate that this machine still has.
+
+    When a server moves from Wi-Fi to a cable, for example, its clients keep using the Wi-Fi address.
+    """
+    if subject.is_peer or not subject.hosts:
+        return subject
+    try:
+        kept = pki.hosts_of(certificate.read_bytes()) & own_addresses()
+    except Exception:  # noqa: BLE001 - the errors for a damaged certificate have no common base class
+        return subject
+    return replace(subject, hosts=(*subject.hosts, *sorted(kept - set(subject.hosts))))
 
 
 def _multi_server_leaves(

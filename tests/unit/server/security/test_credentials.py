@@ -94,3 +94,13 @@ def test_certificate_follows_the_host_name_unless_it_is_no_dns_name(tmp_path, mo
         monkeypatch.setattr("socket.gethostname", lambda name=name: name)
         credentials.prepare(ServerOptions(data_dir=tmp_path), paths)
         assert any(name in pki.hosts_of(each.read_bytes()) for each in paths.tls.glob("*.crt")) == is_listed
+
+
+def test_certificates_keep_an_earlier_address_only_if_the_machine_still_has_it(tmp_path, monkeypatch):
+    paths = ServerPaths(tmp_path)
+    for advertised in ("192.0.2.1", "192.0.2.2", "192.0.2.3"):
+        monkeypatch.setattr(credentials, "own_addresses", {"192.0.2.1", "192.0.2.9", advertised}.copy)
+        credentials.prepare(ServerOptions(data_dir=tmp_path, advertise=advertised), paths)
+    for name in ("apiserver", "broker", "dashboard-broker"):
+        hosts = pki.hosts_of((paths.tls / f"{name}.crt").read_bytes())
+        assert {each for each in hosts if each.startswith("192.")} == {"192.0.2.1", "192.0.2.3"}, name
