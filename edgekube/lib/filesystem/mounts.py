@@ -202,15 +202,19 @@ def is_mounted(path: Path) -> bool:
     return os.fsencode(path.parent.resolve() / path.name) in _mount_points()
 
 
-def missing_mount(path: Path) -> Path | None:
-    """Return a mount point at or above `path` that fstab(5) lists, but at which nothing is mounted."""
+def missing_mount(path: Path, sub_path: str = "") -> Path | None:
+    """Return a mount point at or above `path` that fstab(5) lists, but at which nothing is mounted.
+
+    `sub_path` is appended to `path` without following its symbolic links, which a pod may control.
+    """
     try:
         entries = [line.split() for line in FSTAB.read_bytes().splitlines()]
     except OSError:
         return None
     # Only `path` is resolved, because accessing the mount point of an unrelated file server could hang.
-    resolved = path.resolve()
-    above = {path, *path.parents, resolved, *resolved.parents} - {Path("/")}
+    literal = path / sub_path
+    resolved = path.resolve() / sub_path
+    above = {literal, *literal.parents, resolved, *resolved.parents} - {Path("/")}
     for fields in entries:
         if len(fields) > 1 and not fields[0].startswith(b"#"):
             point = Path(os.fsdecode(_unescaped(fields[1])))

@@ -2,6 +2,7 @@
 
 import stat
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 from edgekube.agent.kubelet.common.pod_spec import all_containers
@@ -52,15 +53,19 @@ async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) ->
 async def require_disk(disks: DaemonThreads, pod: core_v1.Pod, name: str, *, path: Path) -> None:
     """Raise VolumeError if a pod could write through its volume `name` to the directory below a missing disk.
 
-    A mount with propagation is exempt, because such a container expects disks to come and go.
+    A mount with propagation is exempt if it starts at the disk's mount point, because its container sees the
+    disk when it arrives.
     """
-    may_write = any(
-        each.name == name and not each.read_only and each.mount_propagation in {"", "None"}
+    writable = {
+        (each.sub_path, each.mount_propagation not in {"", "None"})
         for container in all_containers(pod)
         for each in container.volume_mounts
-    )
-    if may_write and (mount_point := await on_disk(disks, path, lambda: missing_mount(path))):
-        raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
+        if each.name == name and not each.read_only
+    }
+    for sub_path, has_propagation in sorted(writable):
+        mount_point = await on_disk(disks, path, partial(missing_mount, path, sub_path))
+        if mount_point and not (has_propagation and mount_point == path / sub_path):
+            raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
 
 
 def host_paths_into(

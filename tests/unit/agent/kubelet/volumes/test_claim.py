@@ -248,3 +248,12 @@ async def test_container_cannot_write_to_a_host_path_below_an_unmounted_disk(
         await verify()
     await verify(readOnly=True)
     await verify(mountPropagation="HostToContainer")
+
+    fstab.write_text(f"LABEL=ssd {tmp_path}/ssd/inner ext4 nofail")
+    await verify(subPath="other")
+    with pytest.raises(VolumeError, match="no disk is mounted"):
+        await verify(subPath="inner/data")
+
+    fstab.write_text(f"LABEL=ssd {tmp_path} ext4 nofail")
+    with pytest.raises(VolumeError, match="no disk is mounted"):
+        await verify(mountPropagation="HostToContainer")
