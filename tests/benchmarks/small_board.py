@@ -23,6 +23,7 @@ from pathlib import Path
 
 import psutil
 
+from edgekube.agent.kubelet.containers import garbage_collection
 from edgekube.api.kinds import core_v1 as core
 from edgekube.config.options import BROKER_PORT
 from tests.benchmarks import idle, method, observers, soak
@@ -92,13 +93,14 @@ def create_pod(cluster, name, *, image=IMAGE, script=SCRIPT, volume=None, **cont
     cluster.api.json("POST", core.PODS.path("default"), pod_manifest(name, spec, container=container))
 
 
-def start_idle_pods(cluster, *, settle_seconds=idle.SHORT_SETTLE_SECONDS):
+def start_idle_pods(cluster):
     names = [f"idle-{number}" for number in range(PODS)]
     for name in names:
         create_pod(cluster, name)
     for name in names:
         cluster.wait_for_pod(name)
-    time.sleep(settle_seconds)
+    # The agent's first garbage collection starts podman. That happens once, and is not part of any job.
+    time.sleep(garbage_collection.PERIOD_SECONDS)
     wait_until_podman_exits(cluster)
 
 
@@ -324,7 +326,7 @@ def measure_crash_loop(minutes):
 
 def measure_writes(minutes):
     with server_and_node() as (cluster, _):
-        start_idle_pods(cluster, settle_seconds=idle.LONG_SETTLE_SECONDS)
+        start_idle_pods(cluster)
         disk = cluster.lab.disk(NODE)
         disk.sync()
         before = disk.traffic()
