@@ -12,6 +12,7 @@ DAY_SECONDS = 86400
 MONTH_SECONDS = 30 * DAY_SECONDS
 MAX_GB_PER_DAY = 20
 MAX_SETTLE_SECONDS = 60
+MIN_WRITE_SAMPLE_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,8 @@ def sample(board, idle_pods, options):
 
 @pytest.fixture
 def edgekube_sample(sample):
+    changed = dict(sample.before.main_pids.items() ^ sample.after.main_pids.items())
+    assert not changed, f"the {' and the '.join(sorted(changed))} stopped or restarted during the sample"
     return sample if sample.after.cpu_seconds else pytest.skip("no systemd service of edgekube runs")
 
 
@@ -57,11 +60,15 @@ def test_memory_can_be_measured(board, edgekube_sample, idle_pods, note):
 
 def test_idle_cpu_can_be_measured(edgekube_sample, note):
     """Idle CPU."""
+    unknown = []
     for part, seconds in sorted(edgekube_sample.after.cpu_seconds.items()):
         used = seconds - edgekube_sample.before.cpu_seconds.get(part, 0)
         if used < 0:
-            pytest.skip(f"a process of the {part} has exited during the sample")
-        note(f"{part} {used / edgekube_sample.seconds:.2%} of a core")
+            unknown.append(part)
+        else:
+            note(f"{part} {used / edgekube_sample.seconds:.2%} of a core")
+    if unknown:
+        pytest.skip(f"a helper process of the {' and the '.join(unknown)} has exited during the sample")
 
 
 def test_daily_flash_writes_of_an_idle_node_stay_below_the_limit(disk, sample, note):
@@ -71,11 +78,11 @@ def test_daily_flash_writes_of_an_idle_node_stay_below_the_limit(disk, sample, n
     note(f"{daily / 1e6:.0f} MB, from {written} bytes in {sample.seconds:.0f} s")
     hours = sample.after.uptime_seconds / 3600
     note(f"{sample.after.disk_bytes / 1e6:.0f} MB in the {hours:.1f} h since the boot")
-    # A sample shorter than a minute may consist of a single burst of writes.
-    is_low = daily < MAX_GB_PER_DAY * 1e9
-    if not is_low and sample.seconds < 60:
+    # A short sample may consist of a single burst. It fails only if a full sample would have failed too.
+    lowest_daily = written / max(sample.seconds, MIN_WRITE_SAMPLE_SECONDS) * DAY_SECONDS
+    assert lowest_daily < MAX_GB_PER_DAY * 1e9, "this write rate wears out an SD card"
+    if daily >= MAX_GB_PER_DAY * 1e9:
         pytest.skip(f"{written} bytes in {sample.seconds:.0f} s is a high rate, but the sample is too short")
-    assert is_low, "this write rate wears out an SD card"
 
 
 def test_network_traffic_can_be_measured(board, edgekube_sample, note):

@@ -23,6 +23,7 @@ for process in /proc/[0-9]*; do
 done
 agent=$(systemctl show --value -p MainPID edgekube-agent || true)
 echo "agent $agent"
+echo "server $(systemctl show --value -p MainPID edgekube-server || true)"
 ss -tinpOH state established | sed -n "/pid=$agent,/s/^/connection /p"
 """
 
@@ -35,6 +36,7 @@ class Usage:
         memory_kib: The proportional set size (PSS) of the `node` and, if the board is one, of the `server`.
         cpu_seconds: The CPU time of the same parts, including that of child processes that have exited.
         network_bytes: The bytes of each of the agent's connections, in both directions and with headers.
+        main_pids: The process IDs of the `agent` and the `server`, if their services run.
     """
 
     uptime_seconds: float
@@ -42,6 +44,7 @@ class Usage:
     memory_kib: dict[str, int]
     cpu_seconds: dict[str, float]
     network_bytes: dict[str, int]
+    main_pids: dict[str, str]
 
 
 def parse(output: str) -> Usage:
@@ -53,7 +56,8 @@ def parse(output: str) -> Usage:
         # These fields are utime, stime, cutime and cstime. See proc_pid_stat(5).
         ticks = sum(map(int, stat.split()[11:15]))
         cpu_seconds[part] = cpu_seconds.get(part, 0) + ticks / TICKS_PER_SECOND
-    if not re.search(r"^agent [1-9]", output, re.MULTILINE):
+    main_pids = dict(re.findall(r"^(agent|server) ([1-9]\d*)", output, re.MULTILINE))
+    if "agent" not in main_pids:
         # Without the agent's service, these sums would cover only conmon.
         memory_kib.pop("node", None)
         cpu_seconds.pop("node", None)
@@ -71,4 +75,5 @@ def parse(output: str) -> Usage:
         memory_kib=memory_kib,
         cpu_seconds=cpu_seconds,
         network_bytes=network_bytes,
+        main_pids=main_pids,
     )

@@ -23,6 +23,7 @@ def test_usage_adds_up_processes_exited_children_and_packet_headers():
         memory_kib={"server": 80_000, "node": 40_500},
         cpu_seconds={"server": 2.5, "node": 2.0},
         network_bytes={"192.0.2.2:40000": 1520, "[2001:db8::2]:40001": 100},
+        main_pids={"agent": "11"},
     )
 
 
