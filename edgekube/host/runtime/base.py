@@ -16,6 +16,8 @@ from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.errors import EdgekubeError
 
 POD_NAMESPACE_LABEL = "edgekube.io/pod-namespace"
+LOG_PATH_LABEL = "edgekube.io/log-path"
+"""The container label that holds `ContainerSpec.log_path`."""
 POD_UID_LABEL = "edgekube.io/pod-uid"
 """The label that is set on every container that belongs to a pod."""
 

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.host.runtime.base import (
+    LOG_PATH_LABEL,
     POD_UID_LABEL,
     ContainerEvent,
     ContainerInfo,
@@ -28,6 +29,7 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.podman.containers import PodmanContainers
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
+from edgekube.host.runtime.podman.symptoms import FinishedRun
 from edgekube.host.runtime.spec import ContainerSpec, ResourceLimits
 from edgekube.lib.aio import SharedCall
 from edgekube.lib.filesystem.key_value_log import KeyValueLog
@@ -165,11 +167,12 @@ class RecordedContainers:
             return
         self._seen.add(info.id)
         if info.phase is ContainerPhase.EXITED and _outcome(info) != _outcome(record):
-            self._keeper.record_exit(
-                info.image_id,
+            run = FinishedRun(
                 run_seconds=max(info.finished_at - info.started_at, 0.0) if info.started_at else 0.0,
-                has_failed=info.exit_code not in ORDINARY_EXIT_CODES,
+                exit_code=info.exit_code,
+                log_path=info.labels.get(LOG_PATH_LABEL, ""),
             )
+            self._keeper.record_exit(info.image_id, run, has_failed=info.exit_code not in ORDINARY_EXIT_CODES)
             self._record(info)
 
     def _lost(self, container: str) -> ContainerInfo:

@@ -75,6 +75,8 @@ class CheckedFailure(NamedTuple):
     checked_at: float
     run_seconds: float
     """The time for which a container was able to run with the layer."""
+    symptoms: tuple[int, ...]
+    """The results of `symptom_of` for this failure and the recent ones that were checked before it."""
 
 
 class ImageStore:
@@ -321,7 +323,10 @@ class ImageStore:
     def checked_failure(self, layer: str) -> CheckedFailure | None:
         """Return the failure that `mark_verified` last received for a layer in this boot, if any."""
         recorded = _read_or_none(self._paths.suspected / layer)
-        return CheckedFailure(*map(float, recorded.split())) if recorded else None
+        if not recorded:
+            return None
+        checked_at, run_seconds, *symptoms = recorded.split()
+        return CheckedFailure(float(checked_at), float(run_seconds), tuple(map(int, symptoms)))
 
     def mark_verified(self, layer: str, *, failure: CheckedFailure | None = None) -> None:
         """Record that a layer is intact. The record survives a restart of the agent, but not a boot."""
@@ -329,7 +334,8 @@ class ImageStore:
         if failure is not None:
             # `save` would delete the temporary file of an atomic write. An empty file counts as no record.
             self._paths.suspected.mkdir(exist_ok=True)
-            (self._paths.suspected / layer).write_text(f"{failure.checked_at} {failure.run_seconds}")
+            fields = (failure.checked_at, failure.run_seconds, *failure.symptoms)
+            (self._paths.suspected / layer).write_text(" ".join(map(str, fields)))
 
     def users(self, selection: Selection) -> tuple[frozenset[str], Collection[str]]:
         """Return the IDs of the images, and those of the containers, that depend on the selection."""

@@ -3,7 +3,8 @@
 Each layer is verified once per boot, in the background and after the apps have started. The layers of one
 image are also verified when a container of that image fails, and all layers when podman cannot add a layer.
 Such failures have many other causes, so a repeated one does not cause an intact layer to be read for hours.
-A container that fails much sooner than before has a new failure, which is checked.
+A container that fails much sooner than before, or with another exit code or output, has a new failure, which
+is checked. The first cause may be gone, and damage may now keep the app down.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from edgekube.host.runtime.podman.private_files.catalog import SavedLayer
 from edgekube.host.runtime.podman.private_files.image_store import CheckedFailure, ImageStore, removal_message
 from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
+from edgekube.host.runtime.podman.symptoms import REJECTED, FinishedRun, symptom_of
 from edgekube.lib.aio import Loop
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.files import sync_file_system
@@ -41,6 +43,10 @@ STABLE_SECONDS = 600.0
 SOONER_FACTOR = 4
 JITTER_SECONDS = 3.0
 """The run times within one crash loop may differ by this time, and additionally by SOONER_FACTOR."""
+NEW_SYMPTOM_SECONDS = 300.0
+"""The shortest time between a verification and the next one for a different exit code or output."""
+NEW_SYMPTOM_FACTOR = 4
+"""The growth of that time with each verification, because some apps never fail with the same output."""
 MAX_RETRY_SECONDS = 6 * 3600.0
 """The longest delay before a verification or a repair is repeated after an error."""
 MAX_DISCARD_ATTEMPTS = 5
@@ -48,9 +54,19 @@ LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
 """Matches podman's errors about a layer, but not those about an image's name or the credentials."""
 
 
-def _is_repetition(earlier: CheckedFailure, *, now: float, run_seconds: float) -> bool:
-    is_sooner = (run_seconds + JITTER_SECONDS) * SOONER_FACTOR < min(earlier.run_seconds, STABLE_SECONDS)
-    return now - earlier.checked_at < RECHECK_SECONDS and not is_sooner
+def _plan_check(
+    earlier: CheckedFailure | None, *, now: float, run_seconds: float, symptom: int
+) -> CheckedFailure | None:
+    """Return what to record after reading a layer, or None if this failure is no reason to read it."""
+    if earlier is None or now - earlier.checked_at >= RECHECK_SECONDS:
+        return CheckedFailure(now, run_seconds, (symptom,))
+    if (run_seconds + JITTER_SECONDS) * SOONER_FACTOR < min(earlier.run_seconds, STABLE_SECONDS):
+        return CheckedFailure(now, run_seconds, (symptom,))
+    delay = NEW_SYMPTOM_SECONDS * NEW_SYMPTOM_FACTOR ** (len(earlier.symptoms) - 1)
+    if symptom in earlier.symptoms or now - earlier.checked_at < delay:
+        return None
+    # A longer run time would let two alternating failures count as a new crash loop each time.
+    return CheckedFailure(now, min(run_seconds, earlier.run_seconds), (*earlier.symptoms, symptom))
 
 
 class ImageKeeper:
@@ -85,8 +101,8 @@ class ImageKeeper:
         self._stop = threading.Event()
         self._saved_version: object = None
         self._has_failure = False
-        self._suspects: dict[str, float] = {}
-        """The shortest time for which a failed container has run, by the ID of its image."""
+        self._suspects: dict[str, FinishedRun] = {}
+        """The shortest run of a failed container, by the ID of its image."""
         self._stable_images: set[str] = set()
         self._not_before: dict[str, float] = {}
         self._backoff = Backoff[str](first=10.0, limit=MAX_RETRY_SECONDS)
@@ -162,18 +178,18 @@ class ImageKeeper:
             self.suspect(image)
             raise
 
-    def suspect(self, image: str = "", *, run_seconds: float = 0.0) -> None:
+    def suspect(self, image: str = "", *, run: FinishedRun = REJECTED) -> None:
         """Schedule a check of all images' metadata, and of the layers of the image with this ID, if any."""
         self._has_failure = True
         if image:
-            self._suspects[image] = min(run_seconds, self._suspects.get(image, run_seconds))
+            self._suspects[image] = min(run, self._suspects.get(image, run))
 
-    def record_exit(self, image: str, *, run_seconds: float, has_failed: bool) -> None:
+    def record_exit(self, image: str, run: FinishedRun, *, has_failed: bool) -> None:
         """Record that a container of the image with this ID has exited."""
-        if run_seconds >= STABLE_SECONDS:
+        if run.run_seconds >= STABLE_SECONDS:
             self._stable_images.add(image)
         if has_failed:
-            self.suspect(image, run_seconds=run_seconds)
+            self.suspect(image, run=run)
 
     async def run(self, wait_for_apps: Loop) -> None:
         """Save changes and verify images until canceled.
@@ -277,7 +293,7 @@ class ImageKeeper:
         for image in [image for image in self._suspects if self._not_before.get(image, now) <= now]:
             self._not_before[image] = now + self._backoff.next(image)
             layers = await asyncio.to_thread(self._store.layers_of, image)
-            await self._verify_layers(layers, run_seconds=self._suspects.get(image, 0.0))
+            await self._verify_layers(layers, run=self._suspects.get(image, REJECTED))
             self._forget(image)
 
     async def repair_after(self, failure: ContainerRuntimeError) -> bool:
@@ -294,25 +310,27 @@ class ImageKeeper:
             raise type(failure)(f"{failure}. The node's layers cannot be verified: {error}") from error
         finally:
             # If the pull is canceled during a repair, `run` completes the repair.
-            self._suspects.update(dict.fromkeys(self.damaged, 0.0))
+            self._suspects.update(dict.fromkeys(self.damaged, REJECTED))
 
-    async def _verify_layers(self, keys: Iterable[str], *, run_seconds: float = 0.0) -> bool:
+    async def _verify_layers(self, keys: Iterable[str], *, run: FinishedRun = REJECTED) -> bool:
         """Remove the damaged layers among those with these IDs, and return whether there were any.
 
         A layer is skipped if a similar failure has caused it to be read within RECHECK_SECONDS.
         """
         now = asyncio.get_running_loop().time
         saved = (await asyncio.to_thread(self._store.catalog)).layers
+        symptom = await asyncio.to_thread(symptom_of, run)
         has_damage = False
         for key in keys:
             earlier = self._store.checked_failure(key)
-            if key not in saved or (earlier and _is_repetition(earlier, now=now(), run_seconds=run_seconds)):
+            failure = _plan_check(earlier, now=now(), run_seconds=run.run_seconds, symptom=symptom)
+            if key not in saved or failure is None:
                 continue
             if await asyncio.to_thread(self._store.is_damaged, saved[key], self._stop):
                 await self._repair_if_damaged(saved[key])
                 has_damage = True
             else:
-                self._store.mark_verified(key, failure=CheckedFailure(now(), run_seconds))
+                self._store.mark_verified(key, failure=failure)
         return has_damage
 
     async def _check_metadata(self) -> None:

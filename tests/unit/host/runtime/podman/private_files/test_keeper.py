@@ -128,15 +128,17 @@ async def test_crash_loop_causes_one_check_until_the_interval_has_passed(node):
     assert node.images() == {"other"}
 
 
-async def exit_after(images, seconds, *, code=1):
+async def exit_after(images, seconds, *, code=1, output=""):
     """Report the exit of a container in the way that podman does."""
+    log = images.paths.data / "0.log"
+    log.write_text(f"{asyncio.get_running_loop().time()} stderr F {output}\n")
     created = ContainerInfo(
         id="c",
         name="c",
         image="app",
         image_id="app",
         phase=ContainerPhase.CREATED,
-        labels={POD_UID_LABEL: "u"},
+        labels={POD_UID_LABEL: "u", "edgekube.io/log-path": str(log)},
     )
     exited = replace(
         created, phase=ContainerPhase.EXITED, started_at=50, finished_at=50 + seconds, exit_code=code
@@ -168,6 +170,33 @@ async def test_new_crash_loop_is_checked_despite_an_earlier_crash(node, exits):
     async with node.agent() as images:
         await exit_after(images, 1)
     assert node.images() == {"other"}
+
+
+@pytest.mark.parametrize(("code", "output"), [(139, "no database"), (1, "SyntaxError: invalid syntax")])
+async def test_damage_during_a_crash_loop_is_found_when_it_changes_the_failure(node, code, output):
+    async with node.agent() as images:
+        await exit_after(images, 1, output="no database")
+    node.damage("app")
+    await asyncio.sleep(300)
+    async with node.agent() as images:
+        await exit_after(images, 1, code=code, output=output)
+    assert node.images() == {"other"}
+
+
+@pytest.mark.parametrize(
+    ("runs", "checks"),
+    [
+        pytest.param([(1, f"pid={number} no database") for number in range(12)], 1, id="unchanged"),
+        pytest.param([(1, "refused"), (60, "timeout")] * 6, 2, id="alternating"),
+        pytest.param([(1, letter) for letter in "abcdefghijkl"], 3, id="always-different"),
+    ],
+)
+async def test_hour_of_crashes_causes_few_checks_whatever_the_output(node, runs, checks):
+    for seconds, output in runs:
+        async with node.agent() as images:
+            await exit_after(images, seconds, output=output)
+        await asyncio.sleep(300)
+    assert node.reads == ["app"] * checks
 
 
 async def test_pull_that_keeps_failing_causes_one_check(node):
