@@ -38,6 +38,7 @@ from edgekube.agent.kubelet.log.files import Rotation
 from edgekube.agent.kubelet.metrics.activity import KubeletActivity
 from edgekube.agent.kubelet.metrics.report import MetricsReporter
 from edgekube.agent.kubelet.metrics.storage import StorageMeter
+from edgekube.agent.kubelet.missing_disks import MissingDisks
 from edgekube.agent.kubelet.offline.boot_order import start_in_order
 from edgekube.agent.kubelet.offline.fencing import PodFence
 from edgekube.agent.kubelet.orphans import OrphanCleaner
@@ -170,6 +171,7 @@ class KubeletAssembly:
             Component("orphans", self._orphans.run, after=self._static.loaded.wait),
             Component("released-volumes", VolumeReclaimer(self._cache, self._reporter).run),
             Component("volume-inventory", self._inventory.run, after=pods.loaded.wait),
+            Component("missing-disks", self._missing_disks.run, after=pods.started.wait),
             Component("eviction", self._evictor.run),
             Component("image-gc", self._image_gc.run),
             Component("dead-containers", self._container_gc.run),
@@ -407,6 +409,15 @@ class KubeletAssembly:
             report_expansion=lambda pod, report: self._changes.report_expansion(pod, report),
             guard=self._local_volumes.load,
             certificates=PodCertificates(self._reporter.pod_certificate),
+        )
+
+    @cached_property
+    def _missing_disks(self) -> MissingDisks:
+        return MissingDisks(
+            disks=self._volumes.host_disks,
+            workers=self._workers,
+            containers=self._containers,
+            problems=self._hooks.problems,
         )
 
     @cached_property

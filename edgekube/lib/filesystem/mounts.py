@@ -205,22 +205,61 @@ def is_mounted(path: Path) -> bool:
 def missing_mount(path: Path, sub_path: str = "") -> Path | None:
     """Return a mount point at or above `path` that fstab(5) lists, but at which nothing is mounted.
 
-    `sub_path` is appended to `path` without following its symbolic links, which a pod may control.
+    `sub_path` is appended to `path` without following its symbolic links, which a pod may control. The
+    trigger of an automount counts as mounted, because no write can reach the directory below it.
     """
-    try:
-        entries = [line.split() for line in FSTAB.read_bytes().splitlines()]
-    except OSError:
-        return None
     # Only `path` is resolved, because accessing the mount point of an unrelated file server could hang.
     literal = path / sub_path
     resolved = path.resolve() / sub_path
     above = {literal, *literal.parents, resolved, *resolved.parents} - {Path("/")}
-    for fields in entries:
-        if len(fields) > 1 and not fields[0].startswith(b"#"):
-            point = Path(os.fsdecode(_unescaped(fields[1])))
-            if point in above and not is_mounted(point.resolve()):
+    return next((point for point in _fstab() if point in above and not is_mounted(point.resolve())), None)
+
+
+def missing_mounts_below(path: Path, sub_path: str = "") -> dict[Path, Path]:
+    """Like `missing_mount`, but map the outermost directories below the path to their relative paths.
+
+    Entries with the option `noauto` are left out, because it is normal that they are not mounted.
+    """
+    roots = (path / sub_path, path.resolve() / sub_path)
+    found = {
+        point: point.relative_to(root)
+        for point, options in _fstab().items()
+        for root in roots
+        if root in point.parents and b"noauto" not in options
+        if not (is_mounted(point) or point.is_symlink() or point.is_file())
+    }
+    return {point: relative for point, relative in found.items() if found.keys().isdisjoint(point.parents)}
+
+
+def idle_automount(path: Path) -> Path | None:
+    """Return a mount point of fstab(5) at or above `path` that has only the trigger of an automount.
+
+    The path is not accessed, so this call neither hangs nor triggers the mount. See systemd.automount(5).
+    """
+    for point, options in _fstab().items():
+        if b"x-systemd.automount" in options and path.is_relative_to(point):
+            kinds = {fields[-3] for fields in _mountinfo() if _unescaped(fields[4]) == bytes(point)}
+            if kinds == {b"autofs"}:
                 return point
     return None
+
+
+def trigger_automount(point: Path) -> None:
+    """Block until an automount has finished, or raise OSError. Unlike open(2), stat(2) would not start it."""
+    os.close(os.open(point, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
+
+
+def _fstab() -> dict[Path, list[bytes]]:
+    """Return the options of each mount point in fstab(5)."""
+    try:
+        entries = [line.split() for line in FSTAB.read_bytes().splitlines()]
+    except OSError:
+        return {}
+    return {
+        Path(os.fsdecode(_unescaped(fields[1]))): b"".join(fields[3:4]).split(b",")
+        for fields in entries
+        if len(fields) > 1 and not fields[0].startswith(b"#")
+    }
 
 
 def _mount_points() -> list[bytes]:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from edgekube.api.edge.pod_config import config_of
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.host.runtime.base import LOG_PATH_LABEL
 
 POD_UID = "edgekube.io/pod-uid"
 POD_NAME = "edgekube.io/pod-name"
@@ -18,11 +19,13 @@ VOLUME_EPOCHS = "edgekube.io/volume-epochs"
 """The versions of the data in the pod's local-path volumes when the container was created."""
 NODE_IP = "edgekube.io/node-ip"
 """The node's address when the container was created. It is set only if the environment contains it."""
+MISSING_DISKS = "edgekube.io/missing-disks"
+"""The mount points of the disks that the container was created without, as a JSON list."""
 BOOT_ID = "edgekube.io/boot-id"
 IMAGE = "edgekube.io/image"
 IMAGE_ID = "edgekube.io/image-id"
 """The image ID to report in the container status, which is the image's registry digest."""
-LOG_PATH = "edgekube.io/log-path"
+LOG_PATH = LOG_PATH_LABEL
 RESOURCES = "edgekube.io/resources"
 """The resource requests and limits that the container was created with, as JSON."""
 

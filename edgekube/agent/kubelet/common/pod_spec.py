@@ -93,3 +93,10 @@ def image_references(pod: core_v1.Pod) -> set[str]:
     """Return the images of a pod's containers of all kinds, of its image volumes and of its next version."""
     update = update_of(pod)
     return pod_spec_images(pod.spec).union(update.images if update else ())
+
+
+def is_long_running(pod: core_v1.Pod, container: core_v1.Container) -> bool:
+    """Return whether a container restarts after every exit, unlike one that runs to completion."""
+    is_main = any(each.name == container.name for each in pod.spec.containers)
+    inherited = (pod.spec.restart_policy or "Always") if is_main else ""
+    return (container.restart_policy or inherited) == "Always" and not container.restart_policy_rules

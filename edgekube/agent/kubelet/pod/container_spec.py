@@ -1,5 +1,6 @@
 """Builds the runtime's specification of a container."""
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -7,6 +8,7 @@ from functools import partial
 
 from edgekube.agent.kubelet.common.container_labels import (
     IMAGE_ID,
+    MISSING_DISKS,
     NODE_IP,
     VOLUME_EPOCHS,
     container_labels,
@@ -107,7 +109,7 @@ class ContainerSpecBuilder:
             env = environment(pod, container, sources)
             command = expand_all(container.command, env)
             args = expand_all(container.args, env)
-            mounts = await self.volumes.mounts(pod, container, env, attempt=attempt)
+            mounts, missing_disks = await self.volumes.mounts(pod, container, env, attempt=attempt)
             devices = self.volumes.devices(pod, container)
         except (UnknownField, VolumeError, TooLong, NotLoaded) as error:
             raise ConfigError(str(error)) from error
@@ -136,6 +138,7 @@ class ContainerSpecBuilder:
             )
             | resources_label(effective_resources(container.resources, spec.resources))
             | {IMAGE_ID: image_identity(container.image, image)}
+            | {MISSING_DISKS: json.dumps([str(point) for point in missing_disks])}
             | ({NODE_IP: sources.placement.node_ip} if uses_node_ip(pod, container) else {})
             | ({VOLUME_EPOCHS: epochs} if (epochs := volume_epochs(self.cache, pod)) else {}),
             mounts=tuple({mount.target: mount for mount in mounts}.values()),

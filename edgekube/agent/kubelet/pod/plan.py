@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from edgekube.agent.kubelet.common import container_labels
-from edgekube.agent.kubelet.common.pod_spec import DEFAULT_GRACE_SECONDS, full_name, grace_of
+from edgekube.agent.kubelet.common.pod_spec import DEFAULT_GRACE_SECONDS, full_name, grace_of, is_long_running
 from edgekube.agent.kubelet.pod import backoff, resize
 from edgekube.agent.kubelet.pod.allocation import WHOLE_POD
 from edgekube.agent.kubelet.pod.container_view import ContainerRole, ContainerView, PodSnapshot, pod_snapshot
@@ -224,6 +224,10 @@ def _stop_for_restart(view: ContainerView, snapshot: PodSnapshot) -> ContainerTo
         message = f"Container {view.name} resize requires restart"
     elif _has_previous_node_ip(view, snapshot):
         message = f"Container {view.name} has the node's previous IP address in a variable, will be restarted"
+    elif view.current.id in snapshot.worker_state.outdated_mounts and is_long_running(
+        snapshot.pod, view.container
+    ):
+        message = f"Container {view.name} started without a disk that is now mounted, will be restarted"
     else:
         return None
     return ContainerToStop(view.name, view.current.id, grace, message, replace=True)
@@ -237,12 +241,8 @@ def _has_previous_node_ip(view: ContainerView, snapshot: PodSnapshot) -> bool:
     node_ip = snapshot.observed.node_ip
     if view.current is None or node_ip in {FALLBACK_IPV4, FALLBACK_IPV6}:
         return False
-    return (
-        view.current.labels.get(container_labels.NODE_IP, node_ip) != node_ip
-        and view.role in {ContainerRole.MAIN, ContainerRole.SIDECAR}
-        and (view.container.restart_policy or snapshot.policy) == "Always"
-        and not view.container.restart_policy_rules
-    )
+    has_changed = view.current.labels.get(container_labels.NODE_IP, node_ip) != node_ip
+    return has_changed and is_long_running(snapshot.pod, view.container)
 
 
 def _plan_resize(draft: _Draft) -> None:

@@ -103,6 +103,8 @@ class WorkerState:
     shutdown_grace: float | None = None
     """The grace period in seconds while the pod is suspended, for example during a node shutdown."""
     update: UpdateState | None = None
+    outdated_mounts: frozenset[str] = frozenset()
+    """The IDs of the containers that were created without a disk that is now mounted."""
     listeners: str | None = None
     """The listening sockets if a Service leads to a closed port, and otherwise None."""
     attachment: Attachment | None = None

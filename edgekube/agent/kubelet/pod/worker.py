@@ -307,6 +307,12 @@ class PodWorker:
             self.state.listeners = message
             self.wake()
 
+    def set_outdated_mounts(self, container_ids: frozenset[str]) -> None:
+        """Set the containers that need a restart to get a disk that is now mounted."""
+        if container_ids != self.state.outdated_mounts:
+            self.state.outdated_mounts = container_ids
+            self.wake()
+
     def set_update_state(self, update: UpdateState | None) -> None:
         """Replace the state of the pod's update to a new version. None means that there is no update."""
         if update != self.state.update:

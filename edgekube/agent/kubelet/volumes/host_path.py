@@ -2,10 +2,8 @@
 
 import stat
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from pathlib import Path
 
-from edgekube.agent.kubelet.common.pod_spec import all_containers
 from edgekube.agent.kubelet.volumes.base import (
     MountedVolume,
     VolumeContext,
@@ -48,24 +46,6 @@ async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) ->
         return await on_disk(disks, path, lambda: _prepare_path(path, source.type))
     except OSError as error:
         raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
-
-
-async def require_disk(disks: DaemonThreads, pod: core_v1.Pod, name: str, *, path: Path) -> None:
-    """Raise VolumeError if a pod could write through its volume `name` to the directory below a missing disk.
-
-    A mount with propagation is exempt if it starts at the disk's mount point, because its container sees the
-    disk when it arrives.
-    """
-    writable = {
-        (each.sub_path, each.mount_propagation not in {"", "None"})
-        for container in all_containers(pod)
-        for each in container.volume_mounts
-        if each.name == name and not each.read_only
-    }
-    for sub_path, has_propagation in sorted(writable):
-        mount_point = await on_disk(disks, path, partial(missing_mount, path, sub_path))
-        if mount_point and not (has_propagation and mount_point == path / sub_path):
-            raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
 
 
 def host_paths_into(

@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.common.pod_folder import PodFolder
+from edgekube.agent.kubelet.common.pod_spec import is_long_running
 from edgekube.agent.kubelet.env.downward import PodPlacement
 from edgekube.agent.kubelet.env.env_file import MAX_ENV_FILE_BYTES, InvalidEnvFile, parse
 from edgekube.agent.kubelet.env.environment import ConfigError
@@ -20,6 +21,7 @@ from edgekube.agent.kubelet.volumes import claim, etc, host_path, kubelet_layout
 from edgekube.agent.kubelet.volumes.atomic import make_mount_point
 from edgekube.agent.kubelet.volumes.base import TokenSource, VolumeContext, VolumeError, VolumeGuard, on_disk
 from edgekube.agent.kubelet.volumes.etc_files import EtcFiles
+from edgekube.agent.kubelet.volumes.host_disks import ContainerMounts, HostDisks
 from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.kubelet.volumes.pod_namespaces import create_pod_namespaces, shared_memory
 from edgekube.agent.kubelet.volumes.sub_path import SubPath, SubPathMounts
@@ -98,6 +100,7 @@ class VolumeManager:
         self._removals = asyncio.Semaphore(MAX_CONCURRENT_REMOVALS)
         self._disks = DaemonThreads(limit=MAX_HUNG_DISK_OPERATIONS)
         self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
+        self.host_disks = HostDisks(self._disks)
         self.etc_files = EtcFiles(config)
 
     async def make(
@@ -148,6 +151,8 @@ class VolumeManager:
             try:
                 if remote := self._remote(pod, volume):
                     mounted = await (await self._mounts(folder)).set_up(context, remote)
+                elif await self._lacks_disk(pod, volume):
+                    continue
                 else:
                     mounted = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
             except (VolumeError, NotLoaded) as error:
@@ -184,10 +189,9 @@ class VolumeManager:
         # A device or a disk may have been unplugged since the volumes were set up.
         for each in pod.spec.volumes:
             try:
-                if each.host_path is not None:
+                await self._require_disk(pod, each)
+                if each.host_path is not None and not await self._lacks_disk(pod, each):
                     await host_path.prepare(self._disks, each.host_path)
-                if source := claim.host_path_of(self._cache, pod, each):
-                    await host_path.require_disk(self._disks, pod, each.name, path=Path(source.path))
             except VolumeError as error:
                 raise _setup_error(each.name, str(error)) from error
         for name, key, path in self._guarded_paths(pod):
@@ -205,6 +209,46 @@ class VolumeManager:
             volume = self._cache.local_volumes.get(key)
             if self._guard and volume and (problem := self._guard().refusal(volume, path)):
                 raise _setup_error(name, problem, reason=WAITING_FOR_DATA)
+
+    async def _lacks_disk(self, pod: core_v1.Pod, volume: core_v1.Volume) -> bool:
+        source = claim.host_path_of(self._cache, pod, volume)
+        return source is not None and await self.host_disks.missing(Path(source.path)) is not None
+
+    async def _require_disk(self, pod: core_v1.Pod, volume: core_v1.Volume) -> None:
+        """Raise VolumeError if the pod's spec already shows that `mounts` would wait for a hostPath's disk.
+
+        A rollout then does not stop the previous pod in vain.
+        """
+        if source := claim.host_path_of(self._cache, pod, volume):
+            uses = {
+                (mount.sub_path, self._is_disk_optional(pod, container, volume=volume, mount=mount))
+                for container in (*pod.spec.init_containers, *pod.spec.containers)
+                for mount in container.volume_mounts
+                if mount.name == volume.name
+            }
+            for sub_path, is_optional in sorted(uses):
+                await self.host_disks.check(source, sub_path, is_optional=is_optional)
+
+    def _is_disk_optional(
+        self,
+        pod: core_v1.Pod,
+        container: core_v1.Container,
+        *,
+        volume: core_v1.Volume,
+        mount: core_v1.VolumeMount,
+    ) -> bool:
+        # A container that runs to completion, such as a backup, would succeed with an empty directory.
+        return is_long_running(pod, container) and self._is_read_only(pod, volume, mount=mount)
+
+    def _is_read_only(self, pod: core_v1.Pod, volume: core_v1.Volume, *, mount: core_v1.VolumeMount) -> bool:
+        remote = self._remote(pod, volume)
+        return (
+            bool(mount.read_only)
+            or kind_of(volume) in READ_ONLY
+            or _read_only(volume)
+            or "ro" in claim.directory_restrictions(self._cache, pod, volume)
+            or bool(remote and remote.read_only)
+        )
 
     def _guarded_paths(self, pod: core_v1.Pod) -> list[tuple[str, Key, Path]]:
         return [
@@ -262,7 +306,7 @@ class VolumeManager:
 
     async def mounts(
         self, pod: core_v1.Pod, container: core_v1.Container, env: Mapping[str, str], *, attempt: int
-    ) -> tuple[Mount, ...]:
+    ) -> ContainerMounts:
         """Return a container's mounts, and create the bind mounts for its subPaths.
 
         Args:
@@ -271,16 +315,18 @@ class VolumeManager:
 
         Raises:
             ConfigError: A volume mount is invalid or cannot be prepared.
+            VolumeError: The container must wait for a disk.
         """
         folder = PodFolder.of(self._config.pods_dir, pod)
         volumes = {volume.name: volume for volume in pod.spec.volumes}
-        mounts = {
-            mount.mount_path: follow_moved_logs(self._config, self._mount(pod, volumes, mount, env))
-            for mount in container.volume_mounts
-        }
+        requested, missing_disks = await self._requested_mounts(pod, container, env=env)
+        mounts = {mount.target: follow_moved_logs(self._config, mount) for mount in requested}
         moved_logs = collector_mounts(self._config, mounts.values())
         await self._mount_sub_paths(pod, container, mounts)
         _make_nested_mount_points(container, volumes, mounts)
+        for volume in pod.spec.volumes if missing_disks else ():
+            if claim.host_path_of(self._cache, pod, volume):
+                await self.host_disks.make_mount_points(mounts.values(), empty=folder.volume(volume.name))
         security = container.security_context or core_v1.SecurityContext()
         for name in ("hosts", "hostname", "resolv.conf"):
             # The kubelet always mounts /etc/hosts writable. containerd mounts the other two like the root.
@@ -295,7 +341,30 @@ class VolumeManager:
         message.chmod(0o666)
         target = container.termination_message_path or "/dev/termination-log"
         mounts.setdefault(target, Mount(source=str(message), target=target))
-        return (*moved_logs, *mounts.values())
+        return ContainerMounts((*moved_logs, *mounts.values()), missing_disks)
+
+    async def _requested_mounts(
+        self, pod: core_v1.Pod, container: core_v1.Container, *, env: Mapping[str, str]
+    ) -> ContainerMounts:
+        """Expand a container's volumeMounts, and check the disk of each hostPath."""
+        folder = PodFolder.of(self._config.pods_dir, pod)
+        volumes = {volume.name: volume for volume in pod.spec.volumes}
+        targets = {Path(each.mount_path) for each in container.volume_mounts}
+        mounts: list[Mount] = []
+        missing_disks: set[Path] = set()
+        for requested in container.volume_mounts:
+            mount = self._mount(pod, volumes, requested, env)
+            volume = volumes[requested.name]
+            if source := claim.host_path_of(self._cache, pod, volume):
+                is_optional = self._is_disk_optional(pod, container, volume=volume, mount=requested)
+                (mount, *stand_ins), points = await self.host_disks.protect(
+                    source, mount, is_optional=is_optional, empty=folder.volume(volume.name)
+                )
+                missing_disks.update(points)
+                mounts += [mount, *(each for each in stand_ins if Path(each.target) not in targets)]
+            else:
+                mounts.append(mount)
+        return ContainerMounts(tuple(mounts), tuple(sorted(missing_disks)))
 
     def _mount(
         self,
@@ -307,9 +376,7 @@ class VolumeManager:
         volume = volumes.get(mount.name)
         if volume is None:
             raise ConfigError(f'volume mount "{mount.name}" does not match any volume of the pod')
-        kind = kind_of(volume)
         source = self.data_path(pod, volume)
-        remote = self._remote(pod, volume)
         if mount.recursive_read_only == "Enabled":
             raise ConfigError(
                 f'volume mount "{mount.name}": recursive read-only mounts are not supported by the runtime'
@@ -337,11 +404,7 @@ class VolumeManager:
             source=str(source),
             sub_path=sub_path,
             target=mount.mount_path,
-            read_only=bool(mount.read_only)
-            or kind in READ_ONLY
-            or _read_only(volume)
-            or "ro" in flags
-            or bool(remote and remote.read_only),
+            read_only=self._is_read_only(pod, volume, mount=mount),
             restrictions=tuple(sorted(flags - {"ro"})),
             propagation=PROPAGATION.get(mount.mount_propagation, "private"),
         )

@@ -27,6 +27,14 @@ ENTRIES = {
         command=REBOOT,
         docs="nodes.md#containers-have-lost-their-apparmor-profile",
     ),
+    "DiskNotMounted": Entry(
+        is_external=True,
+        summary="runs pods without one of its disks",
+        remedy="If the disk is gone, remove it from /etc/fstab. Otherwise, connect it or start its file "
+        "server. The containers restart by themselves after you mount it:",
+        command="sudo mount --target {path}",
+        docs="volumes.md#a-disk-is-not-mounted",
+    ),
     "VolumeDiskLow": Entry(
         is_external=True,
         severity="Warning",

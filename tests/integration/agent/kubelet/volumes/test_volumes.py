@@ -111,7 +111,7 @@ async def test_sub_path_mount_is_unaffected_by_later_symlink_swap(mounting, conf
     volume = folder.volume("v")
     (volume / "f").write_text("the pod's")
     for _ in range(2):  # A restarted container gets new mounts.
-        mounts = await mounting.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+        mounts, _ = await mounting.mounts(pod, pod.spec.containers[0], {}, attempt=0)
         found = {mount.target: mount.source for mount in mounts}
         (volume / "a").rename(volume / "b")
         (volume / "f").rename(volume / "g")

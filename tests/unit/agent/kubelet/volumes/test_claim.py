@@ -125,7 +125,7 @@ async def test_mount_options_restrict_the_mount_of_a_directory(
     container = core_v1.Container(
         name="c", volume_mounts=(core_v1.VolumeMount(name="data", mount_path="/d"),)
     )
-    mount, *_ = await manager.mounts(pod_factory({"volumes": [CLAIMED]}), container, {}, attempt=0)
+    (mount, *_), _ = await manager.mounts(pod_factory({"volumes": [CLAIMED]}), container, {}, attempt=0)
     assert (mount.read_only, mount.restrictions) == expected
 
 
@@ -247,7 +247,6 @@ async def test_container_cannot_write_to_a_host_path_below_an_unmounted_disk(
     with pytest.raises(VolumeError, match="no disk is mounted"):
         await verify()
     await verify(readOnly=True)
-    await verify(mountPropagation="HostToContainer")
 
     fstab.write_text(f"LABEL=ssd {tmp_path}/ssd/inner ext4 nofail")
     await verify(subPath="other")

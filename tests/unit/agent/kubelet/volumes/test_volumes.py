@@ -156,7 +156,7 @@ async def test_container_mounts_include_sub_paths_propagation_and_etc_files(mana
         }
     )
     await set_up_volumes(manager, pod)
-    mounted = await manager.mounts(pod, pod.spec.containers[0], {"WHO": "me"}, attempt=0)
+    mounted, _ = await manager.mounts(pod, pod.spec.containers[0], {"WHO": "me"}, attempt=0)
     found = {mount.target: mount for mount in mounted}
     folder = PodFolder.of(config.pods_dir, pod)
     assert (found["/v"].source, found["/v"].read_only, found["/v"].propagation) == (
@@ -178,7 +178,7 @@ async def test_mount_point_is_created_inside_a_read_only_volume(manager, pod_fac
     volumes = [{"name": "v", "emptyDir": {}}, {"name": "c", "configMap": {"name": "c"}}]
     pod = pod_factory({"volumes": volumes, "containers": [{"name": "main", "volumeMounts": mounts}]})
     await set_up_volumes(manager, pod)
-    outer, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    (outer, *_), _ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
     assert os.path.isdir(f"{outer.source}/peers/keys")
 
 
@@ -186,7 +186,7 @@ async def test_sub_path_of_missing_optional_secret_is_empty_directory(manager, p
     container = {"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "key"}]}
     volume = {"name": "v", "secret": {"secretName": "none", "optional": True}}
     await set_up_volumes(manager, pod := pod_factory({"containers": [container], "volumes": [volume]}))
-    mount, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    (mount, *_), _ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
     assert (os.listdir(mount.source), mount.read_only) == ([], True)
 
 
@@ -341,7 +341,7 @@ async def test_all_mounted_files_exist_although_the_node_has_no_resolv_conf(conf
     )
     pod = pod_factory(spec)
     await set_up_volumes(manager, pod)
-    mounts = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    mounts, _ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
     assert {each.target: os.path.exists(each.source) for each in mounts}["/etc/resolv.conf"]
 
 
