@@ -106,7 +106,7 @@ async def configure_eth0(
 async def pin_gateway(pod: Rtnetlink, inner: Link, gateways: Sequence[str], *, host_end: str) -> None:
     """Give a pod a permanent neighbor entry for its IPv4 gateway.
 
-    That address is on `ek0`, so a host with `arp_ignore` would not answer the pod's ARP requests for it.
+    The pod is outside the gateway's /32 subnet, so a host with `arp_ignore=2` would not answer its requests.
     """
     for gateway in gateways:
         if ":" not in gateway:

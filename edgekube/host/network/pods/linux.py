@@ -663,8 +663,9 @@ def _host_end(pod: _Pod) -> repair.HostInterface:
     ipv6_addresses = [address for address in attachment.addresses if ":" in address]
     return repair.HostInterface(
         name=attachment.interface,
-        # Unlike ARP, NDP answers only on the interface that has the address.
-        addresses=tuple(gateway for gateway in pod.gateways if ":" in gateway),
+        # The node's own packets and ARP requests then come from the gateway. A pod that runs a VPN may have
+        # no route to the node's other addresses. NDP also answers only on the interface that has the address.
+        addresses=pod.gateways,
         routes=dict.fromkeys(map(pod_interfaces.host_cidr, attachment.addresses), ""),
         alias=" ".join((attachment.uid, pod.hostname, *ipv6_addresses)).rstrip()[:_MAX_ALIAS_LENGTH],
         mac=pod_interfaces.host_mac(attachment.interface),

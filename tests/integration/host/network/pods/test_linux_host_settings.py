@@ -3,6 +3,7 @@
 The node has a peer on its LAN, which it reaches with direct routes or with VXLAN.
 """
 
+import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -244,6 +245,26 @@ async def test_repaired_interface_does_not_depend_on_arp_ignore(lan):
         ip(f"link {damage.format('ek0af40102')}")
         await lan.repair()
         assert not lan.broken_path(), damage
+
+
+@both_modes
+async def test_vpn_pod_with_strict_rp_filter_stays_reachable(lan):
+    def start_vpn() -> None:
+        ip("link add tun0 up type veth peer name tun1; link set tun1 up; route replace default dev tun0")
+        ip(f"route add {DUAL.cluster_cidr} via 10.244.1.1; route add {DUAL.service_cidr} via 10.244.1.1")
+        write("ipv4/conf/all/rp_filter=1")
+
+    netns.run_inside(lan.namespaces["web"], start_vpn)
+    assert not lan.broken_path()
+    ip("address del 10.244.1.1/32 dev ek0af40102")
+    await lan.repair()
+    assert not lan.broken_path()
+    # A packet that the pod rejects must not block the ARP resolution for other clients.
+    ip("neighbor flush all")
+    with socket.socket(type=socket.SOCK_DGRAM) as sender:
+        sender.bind((NODE.address, 0))
+        sender.sendto(b"?", ("10.244.1.2", 9))
+    assert ask(("10.244.1.2", PORTS[IPV4]), TCP).startswith("web")
 
 
 async def test_forwarding_on_another_interface_stays_disabled_and_is_reported(lan):
