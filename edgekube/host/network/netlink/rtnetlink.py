@@ -26,6 +26,7 @@ MAIN_TABLE = 254
 RULE_PRIORITY = 90
 """The priority of edgekube's routing rules. It precedes those of VPNs, such as Tailscale's 5210 to 5270."""
 
+_CREATE_OR_REPLACE = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE
 _UP = 1
 _BROADCAST = 2
 _LOOPBACK = 8
@@ -141,20 +142,20 @@ class Rtnetlink:
             raise NetlinkError(operation, error.code, str(error.args[1])) from error
         return replies
 
-    async def send(self, operation: str, kind: int, message: Message) -> None:
-        """Create or replace an object of a type for which pyroute2 has no method.
+    async def send(
+        self, operation: str, kind: int, message: Message, *, flags: int = _CREATE_OR_REPLACE
+    ) -> Sequence[Message]:
+        """Send a request for which pyroute2 has no method, and return the replies.
 
         Args:
             operation: A description of the request for error messages.
             kind: The netlink message type.
             message: The pyroute2 message that describes the object.
+            flags: The netlink flags. The default creates or replaces the object, and 0 reads it.
         """
         connection = await self._connected()
         try:
-            async for _ in await connection.nlm_request(
-                message, kind, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE
-            ):
-                pass
+            return [each async for each in await connection.nlm_request(message, kind, NLM_F_REQUEST | flags)]
         except Refused as error:
             raise NetlinkError(operation, error.code, str(error.args[1])) from error
 

@@ -7,12 +7,13 @@ of wg-quick. Each suspect is therefore tested with a few route lookups in the ke
 import errno
 import socket
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from itertools import islice
 
 from edgekube.host.network.config import NodeNetworkConfig
-from edgekube.host.network.netlink.messages import NetlinkError, ignoring
+from edgekube.host.network.netlink.messages import ignoring
+from edgekube.host.network.netlink.route_lookup import PROTOCOLS, Sender, Traffic, look_up
 from edgekube.host.network.netlink.rtnetlink import (
     KERNEL_PROTOCOL,
     PROTOCOL,
@@ -21,16 +22,17 @@ from edgekube.host.network.netlink.rtnetlink import (
     Rtnetlink,
     address_bits,
 )
-from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX, host_cidr
+from edgekube.host.network.netlink.rtnetlink_socket import Message
+from edgekube.host.network.pods.interfaces import LOOPBACK_INDEX
 from edgekube.host.network.pods.repair import KernelState
 from edgekube.host.network.wireguard.base import DEVICE, TRAP
-from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import Problem
 
 ROUTE_OVERRIDDEN = "PodRouteOverridden"
+MARKED_PACKETS_DIVERTED = "MarkedPacketsDiverted"
 _MAX_SUSPECTS = 32
-_REJECTED = frozenset({errno.EINVAL, errno.EACCES, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EXDEV})
-"""The results of a lookup that ends at `blackhole`, `prohibit` or `unreachable`, or that fails rp_filter."""
+_INVERTED = 2
+"""FIB_RULE_INVERT, the flag of a rule with `not`."""
 _Network = IPv4Network | IPv6Network
 
 
@@ -42,16 +44,8 @@ class _Suspect:
     description: str
     sources: _Network | None = None
     """The source addresses that a rule matches, or None for a route, which treats all senders alike."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Sender:
-    """The origin of a sample packet."""
-
-    address: str = ""
-    """The source address, or "" to let the kernel choose one of the node's."""
-    index: int = 0
-    """The interface on which the packet arrives, or 0 if the node sends it."""
+    traffic: Traffic = field(default_factory=Traffic)
+    """An example of the packets that a rule matches."""
 
 
 async def find_problems(
@@ -69,22 +63,30 @@ async def find_problems(
     own += [Route(cidr, "", index) for cidr in remote for index in tunnel[:1]]
     accepted = {(index, "") for index in (LOOPBACK_INDEX, *tunnel)}
     suspects = [*await _early_rules(kernel), *_inner_routes(state.routes, config)]
+    # A mark causes only a warning, which must not hide a failure.
+    suspects.sort(key=lambda each: bool(each.traffic.mark))
     for suspect in suspects[:_MAX_SUSPECTS]:
         senders = list(_senders(suspect.sources, state, own=own, node_ip=node_ip))
         for address, expected in _samples(suspect.network, own):
             for sender in senders:
-                hop = await _look_up(kernel, address, sender=sender)
+                hop = await look_up(kernel, address, sender=sender, traffic=suspect.traffic)
                 if hop != (expected.index, expected.gateway) and hop not in accepted:
-                    return [_problem(address, suspects)]
+                    return [_problem(address, suspects, traffic=suspect.traffic)]
     return []
 
 
-def _problem(address: str, suspects: Sequence[_Suspect]) -> Problem:
+def _problem(address: str, suspects: Sequence[_Suspect], *, traffic: Traffic) -> Problem:
     causes = dict.fromkeys(
-        each.description for each in suspects if _contains(each.network, ip_network(address))
+        each.description
+        for each in sorted(suspects, key=lambda each: each.traffic != traffic)
+        if _contains(each.network, ip_network(address))
     )
-    message = f"Packets for {address} are dropped or diverted by {' or '.join(islice(causes, 4))}."
-    return Problem(reason=ROUTE_OVERRIDDEN, message=message)
+    effect = f"for {address} are dropped or diverted by {' or '.join(islice(causes, 4))}"
+    if traffic.mark:
+        # It is unknown whether any program sets this mark on the cluster's packets.
+        message = f"Packets with the mark {traffic.mark:#x} {effect}."
+        return Problem(reason=MARKED_PACKETS_DIVERTED, message=message)
+    return Problem(reason=ROUTE_OVERRIDDEN, message=f"Packets {effect}.")
 
 
 async def _early_rules(kernel: Rtnetlink) -> list[_Suspect]:
@@ -97,14 +99,35 @@ async def _early_rules(kernel: Rtnetlink) -> list[_Suspect]:
                 if rule["family"] == family and 0 < priority < RULE_PRIORITY:
                     target = (rule.get_attr("FRA_DST") or unspecified, rule["dst_len"])
                     source = (rule.get_attr("FRA_SRC") or unspecified, rule["src_len"])
+                    if rule["flags"] & _INVERTED:
+                        target = (unspecified, 0)
+                        source = (unspecified, 0)
                     found.append(
                         _Suspect(
                             ip_network(target, strict=False),
                             f"the routing rule with priority {priority}",
                             sources=ip_network(source, strict=False),
+                            traffic=_matching_traffic(rule),
                         )
                     )
     return found
+
+
+def _matching_traffic(rule: Message) -> Traffic:
+    """Return an example of the protocol, ports and mark that a routing rule matches."""
+    protocol = rule.get_attr("FRA_IP_PROTO")
+    if rule["flags"] & _INVERTED:
+        return Traffic(protocol=socket.IPPROTO_UDP) if protocol == socket.IPPROTO_TCP else Traffic()
+
+    def first_port(name: str) -> int:
+        return int((rule.get_attr(name) or "0").partition(":")[0])
+
+    return Traffic(
+        protocol=protocol if protocol in PROTOCOLS[rule["family"]] else socket.IPPROTO_TCP,
+        source_port=first_port("FRA_SPORT_RANGE"),
+        destination_port=first_port("FRA_DPORT_RANGE"),
+        mark=rule.get_attr("FRA_FWMARK") or 0,
+    )
 
 
 def _inner_routes(routes: Sequence[Route], config: NodeNetworkConfig) -> Iterator[_Suspect]:
@@ -133,16 +156,16 @@ def _samples(network: _Network, own: Sequence[Route]) -> list[tuple[str, Route]]
 
 def _senders(
     sources: _Network | None, state: KernelState, *, own: Sequence[Route], node_ip: str
-) -> Iterator[_Sender]:
+) -> Iterator[Sender]:
     """Yield one sender in `sources` of each kind: the node, its pods, other nodes' pods and its LAN.
 
     Other networks are left out, because the owner may isolate them on purpose.
     """
-    yield _Sender()
+    yield Sender()
     if sources is None:
         return
     if node_ip and _contains(sources, ip_network(node_ip)):
-        yield _Sender(node_ip)
+        yield Sender(node_ip)
     local = {each.address for each in state.addresses}
     lan = {each.index for each in state.addresses if each.address == node_ip}
     kinds = (
@@ -152,7 +175,7 @@ def _senders(
     )
     for networks in kinds:
         candidates = (
-            _Sender(address, index)
+            Sender(address, index)
             for cidr, index in networks
             for address in _common_hosts(ip_network(cidr, strict=False), sources)
             if address not in local
@@ -173,21 +196,3 @@ def _contains(outer: _Network, inner: _Network) -> bool:
 
 def _leads_to_pod(route: Route) -> bool:
     return route.target.endswith(f"/{address_bits(route.target)}")
-
-
-async def _look_up(kernel: Rtnetlink, address: str, *, sender: _Sender) -> tuple[int, str] | None:
-    """Return the interface index and the gateway for a packet to `address`, or None if it is dropped."""
-    origin: dict[str, str | int] = {}
-    if sender.address:
-        origin["src"] = host_cidr(sender.address)
-    if sender.index:
-        origin["iif"] = sender.index
-    try:
-        (found,) = await kernel.request(
-            f"get route {address}", "route", "get", family=socket_family(address), dst=address, **origin
-        )
-    except NetlinkError as error:
-        if error.number not in _REJECTED:
-            raise
-        return None
-    return found.get_attr("RTA_OIF"), found.get_attr("RTA_GATEWAY") or ""

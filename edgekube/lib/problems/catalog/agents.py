@@ -125,6 +125,12 @@ ENTRIES = {
         "CIDRs of pods and Services from the VPN.",
         docs="network.md#the-machine-conflicts-with-the-cluster",
     ),
+    "MarkedPacketsDiverted": Entry(
+        severity="Warning",
+        summary="has a routing rule that keeps marked packets from reaching pods",
+        remedy="Give the rule a priority above 90. It then still applies to all other destinations.",
+        docs="network.md#the-machine-conflicts-with-the-cluster",
+    ),
     "ForwardingDisabled": Entry(
         severity="Warning",
         summary="has a network that is cut off from pods and Services",

@@ -69,13 +69,27 @@ HARMLESS_ROUTING = (
     "route add blackhole 10.244.2.0/28 metric 500",
     "route add unreachable fd00::/8",
     "rule add priority 100 to 10.244.0.0/16 prohibit",
-    "rule add priority 50 fwmark 0x80000 prohibit",
+    "rule add dport 30084 table 7; route add 192.0.2.0/24 dev vpn0 table 7",
+    "rule add to 192.0.2.0/24 ipproto tcp prohibit",
+    "rule add ipproto 47 prohibit",
+    "rule add fwmark 7 table main",
+    # These are the rules of Tailscale with an exit node.
+    (
+        "rule add priority 5210 fwmark 0x80000/0xff0000 table main;"
+        "rule add priority 5230 fwmark 0x80000/0xff0000 table default;"
+        "rule add priority 5250 fwmark 0x80000/0xff0000 unreachable;"
+        "rule add priority 5270 table 52; route add default dev vpn0 table 52;"
+        "route add throw 10.50.0.0/24 table 52"
+    ),
     "rule add priority 50 table 7; route add blackhole 192.0.2.0/24 table 7",
     "rule add from 10.50.0.0/24 table 7; route add 10.50.0.0/24 dev lan0 table 7",
     "rule add from 10.50.0.1 table main",
     "rule add iif vpn0 prohibit",
     # wg-quick gives its rules no priority, so the kernel puts them before edgekube's.
-    "rule add table 7; rule add table main suppress_prefixlength 0; route add default dev vpn0 table 7",
+    (
+        "rule add not fwmark 51820 table 7; rule add table main suppress_prefixlength 0;"
+        "route add default dev vpn0 table 7"
+    ),
 )
 HARMFUL_ROUTING = {
     "route add blackhole 10.244.2.0/29": "route to 10.244.2.0/29",
@@ -93,6 +107,13 @@ HARMFUL_ROUTING = {
     "-6 rule add priority 50 iif lan0 prohibit": "priority 50",
     "-6 rule add priority 50 to fd00::/16 prohibit": "priority 50",
     "rule add table 7; route add default dev vpn0 table 7": "priority 89",
+    "rule add dport 30084 table 7; route add default dev vpn0 table 7": "priority 89",
+    "rule add sport 30000-30100 prohibit": "priority 89",
+    "rule add ipproto tcp prohibit": "priority 89",
+    "rule add not ipproto udp prohibit": "priority 89",
+    "rule add not to 10.50.0.0/24 prohibit": "priority 89",
+    "rule add iif lan0 ipproto tcp dport 30084 prohibit": "priority 89",
+    "-6 rule add ipproto tcp dport 30086 prohibit": "priority 89",
 }
 """Commands that cut off pods, each with the words that identify it in the problem."""
 
@@ -135,7 +156,7 @@ class Lan:
         for name in ("node", "web", "client"):
             netns.run_inside(self.namespaces[name], partial(ip, "neighbor flush all"))
         paths = {
-            "client": ("10.244.1.2", "10.244.2.2", "10.96.7.1", "10.96.0.10", PEER.address),
+            "client": ("10.244.1.2", "10.244.2.2", "10.96.7.1", "10.96.0.10", "10.96.7.2", PEER.address),
             "web": ("10.96.7.1",),
             "node": ("10.244.1.2", "10.244.2.2", "10.96.7.1"),
             "remote": ("10.244.1.2",),
@@ -188,6 +209,9 @@ async def lan(request, namespace, tmp_path, monkeypatch) -> AsyncIterator[Lan]:
             services[Frontend(family.at("0.0.0.0"), TCP, port)] = replace(rule, masquerade=True)
             dns = ForwardingRule("dns", (Backend(family.at("10.96.0.10"), port + 1, local=True),))
             services[Frontend(family.at("10.96.0.10"), TCP, port)] = dns
+            servers.start(namespace, "host", address=NODE.address, port=port + 1)
+            host = ForwardingRule("host", (Backend(family.at(NODE.address), port + 1, local=True),))
+            services[Frontend(family.at("10.96.7.2"), TCP, port)] = host
         cidrs = ClusterCidrs(
             service_cidr=DUAL.service_cidr,
             cluster_cidr=DUAL.cluster_cidr,
@@ -321,6 +345,36 @@ async def test_routes_and_rules_of_other_programs_are_reported_only_if_they_cut_
         await lan.repair()
         assert not lan.problems.current, commands
     assert not lan.broken_path()
+
+
+async def test_rules_for_other_protocols_than_tcp_are_reported(lan):
+    for rule in (
+        "rule {} ipproto udp dport 53",
+        "rule {} not ipproto tcp",
+        "rule {} ipproto 1",
+        "-6 rule {} ipproto 58",
+    ):
+        for command, expected in (("add", ["PodRouteOverridden"]), ("del", [])):
+            ip(f"{rule.format(command)} prohibit")
+            await lan.repair()
+            assert [each.reason for each in lan.problems.current] == expected, rule
+
+
+async def test_rule_that_diverts_marked_packets_is_reported_until_it_has_a_later_priority(lan):
+    marking = (
+        "table ip owner { chain marks { type filter hook prerouting priority -150; meta mark set 7; }; }"
+    )
+    subprocess.run(["nft", marking], check=True, timeout=20)
+    ip("rule add fwmark 7 table 7; route add 10.244.0.0/16 dev vpn0 table 7")
+    await lan.repair()
+    assert lan.broken_path(timeout=0.1)
+    (problem,) = lan.problems.current
+    assert problem.reason == "MarkedPacketsDiverted"
+    assert "mark 0x7" in problem.message
+    ip("rule del priority 89; rule add priority 91 fwmark 7 table 7")
+    await lan.repair()
+    assert not lan.broken_path()
+    assert not lan.problems.current
 
 
 async def test_route_that_hides_the_packet_trap_is_reported_only_if_a_node_needs_the_tunnel(lan):
