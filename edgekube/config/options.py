@@ -252,7 +252,7 @@ class AgentOptions:
     node_ip: str = ""
     """The node's IP address.
 
-    "" means the current address of the interface that has the default route, or else of the first interface.
+    "" means the current address in the server's LAN, or else in a LAN with a default route.
     The agent then follows changes of that address.
     """
     node_interface: str = ""

@@ -94,6 +94,11 @@ class ServerPaths:
         return self.root / "member.json"
 
     @property
+    def address(self) -> Path:
+        """The file with the address that the server has selected, whose LAN it prefers after a restart."""
+        return self.root / "address"
+
+    @property
     def join_attempt(self) -> Path:
         """The secret with which a server repeats its request to join. It is erased after joining."""
         return self.root / "join-attempt"

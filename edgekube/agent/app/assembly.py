@@ -378,7 +378,7 @@ async def _node_network(
         probe_key=_probe_key(paths),
         kubelet_port=options.node.kubelet.get("port", 0),
     )
-    node_ips = await current_node_ips(node, member.facts)
+    node_ips = await current_node_ips(node, member.facts, cache=link.cache, name=member.node_name)
     return NodeNetwork(
         settings, member.facts, link.cache, member.node_name, node_ips=node_ips, problems=problems
     )

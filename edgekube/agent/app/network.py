@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from edgekube.agent.app.sites import AgentParts, SiteRoutes
 from edgekube.agent.kubelet.kubelet import Kubelet
@@ -35,9 +36,10 @@ from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.host.network.nftables import uplink_counter
 from edgekube.host.network.node_address import (
     AddressPreference,
+    ClusterHosts,
     NodeAddressLoop,
-    choose_address,
     choose_secondary_address,
+    initial_address,
 )
 from edgekube.host.network.peer_routes import RoutingMode
 from edgekube.host.network.pods.linux import LinuxPodNetwork
@@ -89,6 +91,7 @@ class NodeNetwork:
         self._cache = cache
         self._name = name
         self._problems = problems
+        self._stored_address = _stored_address(cache, name)
         self._create_lock = asyncio.Lock()
         self._changed = asyncio.Event()
         cache.nodes.subscribe(lambda _old, _new: self._changed.set())
@@ -202,12 +205,17 @@ class NodeNetwork:
             kubelet.set_node_ip(address, other)
             self.node_ips = (address, other)
 
+        async def cluster() -> ClusterHosts:
+            return _cluster_hosts(self._cache, self._facts)
+
         async with LinuxHostAddresses() as host:
             await NodeAddressLoop(
                 host,
                 self._options.node,
                 on_address_change,
                 initial=self.node_ips,
+                stored=self._stored_address,
+                cluster=cluster,
                 dual=self._facts.dual_stack,
                 ipv6=self._facts.ipv6_first,
             ).run()
@@ -307,7 +315,23 @@ def _setup_problem(error: Exception) -> Problem:
     return Problem(reason=_SETUP_FAILED, message=f"The agent cannot set up the pod network: {error}")
 
 
-async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:
+def _stored_address(cache: ClusterCache, name: str) -> str:
+    """Return the primary address in the node's cached Node object, which survives a restart, or ""."""
+    node = cache.nodes.get(Key("", name))
+    addresses = node.status.addresses if node else ()
+    return next((each.address for each in addresses if each.type == "InternalIP"), "")
+
+
+def _cluster_hosts(cache: ClusterCache, facts: ClusterFacts) -> ClusterHosts:
+    """Return the servers' current addresses, or those from the time of joining if none are cached."""
+    found = cache.endpoint_slices.get(Key("default", "kubernetes"))
+    current = [address for each in found.endpoints for address in each.addresses] if found else []
+    return ClusterHosts(servers=current or [urlsplit(url).hostname or "" for url in facts.brokers])
+
+
+async def current_node_ips(
+    preference: AddressPreference, facts: ClusterFacts, *, cache: ClusterCache, name: str
+) -> tuple[str, str]:
     """Return the node's primary and secondary IP addresses.
 
     The secondary address is "" if the node is not dual-stack. If the addresses cannot be read, the node
@@ -319,7 +343,13 @@ async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -
             found = await host.addresses()
     except (NetworkError, OSError) as error:
         log.warning("cannot read this node's IP addresses: %s", error)
-    address = choose_address(found, preference, ipv6=facts.ipv6_first)
+    address = initial_address(
+        found,
+        preference,
+        stored=_stored_address(cache, name),
+        cluster=_cluster_hosts(cache, facts),
+        ipv6=facts.ipv6_first,
+    )
     return address, choose_secondary_address(found, address) if facts.dual_stack else ""
 
 

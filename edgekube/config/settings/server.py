@@ -10,6 +10,7 @@ from edgekube.api.quantity import format_binary, parse_size
 from edgekube.config import values
 from edgekube.config.components import parse_components
 from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.config.settings.shared import NETWORK, PROFILE, VERBOSE
 from edgekube.config.settings.table import (
     ADDRESS,
@@ -26,7 +27,7 @@ from edgekube.config.settings.table import (
     matching,
     number,
 )
-from edgekube.host.network.own_address import own_address
+from edgekube.host.network.own_address import own_address, stored_address
 from edgekube.lib.net.hosts import local_address
 from edgekube.lib.net.reserved_addresses import find_reservation, fixed_reservations
 
@@ -352,7 +353,11 @@ def options_of(parsed: Mapping[str, Any]) -> ServerOptions:
     advertise = parsed.get("advertise")
     options = replace(
         options,
-        advertise=advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0]),
+        advertise=advertise
+        or own_address(
+            ipv6=":" in options.cluster_cidr.partition(",")[0],
+            stored=stored_address(ServerPaths(options.data_dir).address),
+        ),
         is_advertise_fixed=bool(advertise),
         external=parsed.get("external") or local_address(options.bind),
         disable=parse_components(options.disable),

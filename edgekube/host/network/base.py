@@ -237,6 +237,8 @@ class NodeAddress(NamedTuple):
     """The lowest metric of the interface's default routes in this IP family, or None if it has none."""
     subnet: str = ""
     """The CIDR of the address's subnet."""
+    has_carrier: bool = True
+    """Whether the interface's cable is plugged in, or its Wi-Fi is associated."""
 
 
 class HostAddresses(Protocol):

@@ -2,14 +2,18 @@
 
 An address that the user configured never changes. An address that disappears is kept until the LAN provides
 another one, so that unplugging a cable or restarting the router does not change the node's address.
+
+The node stays in its home LAN while it has an address and a carrier there, wherever the default route leads.
+`plan_home` decides which LAN that is.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 from edgekube.host.network.base import HostAddresses, NetworkError, NodeAddress
 from edgekube.lib.tasks import time_limit
@@ -50,6 +54,27 @@ class AddressPreference:
     interface: str = ""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterHosts:
+    """The IP addresses that show in which LAN the cluster is."""
+
+    servers: Collection[str] = ()
+    """The servers, which an agent follows. One of them may run on the agent's machine."""
+    nodes: Collection[str] = ()
+    """The nodes that a server has reached without a router."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Home:
+    """The LAN in which the node has its address whenever that is possible."""
+
+    interfaces: frozenset[str] = frozenset()
+    stored: str = ""
+    """The node's address before this process started, until its LAN or the cluster's LAN is found."""
+    is_confirmed: bool = False
+    """Whether other machines of the cluster have been in this LAN."""
+
+
 def choose_address(
     addresses: Sequence[NodeAddress],
     preference: AddressPreference,
@@ -60,7 +85,7 @@ def choose_address(
 ) -> str:
     """Select the node's primary IP address.
 
-    The interface with the best default route comes first, followed by other LAN interfaces and then VPNs.
+    The home LAN comes first, followed by the best default route, other LAN interfaces and then VPNs.
     The current address is kept if no other ranks higher. If it has disappeared, it is not replaced by a
     virtual or link-local address, or by that of a VPN or a container bridge, because those exist without
     the router.
@@ -69,8 +94,7 @@ def choose_address(
         addresses: All addresses on the node's interfaces.
         current: The node's current address, or "" if it has none.
         ipv6: Whether to select an IPv6 address instead of an IPv4 address.
-        home: The result of `home_interfaces`. A lower route metric alone does not move the node to other
-            interfaces, because the best route to the Internet may not lead to its LAN.
+        home: The interfaces of the home LAN.
     """
     if preference.address:
         return preference.address
@@ -96,26 +120,53 @@ def choose_address(
     return current if current in best else best[0]
 
 
-def home_interfaces(
-    addresses: Sequence[NodeAddress], current: str, *, known: frozenset[str]
-) -> frozenset[str]:
-    """Return the interfaces of the first LAN with a router in which the node has had its address.
+def plan_home(addresses: Sequence[NodeAddress], known: Home, *, current: str, cluster: ClusterHosts) -> Home:
+    """Return the LAN that the node shares with its cluster, or else the first LAN that it has used.
 
     Args:
         addresses: All addresses on the node's interfaces.
-        current: The node's current address.
-        known: The previous result. These interfaces stay, so that the node returns after an outage.
+        known: The previous result. It outlasts an outage of the LAN, so that the node returns afterward.
+        current: The node's current address, or "" if it has none.
     """
-    routed = [
+    lans = [
         item
         for item in addresses
-        if item.metric is not None
-        and _is_lan(item)
+        if _is_lan(item)
         and not (_is_link_local(item.address) or item.interface.startswith(_MODEM_INTERFACE_PREFIXES))
     ]
-    home = known or frozenset(item.interface for item in routed if item.address == current)
-    subnets = {item.subnet for item in routed if item.interface in home}
-    return home | {item.interface for item in routed if item.subnet in subnets}
+    if with_servers := _interfaces_to(cluster.servers, lans):
+        is_same_lan = bool(with_servers & known.interfaces)
+        return Home(
+            interfaces=with_servers | known.interfaces if is_same_lan else with_servers, is_confirmed=True
+        )
+    # This excludes the networks that the machine itself provides, such as a hotspot.
+    with_router = [item for item in lans if item.is_leased or item.metric is not None]
+    if with_nodes := _interfaces_to(cluster.nodes, lans):
+        used = known.interfaces | _interfaces_to([known.stored], lans)
+        shared = (with_nodes & used) or _interfaces_to(cluster.nodes, with_router)
+        # Nodes follow their server. If it also kept following them, none would return after an outage.
+        if shared and not known.is_confirmed:
+            known = Home(interfaces=shared, is_confirmed=True)
+    if with_stored := _interfaces_to([known.stored], with_router):
+        return Home(interfaces=with_stored)
+    interfaces = known.interfaces or _interfaces_to(
+        [current], [item for item in lans if item.metric is not None]
+    )
+    own = [item.address for item in lans if item.interface in interfaces]
+    return replace(known, interfaces=interfaces | _interfaces_to(own, lans))
+
+
+def initial_address(
+    addresses: Sequence[NodeAddress],
+    preference: AddressPreference,
+    *,
+    stored: str,
+    cluster: ClusterHosts,
+    ipv6: bool,
+) -> str:
+    """Select the primary address at startup. `stored` is the address before the restart, or ""."""
+    home = plan_home(addresses, Home(stored=stored), current="", cluster=cluster)
+    return choose_address(addresses, preference, ipv6=ipv6, home=home.interfaces)
 
 
 def choose_secondary_address(addresses: Sequence[NodeAddress], address: str, *, current: str = "") -> str:
@@ -161,6 +212,18 @@ def without_virtual(addresses: Sequence[NodeAddress], suspects: Collection[str])
     ]
 
 
+def _interfaces_to(hosts: Collection[str], addresses: Sequence[NodeAddress]) -> frozenset[str]:
+    """Return the interfaces whose subnet contains one of the hosts. Only valid IP addresses count."""
+    found: set[str] = set()
+    for item in addresses:
+        subnet = ip_network(item.subnet or item.address)
+        for host in hosts:
+            with suppress(ValueError):
+                if ip_address(host) in subnet:
+                    found.add(item.interface)
+    return frozenset(found)
+
+
 def _is_link_local(address: str) -> bool:
     """Return whether an address is one that a DHCP client may choose while no server responds (RFC 3927)."""
     return ip_address(address).is_link_local
@@ -177,8 +240,10 @@ def _rank(item: NodeAddress, *, home: Collection[str]) -> tuple[int, ...]:
     Addresses with equal keys keep the order in which the kernel lists them.
     """
     is_vpn = item.interface.startswith(_VPN_INTERFACE_PREFIXES)
+    is_home = item.interface in home and item.has_carrier and (item.default or not item.may_be_virtual)
     return (
         _is_link_local(item.address),
+        not is_home,
         not item.default or is_vpn,
         item.interface.startswith(_LOCAL_INTERFACE_PREFIXES),
         is_vpn,
@@ -190,12 +255,18 @@ def _rank(item: NodeAddress, *, home: Collection[str]) -> tuple[int, ...]:
     )
 
 
+async def _no_hosts() -> ClusterHosts:
+    return ClusterHosts()
+
+
 class NodeAddressLoop:
     """Watches the node's IP addresses and reports changes.
 
     Args:
         on_change: Called with the primary and secondary address when either changes.
         initial: The primary and secondary address at startup.
+        stored: The primary address before this process started, or "" if it is unknown.
+        cluster: Returns the current addresses of the cluster's machines.
         dual: Whether to select a secondary address of the other IP family. Otherwise it is "".
         ipv6: Whether the primary address is an IPv6 address.
     """
@@ -207,6 +278,8 @@ class NodeAddressLoop:
         on_change: Callable[[str, str], None],
         *,
         initial: tuple[str, str] = ("", ""),
+        stored: str = "",
+        cluster: Callable[[], Awaitable[ClusterHosts]] = _no_hosts,
         dual: bool = False,
         ipv6: bool = False,
     ) -> None:
@@ -216,7 +289,8 @@ class NodeAddressLoop:
         self._primary, self._secondary = initial
         self._dual = dual
         self._ipv6 = ipv6
-        self._home = frozenset[str]()
+        self._cluster = cluster
+        self._home = Home(stored=stored)
         self._suspects = frozenset[str]()
         """The result of `static_beside_lease` when the primary address last existed."""
 
@@ -237,15 +311,16 @@ class NodeAddressLoop:
     async def _check(self) -> None:
         try:
             addresses = await self._host_addresses.addresses()
+            cluster = await self._cluster()
         except NetworkError as error:
             log.warning("cannot read this node's IP addresses: %s", error)
             return
         candidates = without_virtual(addresses, self._suspects)
-        home = home_interfaces(candidates, self._primary, known=self._home)
+        home = plan_home(candidates, self._home, current=self._primary, cluster=cluster)
         primary = choose_address(
-            candidates, self._preference, current=self._primary, ipv6=self._ipv6, home=home
+            candidates, self._preference, current=self._primary, ipv6=self._ipv6, home=home.interfaces
         )
-        self._home = home_interfaces(candidates, primary, known=home)
+        self._home = plan_home(candidates, home, current=primary, cluster=cluster)
         if any(item.address == primary for item in addresses):
             self._suspects = static_beside_lease(addresses, primary)
         secondary = (

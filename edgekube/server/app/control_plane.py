@@ -226,7 +226,9 @@ class ControlPlane:
         )
         self._page = DashboardPage(self.api, options, secret=secret, address=self._address_for_users)
         self.api.routes.add(*self._page.routes())
-        self._address_follower = ServerAddressFollower(options.advertise, self._move_to)
+        self._address_follower = ServerAddressFollower(
+            options.advertise, self._move_to, file=paths.address, nodes=self._nodes
+        )
         self._sockets: list[socket.socket] = []
 
     def _routes(self, encryption: SecretsEncryption) -> Sequence[Route]:
@@ -402,7 +404,7 @@ class ControlPlane:
     async def _follow_address(self) -> None:
         if not self.options.is_advertise_fixed:
             async with LinuxHostAddresses() as host:
-                await self._address_follower.run(host)
+                await self._address_follower.run(host, host.neighbors)
 
     async def _move_to(self, address: str) -> None:
         """Update the certificates, join settings and API endpoints after the server's address has changed."""

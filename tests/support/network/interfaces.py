@@ -1,4 +1,4 @@
-"""Waits for the changes to network interfaces that the kernel applies in the background.
+"""Sets up network interfaces, and waits for the changes that the kernel applies in the background.
 
 `ip link set up` returns before the interface can send packets, because a kernel work queue applies the change
 of the carrier. An IPv6 address is tentative at first, even on `lo`, unless it is added with `nodad`.
@@ -42,3 +42,17 @@ async def has_changed(network: LinuxPodNetwork) -> bool:
     waiting.cancel()
     await asyncio.wait([waiting])
     return not waiting.cancelled()
+
+
+def add_lan_and_modem() -> None:
+    """Give the current namespace a lease in 192.168.1.0/24, and a modem with the only default route."""
+    commands = """
+        link add eth0 up type veth peer name lan
+        link add eth1 up type veth peer name modem
+        link set lan up
+        link set modem up
+        address add 192.168.1.10/24 dev eth0 valid_lft 600 preferred_lft 600
+        address add 192.168.8.100/24 dev eth1
+        route add default via 192.168.8.1
+    """
+    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True, timeout=10)

@@ -86,9 +86,15 @@ class LinuxHostAddresses:
                 is_leased=not item.is_permanent,
                 metric=(gateways6 if ":" in item.address else gateways).get(item.index),
                 subnet=str(ip_network((item.address, item.prefix), strict=False)),
+                has_carrier=links[item.index].has_carrier,
             )
             for item in ranked
         ]
+
+    async def neighbors(self) -> frozenset[str]:
+        """Return the addresses of the hosts whose MAC address the kernel has learned through ARP or NDP."""
+        entries = self._kernel.dump("neighbors", "neigh", family=socket.AF_UNSPEC)
+        return frozenset([each.get_attr("NDA_DST") async for each in entries if each.get_attr("NDA_LLADDR")])
 
 
 def _is_relevant(message: Message) -> bool:

@@ -31,6 +31,7 @@ _UP = 1
 _BROADCAST = 2
 _LOOPBACK = 8
 _MULTICAST = 0x1000
+_LOWER_UP = 0x10000
 _ONLINK = 4
 """RTNH_F_ONLINK, which treats the gateway as directly reachable even if it is outside the interface's
 subnets.
@@ -66,6 +67,7 @@ class Link:
     peer_namespace: int | None = None
     """The ID of the network namespace that contains the other end of a veth pair."""
     mac: str = ""
+    has_carrier: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -428,6 +430,7 @@ def _link(message: Message) -> Link:
         master=message.get_attr("IFLA_MASTER") or 0,
         peer_namespace=message.get_attr("IFLA_LINK_NETNSID"),
         mac=message.get_attr("IFLA_ADDRESS") or "",
+        has_carrier=bool(flags & _LOWER_UP),
     )
 
 

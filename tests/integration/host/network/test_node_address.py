@@ -8,6 +8,7 @@ import pytest
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.host.network.node_address import (
     AddressPreference,
+    ClusterHosts,
     NodeAddressLoop,
     choose_address,
     choose_secondary_address,
@@ -167,3 +168,92 @@ async def test_node_that_starts_on_wifi_moves_to_a_cable_in_the_same_subnet(lan)
         add_uplink("eth1", metric=50)
         await loop._check()
     assert reported == ["192.168.1.11", "192.168.1.10"]
+
+
+LAN = "192.168.1.10"
+MODEM = "192.168.8.100"
+STATIC = f"address add {LAN}/24 dev eth0"
+ALONE = ClusterHosts()
+AS_AGENT = ClusterHosts(servers=["pi.example", "192.168.1.2"])
+AS_SERVER = ClusterHosts(nodes=["192.168.1.3"])
+
+
+async def follow(*steps, cluster=ALONE, stored=""):
+    """Return the address after each step, which is a list of `ip` commands or a new ClusterHosts."""
+    reported = []
+    found = []
+
+    async def hosts():
+        return cluster
+
+    async with LinuxHostAddresses() as host:
+        loop = NodeAddressLoop(
+            host,
+            AddressPreference(),
+            lambda address, _: reported.append(address),
+            stored=stored,
+            cluster=hosts,
+        )
+        for step in steps:
+            if isinstance(step, ClusterHosts):
+                cluster = step
+            else:
+                ip(*step)
+            await loop._check()
+            found.append(reported[-1])
+    return found
+
+
+@pytest.mark.parametrize("name", ["wwan0", "eth1"])
+@pytest.mark.parametrize("address", [LEASE, STATIC])
+async def test_node_stays_in_a_lan_without_a_default_route_while_it_has_a_carrier(lan, name, address):
+    add_uplink(name, metric=700)
+    steps = ([address, GATEWAY], ["route del default dev eth0"], ["link set lan1 down"], ["link set lan1 up"])
+    assert await follow(*steps) == [LAN, LAN, MODEM, LAN]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "stored"), [(AS_AGENT, MODEM), (AS_SERVER, MODEM), (ALONE, "192.168.1.9")]
+)
+async def test_node_leaves_a_modem_with_an_ethernet_name_that_came_first(lan, cluster, stored):
+    add_uplink("eth1", metric=50)
+    assert await follow([], [LEASE, f"{GATEWAY} metric 100"], cluster=cluster, stored=stored) == [MODEM, LAN]
+
+
+@pytest.mark.parametrize(("cluster", "address"), [(AS_AGENT, STATIC), (AS_SERVER, STATIC), (ALONE, LEASE)])
+async def test_restart_during_a_failover_keeps_the_lan(lan, cluster, address):
+    add_uplink("eth1", metric=50)
+    assert await follow([address], cluster=cluster, stored=LAN) == [LAN]
+
+
+@pytest.mark.parametrize("cluster", [AS_AGENT, AS_SERVER, ALONE])
+async def test_node_with_a_modem_follows_wifi_failover_and_a_new_router(lan, cluster):
+    add_uplink("eth1", metric=50)
+    ip("link add wlan0 up type veth peer name lan2", "link set lan2 up")
+    ip("address add 192.168.1.11/24 dev wlan0", "route add default via 192.168.1.1 metric 600")
+    steps = (
+        [LEASE, f"{GATEWAY} metric 100"],
+        ["address flush dev eth0"],
+        ["address flush dev wlan0"],
+        ["address add 10.0.0.7/24 dev eth0", "route add default via 10.0.0.1 metric 100"],
+    )
+    assert await follow(*steps, cluster=cluster, stored=LAN) == [LAN, "192.168.1.11", MODEM, "10.0.0.7"]
+
+
+async def test_server_returns_to_its_lan_after_the_whole_cluster_has_used_another(lan):
+    add_uplink("wlan0", metric=600)
+    steps = (
+        [LEASE, GATEWAY],
+        ["address flush dev eth0"],
+        ClusterHosts(nodes=["192.168.8.3"]),
+        [LEASE, GATEWAY],
+    )
+    assert await follow(*steps, cluster=AS_SERVER) == [LAN, "192.168.8.100", "192.168.8.100", LAN]
+
+
+@pytest.mark.parametrize(
+    ("cluster", "stored"), [(ClusterHosts(nodes=["10.42.0.2"]), ""), (ALONE, "10.42.0.1")]
+)
+async def test_hotspot_does_not_become_the_home_lan(lan, cluster, stored):
+    ip("link add wlan0 up type veth peer name lan2", "link set lan2 up", "address add 10.42.0.1/24 dev wlan0")
+    assert await follow([], [LEASE, GATEWAY], cluster=cluster, stored=stored) == ["10.42.0.1", LAN]

@@ -8,6 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.api.types import core_v1
+from edgekube.config.settings.server import options_of
+from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.server.app.address import ServerAddressFollower
+from tests.support.network.interfaces import add_lan_and_modem
+
 BIN = Path(sys.executable).parent
 LAN = "10.9.0.1/24", "10.9.0.7/24"
 
@@ -73,3 +79,29 @@ async def test_kubernetes_endpoint_slice_follows_server_address_change(machine, 
     finally:
         server.terminate()
         await server.wait()
+
+
+@pytest.mark.root
+async def test_server_moves_to_the_lan_of_its_nodes_and_keeps_it_after_a_restart(namespace, tmp_path):
+    add_lan_and_modem()
+    file = tmp_path / "address"
+    file.write_bytes(b"\xffdamaged")
+    first = (await asyncio.to_thread(options_of, {"data-dir": tmp_path})).advertise
+    assert first == "192.168.8.100"
+    # The second node is at another site, which uses the same subnet as the modem.
+    nodes = [
+        core_v1.Node(
+            status=core_v1.NodeStatus(addresses=(core_v1.NodeAddress(type="InternalIP", address=each),))
+        )
+        for each in ("192.168.1.3", "192.168.8.3")
+    ]
+    ip("neighbor", "add", "192.168.1.3", "lladdr", "02:00:00:00:00:03", "dev", "eth0", "nud", "stale")
+    moves = asyncio.Queue[str]()
+    follower = ServerAddressFollower(first, moves.put, file=file, nodes=nodes)
+    async with LinuxHostAddresses() as host, asyncio.timeout(10), asyncio.TaskGroup() as group:
+        running = group.create_task(follower.run(host, host.neighbors))
+        assert await moves.get() == "192.168.1.10"
+        while file.read_bytes() != b"192.168.1.10\n":
+            await asyncio.sleep(0.01)
+        running.cancel()
+    assert (await asyncio.to_thread(options_of, {"data-dir": tmp_path})).advertise == "192.168.1.10"
