@@ -7,7 +7,6 @@ See RFC 7348, rtnetlink(7) and the `fdb` command in bridge(8).
 """
 
 import errno
-import socket
 from dataclasses import dataclass
 
 from edgekube.host.network.netlink.messages import NetlinkError, ignoring
@@ -95,11 +94,8 @@ async def neighbors(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
 
     Both IPv4 and IPv6 entries are included.
     """
-    return {
-        entry.get_attr("NDA_DST"): _parse_mac(entry.get_attr("NDA_LLADDR"))
-        for family in (socket.AF_INET, socket.AF_INET6)
-        for entry in await _entries(kernel, family, index)
-    }
+    found = await kernel.permanent_neighbors()
+    return {address: _parse_mac(mac) for (interface, address), mac in found.items() if interface == index}
 
 
 async def forwarding_entries(kernel: Rtnetlink, index: int) -> dict[bytes, str]:

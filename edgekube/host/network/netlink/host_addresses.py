@@ -104,7 +104,7 @@ def _is_relevant(message: Message) -> bool:
         if message["family"] == socket.AF_INET6:
             # Ignore link-local addresses, which every interface has, and edgekube's own /128 addresses.
             return bool(message["scope"] == 0 and message["prefixlen"] < 128)
-        # The label is the name of the interface.
+        # The host's end of a veth pair has no address. The label identifies edgekube's other interfaces.
         return not _is_ours(message.get_attr("IFA_LABEL") or "")
     if kind in {rtnl.RTM_NEWLINK, rtnl.RTM_DELLINK}:
         return not _is_pod_link(message.get_attr("IFLA_IFNAME") or "")

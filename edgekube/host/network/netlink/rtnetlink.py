@@ -304,6 +304,14 @@ class Rtnetlink:
                     found.append(Address(message["index"], address, message["prefixlen"], is_permanent))
         return found
 
+    async def permanent_neighbors(self) -> dict[tuple[int, str], str]:
+        """Return the MAC address in each permanent neighbor entry, by interface index and IP address."""
+        return {
+            (entry["ifindex"], entry.get_attr("NDA_DST")): entry.get_attr("NDA_LLADDR")
+            async for entry in self.dump("neighbors", "neigh", family=socket.AF_UNSPEC)
+            if entry["state"] & _NUD_PERMANENT and entry.get_attr("NDA_LLADDR")
+        }
+
     async def put_neighbor(self, index: int, address: str, mac: str) -> None:
         """Add or replace a permanent neighbor entry that maps an IP address to a MAC address."""
         await self.request(

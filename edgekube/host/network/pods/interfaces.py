@@ -3,7 +3,7 @@
 import errno
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from edgekube.host.network import sysctl
@@ -106,11 +106,29 @@ async def configure_eth0(
 async def pin_gateway(pod: Rtnetlink, inner: Link, gateways: Sequence[str], *, host_end: str) -> None:
     """Give a pod a permanent neighbor entry for its IPv4 gateway.
 
-    The pod is outside the gateway's /32 subnet, so a host with `arp_ignore=2` would not answer its requests.
+    That address is on `ek0`, so a host with `arp_ignore` would not answer the pod's ARP requests for it.
     """
     for gateway in gateways:
         if ":" not in gateway:
             await pod.put_neighbor(inner.index, gateway, host_mac(host_end))
+
+
+async def pin_pod(
+    kernel: Rtnetlink,
+    outer: Link,
+    addresses: Sequence[str],
+    *,
+    mac: str,
+    existing: Mapping[tuple[int, str], str],
+) -> None:
+    """Give the host a permanent neighbor entry for a pod's IPv4 address, unless `existing` has it.
+
+    The host's ARP requests come from its LAN address. A pod that runs a VPN may have no route to that address
+    through `eth0`, and then ignores them if it sets `rp_filter`.
+    """
+    for address in addresses:
+        if ":" not in address and existing.get((outer.index, address)) != mac:
+            await kernel.put_neighbor(outer.index, address, mac)
 
 
 def enable_ipv6_without_dad(name: str) -> None:

@@ -418,8 +418,7 @@ class LinuxPodNetwork:
         self._watcher().forget(name)
         if attachment.uid not in self._namespaces:
             self._namespaces[attachment.uid] = await self._in_thread(partial(netns.hold, path))
-        sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
-        async with Rtnetlink(sock) as inside:
+        async with await self._connect_inside(path) as inside:
             inner = await pod_interfaces.ensure_eth0(kernel, inside, name, netns=path, mtu=self._mtu)
             outer = await kernel.find(name)
             if outer is None:
@@ -443,6 +442,7 @@ class LinuxPodNetwork:
             # First add the rules that keep the pod from reaching the node's servers on 127.0.0.0/8.
             await self._in_thread(lambda: self._masquerade(loopback=True))
         await self._configure_host_end(kernel, pod, outer)
+        await pod_interfaces.pin_pod(kernel, outer, attachment.addresses, mac=inner.mac, existing={})
 
     async def _filter_destinations(self, kernel: Rtnetlink, attachment: Attachment, link: Link) -> None:
         try:
@@ -460,6 +460,27 @@ class LinuxPodNetwork:
         await self._in_thread(partial(_set_host_sysctls, pod))
         await pod_interfaces.configure_host_interface(kernel, link, _host_end(pod))
         self._watcher().watch(link.name, link.index, mtu=self._mtu, mac=pod_interfaces.host_mac(link.name))
+
+    async def _restore_neighbors(self, kernel: Rtnetlink) -> None:
+        """Correct the host's neighbor entry for each pod. A pod may have changed its MAC address."""
+        existing = await kernel.permanent_neighbors()
+        attached = {pod.attachment.interface: pod.attachment for pod in self._pods.values()}
+        for outer in await kernel.links():
+            attachment = attached.get(outer.name)
+            if attachment is None or not is_namespace(Path(attachment.netns)):
+                continue
+            async with await self._connect_inside(Path(attachment.netns)) as inside:
+                inner = await inside.find("eth0")
+            # The pod may have given this name to another interface.
+            if inner is not None and inner.peer_namespace is not None:
+                await pod_interfaces.pin_pod(
+                    kernel, outer, attachment.addresses, mac=inner.mac, existing=existing
+                )
+
+    async def _connect_inside(self, namespace: Path) -> Rtnetlink:
+        return Rtnetlink(
+            await open_in_thread(partial(netns.run_inside, namespace, open_socket), self._executor)
+        )
 
     async def _restore_namespace(self, kernel: Rtnetlink, uid: str) -> None:
         """Mount a running pod's network namespace again if its file was deleted, as by `ip netns delete`.
@@ -575,6 +596,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
         await self._update_pod_mtus(kernel)
+        await self._restore_neighbors(kernel)
         await self._check_host_settings(kernel, own, remote)
         unreachable = [
             f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"
@@ -604,8 +626,7 @@ class LinuxPodNetwork:
             path = attached.get(outer.name)
             if path is None or outer.mtu == self._mtu or not is_namespace(path):
                 continue
-            sock = await open_in_thread(partial(netns.run_inside, path, open_socket), self._executor)
-            async with Rtnetlink(sock) as pod:
+            async with await self._connect_inside(path) as pod:
                 inner = await pod.find("eth0")
                 if inner is not None:
                     await pod.set_link(inner.index, mtu=self._mtu)
@@ -663,9 +684,8 @@ def _host_end(pod: _Pod) -> repair.HostInterface:
     ipv6_addresses = [address for address in attachment.addresses if ":" in address]
     return repair.HostInterface(
         name=attachment.interface,
-        # The node's own packets and ARP requests then come from the gateway. A pod that runs a VPN may have
-        # no route to the node's other addresses. NDP also answers only on the interface that has the address.
-        addresses=pod.gateways,
+        # Unlike ARP, NDP answers only on the interface that has the address.
+        addresses=tuple(gateway for gateway in pod.gateways if ":" in gateway),
         routes=dict.fromkeys(map(pod_interfaces.host_cidr, attachment.addresses), ""),
         alias=" ".join((attachment.uid, pod.hostname, *ipv6_addresses)).rstrip()[:_MAX_ALIAS_LENGTH],
         mac=pod_interfaces.host_mac(attachment.interface),

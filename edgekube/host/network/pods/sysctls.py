@@ -95,8 +95,6 @@ def configure_host_end(attachment: Attachment, *, loopback: bool) -> None:
         # The kernel needs a link-local address to resolve the pod's MAC address for a forwarded packet.
         sysctl.write(f"net/ipv6/conf/{attachment.interface}/addr_gen_mode", "0", missing_ok=True)
     pod_interfaces.ignore_route_advertisements(attachment.interface)
-    # Send ARP requests from the gateway even for a packet from another address, which the pod may reject.
-    sysctl.write(f"net/ipv4/conf/{attachment.interface}/arp_announce", "2", missing_ok=True)
     # Drop packets with a spoofed source address, which could be used to bypass a NetworkPolicy.
     sysctl.write(f"net/ipv4/conf/{attachment.interface}/rp_filter", "1", missing_ok=True)
     sysctl.enable_ipv4_forwarding(attachment.interface)

@@ -278,17 +278,33 @@ async def test_vpn_pod_with_strict_rp_filter_stays_reachable(lan):
         ip(f"route add {DUAL.cluster_cidr} via 10.244.1.1; route add {DUAL.service_cidr} via 10.244.1.1")
         write("ipv4/conf/all/rp_filter=1")
 
+    def check_clients() -> None:
+        ip("neighbor flush all")
+        for name in ("client", "remote"):
+            reply = netns.run_inside(lan.namespaces[name], partial(ask, ("10.244.1.2", PORTS[IPV4]), TCP))
+            assert reply.startswith("web"), name
+
     netns.run_inside(lan.namespaces["web"], start_vpn)
-    assert not lan.broken_path()
-    ip("address del 10.244.1.1/32 dev ek0af40102")
+    check_clients()
+    ip("link set ek0af40102 down")
     await lan.repair()
-    assert not lan.broken_path()
-    # A packet that the pod rejects must not block the ARP resolution for other clients.
-    ip("neighbor flush all")
-    with socket.socket(type=socket.SOCK_DGRAM) as sender:
-        sender.bind((NODE.address, 0))
-        sender.sendto(b"?", ("10.244.1.2", 9))
-    assert ask(("10.244.1.2", PORTS[IPV4]), TCP).startswith("web")
+    check_clients()
+    netns.run_inside(lan.namespaces["web"], partial(ip, "link set eth0 address 02:00:00:00:00:07"))
+    await lan.repair()
+    check_clients()
+
+
+async def test_udp_server_on_the_node_replies_to_a_pod_from_the_node_address(lan):
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as server,
+        netns.run_inside(lan.namespaces["client"], partial(socket.socket, type=socket.SOCK_DGRAM)) as client,
+    ):
+        server.bind(("", 8125))
+        for each in (server, client):
+            each.settimeout(5)
+        client.sendto(b"?", (NODE.address, 8125))
+        server.sendto(*server.recvfrom(1))
+        assert client.recvfrom(1) == (b"?", (NODE.address, 8125))
 
 
 async def test_forwarding_on_another_interface_stays_disabled_and_is_reported(lan):
