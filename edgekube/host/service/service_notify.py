@@ -91,15 +91,29 @@ class ServiceNotifier:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + STARTUP_SECONDS
-        started = False
         while self.address and not service.done():
-            started = await asyncio.to_thread((lambda: True) if started else is_started)
+            started = await asyncio.to_thread(is_started)
             ready = started or loop.time() > deadline
             self.send(
                 "WATCHDOG=1", f"STATUS={'' if started else 'starting'}", *(["READY=1"] if ready else [])
             )
-            await asyncio.wait([service], timeout=self.period if ready else POLL_SECONDS)
+            if started:
+                self._keep_pinging(service)
+                await asyncio.wait([service])
+            else:
+                await asyncio.wait([service], timeout=self.period if ready else POLL_SECONDS)
         await service
+
+    def _keep_pinging(self, service: "asyncio.Task[None]") -> None:
+        """Ping the watchdog from a worker thread in each period, until `service` is done.
+
+        This uses a timer, because a coroutine needs about five event loop iterations for each ping. On an
+        overloaded board, those can exceed the timeout although the service makes progress.
+        """
+        if not service.done():
+            loop = asyncio.get_running_loop()
+            loop.call_later(self.period, self._keep_pinging, service)
+            loop.run_in_executor(None, self.send, "WATCHDOG=1")
 
 
 def is_listening(port: int) -> bool:

@@ -3,9 +3,11 @@
 import asyncio
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from edgekube.host.service.service_notify import ServiceNotifier
+from tests.support.waiting import until
 
 
 async def test_service_notifies_systemd_after_startup_and_pings_the_watchdog_only_while_threads_respond(
@@ -31,3 +33,21 @@ async def test_service_notifies_systemd_after_startup_and_pings_the_watchdog_onl
             pass
         end.set()
         await asyncio.gather(watch, stuck)
+
+
+async def test_worker_thread_pings_the_watchdog_within_two_slow_event_loop_iterations(monkeypatch):
+    senders = []
+    monkeypatch.setattr(ServiceNotifier, "send", lambda *_: senders.append(threading.current_thread()))
+    notifier = ServiceNotifier("systemd", period=0.001)
+    iterations = 40
+
+    async def overloaded_service():
+        await until(lambda: senders)
+        for _ in range(iterations):
+            time.sleep(2 * notifier.period)
+            await asyncio.sleep(0)
+
+    await notifier.watch(asyncio.create_task(overloaded_service()), lambda: True)
+    await asyncio.get_running_loop().shutdown_default_executor()
+    assert len(senders) >= iterations // 2
+    assert threading.current_thread() not in senders[1:]
