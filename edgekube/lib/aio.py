@@ -8,11 +8,15 @@ import asyncio
 import contextlib
 import socket
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, Generic, Protocol, TypeVar
 
 from edgekube.lib.tasks import gather_outcomes, time_limit
+
+POLL_CPU_SHARE = 0.05
+MAX_POLL_STRETCH = 20
 
 T = TypeVar("T")
 Loop = Callable[[], Coroutine[Any, Any, None]]
@@ -47,6 +51,23 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
         async with time_limit(seconds):
             await event.wait()
     return event.is_set()
+
+
+async def poll_until(condition: Callable[[], bool], seconds: float) -> None:
+    """Check `condition` every `seconds` until it is true, or less often if the checks are expensive.
+
+    On a slow CPU, the checks would otherwise starve the job that they supervise. The pauses grow up to
+    MAX_POLL_STRETCH times, so that the checks use only POLL_CPU_SHARE of a core.
+    """
+    clock = asyncio.get_running_loop().time
+    while True:
+        started_at = clock()
+        cpu_before = time.thread_time()
+        if condition():
+            return
+        # A check takes no time on a simulated clock, whose runs must be repeatable.
+        cost = min(time.thread_time() - cpu_before, clock() - started_at)
+        await asyncio.sleep(min(max(seconds, cost / POLL_CPU_SHARE), seconds * MAX_POLL_STRETCH))
 
 
 async def wait_until_readable(sock: socket.socket) -> None:

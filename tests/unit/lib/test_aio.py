@@ -4,6 +4,7 @@ import asyncio
 import io
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from edgekube.lib.aio import (
     DaemonThreads,
     cancel_and_wait,
     open_in_thread,
+    poll_until,
     race,
     run_until_event,
 )
@@ -79,3 +81,18 @@ async def test_file_opened_in_a_thread_is_closed_only_if_the_caller_was_canceled
         may_return.set()
         await asyncio.wait([task])
     assert file.closed == is_canceled
+
+
+@pytest.mark.parametrize(
+    ("cpu_seconds", "elapsed_seconds", "pause"),
+    [(0.001, 0.001, 0.2), (0.1, 0.1, 2), (0.001, 5, 0.2), (5, 5, 4), (0.1, 0, 0.2)],
+)
+async def test_polling_slows_down_only_if_the_checks_use_much_cpu_time(
+    monkeypatch, cpu_seconds, elapsed_seconds, pause
+):
+    with monkeypatch.context() as patch:
+        patch.setattr("time.thread_time", Mock(side_effect=[0, cpu_seconds, 0]))
+        patch.setattr(asyncio.get_running_loop(), "time", Mock(side_effect=[0, elapsed_seconds, 0]))
+        patch.setattr(asyncio, "sleep", sleep := AsyncMock())
+        await poll_until(Mock(side_effect=[False, True]), 0.2)
+    sleep.assert_awaited_once_with(pytest.approx(pause))

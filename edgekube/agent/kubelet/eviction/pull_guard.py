@@ -16,7 +16,7 @@ from edgekube.agent.kubelet.images.pull_records import PulledImages
 from edgekube.config.eviction_settings import DISK, EvictionSettings
 from edgekube.host.board.base import Board
 from edgekube.host.runtime.base import ImageManager, ImagePullError, NoRoomForImage
-from edgekube.lib.aio import race
+from edgekube.lib.aio import poll_until, race
 from edgekube.lib.errors import EdgekubeError
 
 log = logging.getLogger(__name__)
@@ -121,8 +121,7 @@ class PullGuard:
         return image_id
 
     async def _wait_until_low(self) -> None:
-        while not self._measure().is_low:  # noqa: ASYNC110 - the kernel does not signal disk usage
-            await asyncio.sleep(POLL_SECONDS)
+        await poll_until(lambda: self._measure().is_low, POLL_SECONDS)
 
     async def _release(self, before: _Space) -> _Space:
         """Remove the data of a stopped pull, and return the space that was too small for it."""

@@ -28,7 +28,7 @@ from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.host.runtime.podman.service import PodmanService, listen
 from edgekube.host.runtime.registry.signature_policy import ACCEPT, POLICY_FILE
-from edgekube.lib.aio import finish_in_thread, race
+from edgekube.lib.aio import finish_in_thread, poll_until, race
 from edgekube.lib.filesystem.beneath import remove_path
 from edgekube.lib.process.children import Child, ProgramFailed, running
 from edgekube.lib.process.expendable import KILLED, URGENT, killed_message
@@ -126,8 +126,8 @@ async def _raise_on_exit(child: Child) -> NoReturn:
 
 
 async def _raise_above(child: Child, limit_bytes: int) -> NoReturn:
-    while _anonymous_bytes(child.pid) <= limit_bytes:  # noqa: ASYNC110 - other helpers share its cgroup
-        await asyncio.sleep(MEMORY_POLL_SECONDS)
+    # The kernel cannot enforce this limit, because other helpers share the worker's cgroup.
+    await poll_until(lambda: _anonymous_bytes(child.pid) > limit_bytes, MEMORY_POLL_SECONDS)
     raise NoMemoryForImage(
         f"unpacking the image needs more than {limit_bytes >> 20} MiB of memory. "
         "Compress its layers with gzip, or reduce their number of files"
@@ -135,8 +135,7 @@ async def _raise_above(child: Child, limit_bytes: int) -> NoReturn:
 
 
 async def _guard_tmpfs(paths: StoragePaths) -> NoReturn:
-    while _file_bytes(paths.layer_index.parent) <= MAX_TMPFS_BYTES:  # noqa: ASYNC110 - a folder has no quota
-        await asyncio.sleep(MEMORY_POLL_SECONDS)
+    await poll_until(lambda: _file_bytes(paths.layer_index.parent) > MAX_TMPFS_BYTES, MEMORY_POLL_SECONDS)
     raise NoMemoryForImage(f"the layers' lists of files need more than {MAX_TMPFS_BYTES >> 20} MiB of memory")
 
 
