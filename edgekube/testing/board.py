@@ -73,6 +73,10 @@ class FakeBoard:
         finally:
             del self._waiting[reached]
 
+    def expendable_bytes(self) -> int:
+        """Return the sum of `expendable`."""
+        return sum(self.expendable)
+
     def kill_expendable(self, *, limit: int | None) -> int:
         """Remove the last entries of `expendable`, free their memory, and return their number."""
         victims = self.expendable[::-1][:limit]

@@ -96,6 +96,10 @@ class Board(Protocol):
         """
         ...
 
+    def expendable_bytes(self) -> int:
+        """Return the memory that killing the helper programs would certainly free."""
+        ...
+
     def kill_expendable(self, *, limit: int | None) -> int:
         """Kill the `limit` least needed helper programs, or all jobs if it is None. Return how many."""
         ...

@@ -19,7 +19,13 @@ from edgekube.host.board.stats import read_stats, with_sensors
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.architecture import POINTER_BITS
 from edgekube.lib.problems import Problem
-from edgekube.lib.process.expendable import FOLDER, kill_expendable
+from edgekube.lib.process.expendable import (
+    BACKGROUND_GROUP,
+    FOLDER,
+    URGENT_GROUP,
+    held_bytes,
+    kill_expendable,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +87,11 @@ class LinuxBoard:
     async def wait_for_memory_growth(self, size: int) -> None:
         """Wait until the kernel signals that memory usage has grown by `size` bytes."""
         await wait_for_memory_growth(self._files, size)
+
+    def expendable_bytes(self) -> int:
+        """Return the anonymous memory in the cgroups of the helper programs."""
+        folder = self._files.path(str(FOLDER)) / "memory"
+        return sum(held_bytes(folder / group, with_tmpfs=False) for group in (BACKGROUND_GROUP, URGENT_GROUP))
 
     def kill_expendable(self, *, limit: int | None) -> int:
         """Kill helper programs, with the least urgent first, and return their number."""

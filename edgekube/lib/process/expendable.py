@@ -76,6 +76,19 @@ def _hierarchies() -> list[str]:
     return []
 
 
+def held_bytes(cgroup: Path, *, with_tmpfs: bool) -> int:
+    """Return the memory of a cgroup without its page cache, or 0 if that is unknown.
+
+    `with_tmpfs` includes files in memory, which can outlast the programs that wrote them.
+    """
+    with suppress(OSError):
+        words = (cgroup / "memory.stat").read_text().split()
+        sizes = dict(zip(words[::2], words[1::2], strict=False))
+        names = ("anon", "rss", "shmem") if with_tmpfs else ("anon", "rss")  # cgroup v1 has `rss`.
+        return sum(int(sizes.get(name, 0)) for name in names)
+    return 0
+
+
 def killed_message(program: str, machine: str = "node") -> str:
     """Return the explanation for the exit code KILLED."""
     return (

@@ -1,7 +1,7 @@
 """Maintains the cgroup of the expendable helper programs, and adapts its memory limit to the node's pods.
 
-The eviction manager kills these programs at the eviction threshold, but it can react too late. The limit
-makes the kernel kill them at half the threshold. It is not the threshold itself, because it also counts the
+The eviction manager kills these programs at two thirds of the eviction threshold, but it can react too late.
+The limit makes the kernel kill them at half the threshold. It allows more, because it also counts the
 page cache, and a program without room for its own code would keep reading it from the SD card.
 
 The cgroup has one child for background programs and one for urgent programs. The second has a limit of its
@@ -21,7 +21,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.lib.aio import finish_in_thread
-from edgekube.lib.process.expendable import BACKGROUND_GROUP, FOLDER, LOCK_FILE, URGENT_GROUP
+from edgekube.lib.process.expendable import BACKGROUND_GROUP, FOLDER, LOCK_FILE, URGENT_GROUP, held_bytes
 
 log = logging.getLogger(__name__)
 
@@ -101,11 +101,7 @@ class HelperCgroup:
         return plan(held=urgent + self._held_bytes(BACKGROUND_GROUP)), plan(held=urgent - STEP_BYTES)
 
     def _held_bytes(self, group: str) -> int:
-        with suppress(OSError):
-            words = (self._cgroups.folder("memory", self._path) / group / "memory.stat").read_text().split()
-            sizes = dict(zip(words[::2], words[1::2], strict=False))
-            return sum(int(sizes.get(name, 0)) for name in ("anon", "rss", "shmem"))  # v1 has `rss`.
-        return 0
+        return held_bytes(self._cgroups.folder("memory", self._path) / group, with_tmpfs=True)
 
     def _apply(self, limit: int, urgent_limit: int) -> None:
         self._folder.parent.mkdir(mode=0o700, exist_ok=True)

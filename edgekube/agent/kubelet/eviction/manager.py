@@ -39,6 +39,12 @@ EVICTION_WAIT_SECONDS = 30.0
 """The time to wait for an evicted pod to stop, beyond its grace period, before evicting another."""
 VOLUME_WAIT_SECONDS = 90.0
 """The maximum time for which a lack of disk space is not pressure, because volumes are freeing theirs."""
+BORROWABLE_SHARE = 1 / 3
+"""The part of the memory threshold that helper programs may use.
+
+The threshold leaves time to stop a pod, whereas a helper is killed at once. On a full board with 512 MB, a
+backup can finish only with this memory.
+"""
 KILL_LIMITS = (1, 1, None)
 """The number of helper programs that each round kills before an eviction. None means all."""
 KILL_WAIT_SECONDS = 1.0
@@ -120,11 +126,15 @@ class EvictionManager:
         self._reclaim = reclaim
         self._changed = changed
         self._thresholds = self._settings.thresholds()
+        self._memory_threshold = max(
+            (t.amount.of(total_memory) for t in self._thresholds if t.resource == "memory"), default=0
+        )
         self.evictions = {threshold.signal: 0 for threshold in self._thresholds}
         """The number of pods that were evicted because of each signal."""
         self._state = plan.EvictionState()
         self._limits_at = -math.inf
         self._free_memory = 0
+        self._borrowed_memory = 0
         self._logged_no_victim = False
         """Whether the lack of evictable pods has been logged. It is logged only once."""
 
@@ -162,8 +172,7 @@ class EvictionManager:
 
     async def _wait_for_next_check(self, seconds: float) -> None:
         """Wait for `seconds`, but return early if available memory falls to a threshold."""
-        limits = [t.amount.of(self._total_memory) for t in self._thresholds if t.resource == "memory"]
-        distance = self._free_memory - max(limits, default=0)
+        distance = self._free_memory + self._borrowed_memory - self._memory_threshold
         with contextlib.suppress(TimeoutError):
             async with time_limit(seconds):
                 await asyncio.sleep(MIN_CHECK_INTERVAL_SECONDS if distance > 0 else seconds)
@@ -188,8 +197,13 @@ class EvictionManager:
 
     def _observe(self) -> plan.Observations:
         """Read the node's resource usage and update the pressure conditions."""
+        borrowable = int(self._memory_threshold * BORROWABLE_SHARE)
+        self._borrowed_memory = min(self._board.expendable_bytes(), borrowable)
         observed = observations(self._board.stats(sensors=False), memory=self._total_memory)
         self._free_memory = observed["memory.available"].available
+        observed["memory.available"] = plan.Observation(
+            self._free_memory + self._borrowed_memory, self._total_memory
+        )
         self._observed = observed
         previous = self._state
         thresholds = list(self._thresholds)

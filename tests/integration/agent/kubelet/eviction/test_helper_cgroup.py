@@ -71,6 +71,7 @@ async def test_kernel_kills_a_pull_and_not_the_larger_backup_next_to_it(root):
             *(*BACKGROUND, "dd", "if=/dev/zero", "bs=64M", "count=1", "status=none"), stdout=subprocess.PIPE
         )
         await backup.stdout.read(1)
+        assert 60 <= LinuxBoard().expendable_bytes() >> 20 <= 70
     async with limited(root, 32):
         assert [await allocate(URGENT, size) for size in (16, 48)] == [0, KILLED]
     await backup.communicate()

@@ -110,6 +110,21 @@ async def test_newest_backups_give_way_before_memory_pressure(harness, pod_facto
     assert "Evicted" not in harness.reporter.reasons()
 
 
+@pytest.mark.parametrize(
+    ("job_mib", "available_mib", "survives"), [(40, 40, True), (40, 30, False), (5, 40, False)]
+)
+async def test_job_may_borrow_a_third_of_the_threshold(
+    harness, pod_factory, job_mib, available_mib, survives
+):
+    harness.start()
+    await run_pod(harness, pod_factory())
+    harness.board.expendable = [job_mib * MI]
+    harness.board.set_stats(memory_available=available_mib * MI)
+    await asyncio.sleep(30)
+    assert bool(harness.board.expendable) == survives
+    assert ("MemoryPressure" in conditions(harness)) == (job_mib + available_mib < 50)
+
+
 async def test_backups_that_free_no_memory_delay_an_eviction_only_briefly(harness, pod_factory, monkeypatch):
     harness.start()
     pods = await three_pods(harness, pod_factory)
