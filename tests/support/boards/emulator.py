@@ -36,7 +36,7 @@ QEMU = (
         "-accel",
         "tcg",
     ),
-    *("-smp", "1", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
+    *("-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
     *(
         "-device",
         "i6300esb",
@@ -65,9 +65,10 @@ class Emulator:
     A power cut loses everything that the board's kernel has not yet written to disk.
     """
 
-    def __init__(self, lan: Lan, *, memory_mib: int = 1024) -> None:
+    def __init__(self, lan: Lan, *, memory_mib: int = 1024, cores: int = 1) -> None:
         self.lan = lan
         self._memory_mib = memory_mib
+        self._cores = cores
         self.plug, self.disk, self.card = (lan.directory / name for name in ("plug", "root.img", "boot.img"))
         self.boots: list[firmware.Boot] = []
         self.kernel_arguments = ""
@@ -147,6 +148,8 @@ class Emulator:
             *QEMU,
             "-m",
             self._memory_mib,
+            "-smp",
+            self._cores,
             "-kernel",
             boot.kernel,
             "-initrd",

@@ -36,7 +36,7 @@ APP_POD = "app-0"
 PULLED_IMAGE = "pulled:1"
 AVAILABLE_MIB = 267
 POD_MIB = 90
-TIMEOUT_SECONDS = 1200
+TIMEOUT_SECONDS = 1800
 SCRAPE_INTERVAL_SECONDS = 15
 # A file in ramfs, which cannot be swapped, stands in for the GPU and the services of a real system. The
 # script then prints each new minimum. The first pause lets the SSH session end and return its memory.
@@ -133,7 +133,8 @@ def emulator(laptop):
     lan.run(
         [BIN / "edgekube", "node", "prepare", boot, "--name", NODE, "--ssh-key", lan.directory / "key.pub"]
     )
-    emulator = emulation.Emulator(lan, memory_mib=512)
+    # The real board has four cores. A single emulated one spends half of its time on the agent's timers.
+    emulator = emulation.Emulator(lan, memory_mib=512, cores=2)
     with emulator.running(boot, current_package("arm64")):
         yield emulator
 
