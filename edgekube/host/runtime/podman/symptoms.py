@@ -12,7 +12,7 @@ DIGITS = frozenset(b"0123456789")
 
 
 class FinishedRun(NamedTuple):
-    """How a container has exited. `log_path` is "" if it has no log."""
+    """The result of a container that has exited. `log_path` is "" if it has no log."""
 
     run_seconds: float
     exit_code: int

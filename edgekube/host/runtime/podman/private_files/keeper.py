@@ -57,7 +57,7 @@ LAYER_ERROR = re.compile(r"\b(blob|layer|integrity)\b")
 def _plan_check(
     earlier: CheckedFailure | None, *, now: float, run_seconds: float, symptom: int
 ) -> CheckedFailure | None:
-    """Return what to record after reading a layer, or None if this failure is no reason to read it."""
+    """Return the record to save after reading a layer, or None if this failure needs no check."""
     if earlier is None or now - earlier.checked_at >= RECHECK_SECONDS:
         return CheckedFailure(now, run_seconds, (symptom,))
     if (run_seconds + JITTER_SECONDS) * SOONER_FACTOR < min(earlier.run_seconds, STABLE_SECONDS):
