@@ -36,7 +36,7 @@ APP_POD = "app-0"
 PULLED_IMAGE = "pulled:1"
 AVAILABLE_MIB = 267
 POD_MIB = 90
-TIMEOUT_SECONDS = 1800
+TIMEOUT_SECONDS = 1200
 SCRAPE_INTERVAL_SECONDS = 15
 # A file in ramfs, which cannot be swapped, stands in for the GPU and the services of a real system. The
 # script then prints each new minimum. The first pause lets the SSH session end and return its memory.
