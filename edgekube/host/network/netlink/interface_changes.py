@@ -7,13 +7,14 @@ notifications are read with `struct`, because decoding them with pyroute2 would 
 import asyncio
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
+from itertools import islice
 
 from pyroute2.netlink import rtnl
 
 from edgekube.host.network.netlink.messages import Reply, attributes, messages
-from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, PROTOCOL, RULE_PRIORITY
+from edgekube.host.network.netlink.rtnetlink import KERNEL_PROTOCOL, MAIN_TABLE, PROTOCOL, RULE_PRIORITY, Link
 from edgekube.host.network.netlink.rtnetlink_socket import open_socket
 
 _NETCONF_GROUPS = 1 << 23 | 1 << 24
@@ -52,6 +53,8 @@ _ROUTE = struct.Struct("=4xBB6x")
 _QDISC = struct.Struct("=4xi")
 """The interface index in `struct tcmsg`."""
 _READ_BYTES = 1 << 16
+_MAX_PEER_READS = 256
+"""Limits how long the notifications from pods can occupy one event loop iteration."""
 
 
 class InterfaceChanges:
@@ -65,15 +68,19 @@ class InterfaceChanges:
     def __init__(self, cidrs: Iterable[str] = ()) -> None:
         self._networks = tuple(map(ip_network, cidrs))
         self._socket = open_socket(_GROUPS)
+        self._peer_socket = open_socket(rtnl.RTMGRP_LINK, all_namespaces=True)
         self._watched: dict[str, int] = {}
+        self._peers: dict[str, tuple[int | None, Link]] = {}
+        """The namespace ID and the state of the other end of each veth pair, by this end's name."""
         self._mtus: dict[int, int] = {}
         """The expected MTU of each watched interface by index, or 0 for any MTU."""
         self._macs: dict[int, str] = {}
         self._changed = asyncio.Event()
 
     def close(self) -> None:
-        """Close the socket."""
+        """Close the sockets."""
         self._socket.close()
+        self._peer_socket.close()
 
     def watch(self, name: str, index: int, *, mtu: int = 0, mac: str = "") -> None:
         """Report all later changes of an interface. The defaults accept any MTU and any MAC address."""
@@ -83,8 +90,13 @@ class InterfaceChanges:
         self._mtus[index] = mtu
         self._macs[index] = mac
 
+    def watch_peer(self, link: Link, peer: Link) -> None:
+        """Report when the other end of a watched veth pair changes its MAC address."""
+        self._peers[link.name] = (link.peer_namespace, peer)
+
     def forget(self, name: str) -> None:
-        """Stop watching an interface."""
+        """Stop watching an interface and its peer."""
+        self._peers.pop(name, None)
         index = self._watched.pop(name, 0)
         self._mtus.pop(index, None)
         self._macs.pop(index, None)
@@ -99,26 +111,47 @@ class InterfaceChanges:
     async def wait(self) -> None:
         """Wait until `take` would return True. Only one task may wait at a time."""
         loop = asyncio.get_running_loop()
-        descriptor = self._socket.fileno()
-        loop.add_reader(descriptor, self._read)
+        descriptors = (self._socket.fileno(), self._peer_socket.fileno())
+        for descriptor in descriptors:
+            loop.add_reader(descriptor, self._read)
         try:
             while not self.take():
                 await self._changed.wait()
         finally:
-            loop.remove_reader(descriptor)
+            for descriptor in descriptors:
+                loop.remove_reader(descriptor)
 
     def _read(self) -> None:
+        for _namespace, message in self._receive(self._socket):
+            if self._is_relevant(message):
+                self._changed.set()
+        for namespace, message in islice(self._receive(self._peer_socket), _MAX_PEER_READS):
+            if namespace is not None and self._has_peer_changed(namespace, message):
+                self._changed.set()
+
+    def _receive(self, sock: socket.socket) -> Iterator[tuple[int | None, Reply]]:
+        """Yield each queued notification with the ID of its namespace, which is None for this namespace."""
         while True:
             try:
-                data = self._socket.recv(_READ_BYTES)
+                data, ancillary, _flags, _sender = sock.recvmsg(_READ_BYTES, socket.CMSG_SPACE(4))
             except BlockingIOError:
                 return
             except OSError:
                 # Notifications were lost (ENOBUFS), so anything may have changed.
                 self._changed.set()
                 return
-            if any(map(self._is_relevant, messages(data))):
-                self._changed.set()
+            namespace = next((_integer(value) for _level, _type, value in ancillary), None)
+            yield from ((namespace, message) for message in messages(data))
+
+    def _has_peer_changed(self, namespace: int, message: Reply) -> bool:
+        if message.type != rtnl.RTM_NEWLINK:
+            return False
+        index, _flags = _LINK.unpack_from(message.body)
+        return any(
+            attributes(message.body, _LINK.size).get(_IFLA_ADDRESS, b"").hex(":") != peer.mac
+            for peer_namespace, peer in self._peers.values()
+            if (peer_namespace, peer.index) == (namespace, index)
+        )
 
     def _is_relevant(self, message: Reply) -> bool:
         kind = message.type

@@ -23,6 +23,7 @@ Message = Any
 """A pyroute2 message. It is a mapping of header fields, and `get_attr` returns its attributes."""
 
 _SOL_NETLINK = 270
+_LISTEN_ALL_NSID = 8
 _EXT_ACK = 11
 _READ_BYTES = 1 << 16
 """The size of the read buffer. The kernel returns at most 32 KiB per read."""
@@ -36,17 +37,20 @@ _FIRST_ATTRIBUTE_OFFSET = 32
 _IFLA_IFNAME = 3
 
 
-def open_socket(groups: int = 0) -> socket.socket:
+def open_socket(groups: int = 0, *, all_namespaces: bool = False) -> socket.socket:
     """Open an rtnetlink socket in the calling thread's network namespace.
 
     Args:
         groups: A bit mask of the RTMGRP_* multicast groups to subscribe to.
+        all_namespaces: Whether to subscribe in each namespace that has an ID in this one, as a pod's does.
     """
     kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
     sock = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
     try:
         # Extended acknowledgments add the kernel's explanation to errors.
         sock.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
+        if all_namespaces:
+            sock.setsockopt(_SOL_NETLINK, _LISTEN_ALL_NSID, 1)
         sock.bind((0, groups))
     except OSError:
         sock.close()

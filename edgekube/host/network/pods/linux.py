@@ -17,6 +17,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -443,6 +444,7 @@ class LinuxPodNetwork:
             await self._in_thread(lambda: self._masquerade(loopback=True))
         await self._configure_host_end(kernel, pod, outer)
         await pod_interfaces.pin_pod(kernel, outer, attachment.addresses, mac=inner.mac, existing={})
+        self._watcher().watch_peer(outer, inner)
 
     async def _filter_destinations(self, kernel: Rtnetlink, attachment: Attachment, link: Link) -> None:
         try:
@@ -462,20 +464,28 @@ class LinuxPodNetwork:
         self._watcher().watch(link.name, link.index, mtu=self._mtu, mac=pod_interfaces.host_mac(link.name))
 
     async def _restore_neighbors(self, kernel: Rtnetlink) -> None:
-        """Correct the host's neighbor entry for each pod. A pod may have changed its MAC address."""
+        """Correct the neighbor entries at both ends of each pod's veth pair.
+
+        A pod may have changed its MAC address, which also deletes its entry for the gateway.
+        """
         existing = await kernel.permanent_neighbors()
-        attached = {pod.attachment.interface: pod.attachment for pod in self._pods.values()}
+        attached = {pod.attachment.interface: pod for pod in self._pods.values()}
         for outer in await kernel.links():
-            attachment = attached.get(outer.name)
-            if attachment is None or not is_namespace(Path(attachment.netns)):
+            pod = attached.get(outer.name)
+            if pod is None or not is_namespace(Path(pod.attachment.netns)):
                 continue
-            async with await self._connect_inside(Path(attachment.netns)) as inside:
+            async with await self._connect_inside(Path(pod.attachment.netns)) as inside:
                 inner = await inside.find("eth0")
-            # The pod may have given this name to another interface.
-            if inner is not None and inner.peer_namespace is not None:
-                await pod_interfaces.pin_pod(
-                    kernel, outer, attachment.addresses, mac=inner.mac, existing=existing
-                )
+                # The pod may have given this name to another interface.
+                if inner is None or inner.peer_namespace is None:
+                    continue
+                self._watcher().watch_peer(outer, inner)
+                # The state of one pod's namespace must not stop the repair of the other pods.
+                with suppress(NetworkError):
+                    await pod_interfaces.pin_gateway(inside, inner, pod.gateways, host_end=outer.name)
+            await pod_interfaces.pin_pod(
+                kernel, outer, pod.attachment.addresses, mac=inner.mac, existing=existing
+            )
 
     async def _connect_inside(self, namespace: Path) -> Rtnetlink:
         return Rtnetlink(

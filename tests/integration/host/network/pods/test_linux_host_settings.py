@@ -294,6 +294,21 @@ async def test_vpn_pod_with_strict_rp_filter_stays_reachable(lan):
     check_clients()
 
 
+async def test_pod_that_changes_its_mac_address_is_repaired_at_once(lan):
+    async def is_noticed(commands: str) -> bool:
+        await has_changed(lan.network)
+        netns.run_inside(lan.namespaces["web"], partial(ip, commands))
+        return await has_changed(lan.network)
+
+    write("ipv4/conf/all/arp_ignore=2")
+    for mac in ("02:00:00:00:00:07", "02:00:00:00:00:08"):
+        assert await is_noticed(f"link set eth0 address {mac}")
+        assert lan.broken_path(timeout=0.1)
+        await lan.repair()
+        assert not lan.broken_path()
+    assert not await is_noticed("link set eth0 promisc on; link add tun0 up type veth peer name tun1")
+
+
 async def test_udp_server_on_the_node_replies_to_a_pod_from_the_node_address(lan):
     with (
         socket.socket(type=socket.SOCK_DGRAM) as server,
