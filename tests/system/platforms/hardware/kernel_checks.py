@@ -1,4 +1,4 @@
-"""Checks health sensors and device discovery against a real kernel.
+"""Checks health sensors, device discovery and compressed swap against a real kernel.
 
 It boots a virtual machine with a USB serial adapter and an NVMe drive that has a bad sector and a SMART
 warning. Run it with `make system-test SUITE=platforms/hardware`.
@@ -23,6 +23,7 @@ DEVICES = (
     "-device qemu-xhci -chardev null,id=c -device usb-serial,chardev=c,always-plugged=on,serial=ZB1"
 )
 BAD_SECTOR = 100_000
+ZRAM_UNIT = REPO_ROOT / "firmware_config/system/zram/etc/systemd/system/edgekube-zram.service"
 
 
 def run_on_host():
@@ -49,11 +50,27 @@ def condition_reasons(sensors):
     return found
 
 
+def check_zram_while_udev_reads_the_device():
+    """Run the unit's commands while its device is open, as it is whenever udev examines it."""
+    lines = ZRAM_UNIT.read_text().replace("\\\n", "").replace("$$", "$").splitlines()
+    commands = dict(line.split("=", 1) for line in lines if line.startswith("Exec"))
+    link = Path("/run/edgekube-zram/device")
+    link.parent.mkdir()
+    shell(commands["ExecCondition"])
+    with Path("/dev/zram0").open("rb"):
+        shell(commands["ExecStart"])
+    assert str(link.resolve()) in Path("/proc/swaps").read_text()
+    with link.open("rb"):
+        shell(commands["ExecStop"])
+    assert "zram" not in Path("/proc/swaps").read_text()
+
+
 def run_in_vm():
     files = SystemFiles(Path("/"))
     assert " vm=" in files.text("/proc/cmdline"), (
         "these checks damage a disk, so they only run in the virtual machine"
     )
+    check_zram_while_udev_reads_the_device()
     shell("modprobe -a nvme crc32c_generic ext4 xhci_pci ftdi_sio i2c_dev i2c_piix4")
     while not (files.exists("/dev/nvme0n1") and files.exists("/dev/ttyUSB0")):
         time.sleep(0.2)
@@ -66,7 +83,12 @@ def run_in_vm():
     assert condition_reasons(sensors)[-1] == "IOErrors"
     devices = find_peripherals(files)
     print(*devices, feature_labels(files, devices), sep="\n")
-    assert [each.name for each in devices] == ["i2c", "serial-0403-6001-zb1-if0", "serial-uart-ttys1"]
+    assert [each.name for each in devices] == [
+        "i2c",
+        "input",
+        "serial-0403-6001-zb1-if0",
+        "serial-uart-ttys1",
+    ]
     assert "edgekube.io/storage-nvme" in feature_labels(files, devices)
 
 

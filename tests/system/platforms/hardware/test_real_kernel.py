@@ -10,7 +10,7 @@ from tests.system.platforms.hardware import kernel_checks
 
 # tools/vm enforces its own time limit.
 @pytest.mark.timeout(0)
-def test_nvme_drive_failures_and_usb_serial_adapters_are_detected(monkeypatch):
+def test_drive_sensors_usb_serial_adapters_and_zram_work(monkeypatch):
     monkeypatch.setenv("VM_MEMORY", "1024")
     assert kernel_checks.run_on_host() == 0
 
