@@ -31,6 +31,15 @@ HOST_ONLY = (
     "tests/unit/lib/net/test_grpc.py",
 )
 SECONDS_PER_TEST = 1800
+RUN_PYTEST = """
+import ctypes, pytest, yarl
+ctypes.CDLL("libm.so.6").fesetenv(ctypes.c_void_p(-1))
+raise SystemExit(pytest.main())
+"""
+"""Restores the default floating-point mode (FE_DFL_ENV), without which Hypothesis generates no floats.
+
+yarl's wheel for armhf makes the process round numbers below about 2e-308 to zero.
+"""
 PARTS = os.environ.get("TESTS", "").split() or sorted(
     name
     for path in (REPO_ROOT / "tests/unit").iterdir()
@@ -73,5 +82,5 @@ def test_unit_tests_pass_on_armhf(python, checkout, part):
     options = ["-q", f"--timeout={SECONDS_PER_TEST}"]
     options += (f"--ignore={each}" for each in HOST_ONLY)
     assert (
-        subprocess.run([*python, "-m", "pytest", *options, part], cwd=checkout, check=False).returncode == 0
+        subprocess.run([*python, "-c", RUN_PYTEST, *options, part], cwd=checkout, check=False).returncode == 0
     )

@@ -528,7 +528,8 @@ def test_cel_time_limit_applies_to_function_calls_outside_loops():
 @pytest.mark.parametrize("expression", ["!t.matches(p)", "t.find(p) == ''", "t.findAll(p) == []"])
 def test_regex_matching_is_charged_to_the_cel_cost_budget(expression):
     program = compile_expression(expression)
-    assert program.holds({"t": "a" * 20_000 + "!", "p": "(a+)+$"})
+    # Count only steps, because the CPU time depends on the machine.
+    assert program.holds({"t": "a" * 20_000 + "!", "p": "(a+)+$"}, budget=WorkBudget(seconds=float("inf")))
     with pytest.raises(CostExceeded, match="cost limit"):
         program.holds({"t": "a" * 1_000_000, "p": "(a?){900}b"})
     with pytest.raises(CelError, match="error parsing regexp"):
