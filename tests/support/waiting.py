@@ -2,12 +2,15 @@
 
 import asyncio
 import inspect
+import os
 import time
 
 import pytest
 
 MIN_PAUSE_SECONDS = 0.1
 MAX_PAUSE_SECONDS = 1.0
+SLOWDOWN = int(os.environ.get("EMULATION_SLOWDOWN", "1"))
+"""The factor for timeouts and limits of CPU time. A suite that emulates the CPU sets it."""
 
 
 async def until(condition, what="", *, seconds=20, interval=0.005):

@@ -1,6 +1,7 @@
 """Tests that the limits on objects, requests and watches count the memory that the server really holds."""
 
 import asyncio
+import struct
 import tracemalloc
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -80,7 +81,9 @@ async def test_object_counts_as_its_cache_entry_and_its_decoded_form(api, accoun
     with traced() as memory:
         _copies = (decode(record(value)), decoder.decode(value))
         held, _ = memory()
-    assert held < caches_of(api).bytes_in("default") - before < 5 * held + 16_000
+    # The server's estimate assumes pointers of 8 bytes.
+    factor = 5 * 8 // struct.calcsize("P")
+    assert held < caches_of(api).bytes_in("default") - before < factor * held + 16_000
 
 
 async def test_patches_cannot_add_values_without_limit(api, monkeypatch):

@@ -28,6 +28,7 @@ from edgekube.lib.process.machine_memory import resident_bytes
 from tests.support.apiserver.api import Api, running
 from tests.support.apiserver.connections import MAPS
 from tests.support.apiserver.extension_server import API_SERVICES, GROUP, api_service, until
+from tests.support.waiting import SLOWDOWN
 
 pytestmark = pytest.mark.attack("user", "exhausts the server's memory with streams and unread watches")
 
@@ -79,7 +80,10 @@ def serving(make_server, store, pod):
     @contextlib.asynccontextmanager
     async def serving(used_bytes):
         """Yield a server with 1 GiB of memory, and a session of a user who may edit one namespace."""
-        async with asyncio.timeout(30), running(make_server(store, gateway=StalledPod())) as server:
+        async with (
+            asyncio.timeout(30 * SLOWDOWN),
+            running(make_server(store, gateway=StalledPod())) as server,
+        ):
             server.http.budget = ConnectionBudget(GIB, used_bytes)
             api = Api(server)
             rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
@@ -535,7 +539,7 @@ def test_pod_cannot_fill_the_memory_with_simultaneous_floods_of_responses(
                 start = resident_bytes()
                 for writer in waiting:
                     writer.write(flood)
-                done, pending = await asyncio.wait(requests, timeout=5)
+                done, pending = await asyncio.wait(requests, timeout=5 * SLOWDOWN)
                 grown_mib = (resident_bytes() - start) // MIB
                 for request in done:
                     await request.result().read()
@@ -568,7 +572,7 @@ def test_pod_cannot_fill_the_memory_with_unfinished_headers(serving, backend, st
                 start = resident_bytes()
                 for writer in waiting:
                     writer.write(flood)
-                done, pending = await asyncio.wait(requests, timeout=5)
+                done, pending = await asyncio.wait(requests, timeout=5 * SLOWDOWN)
                 assert (resident_bytes() - start) // MIB < 60
                 assert not pending
                 for request in done:
@@ -621,7 +625,7 @@ def test_content_type_from_a_pod_does_not_block_the_event_loop(serving, backend,
                     writer.write((PAGE_HEAD % len(page)).replace(b"text/html", content_type) + page)
                 start = time.thread_time()
                 responses = await requests
-                assert time.thread_time() - start < 1
+                assert time.thread_time() - start < SLOWDOWN
                 for response in responses:
                     assert await response.read() == f'<a href="{PAGE}a">'.encode()
 

@@ -1,6 +1,8 @@
 """Tests that a namespace cannot evade its share of the server with unusual names, URLs or headers."""
 
 import base64
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,7 +21,11 @@ def test_impersonated_account_with_a_colon_counts_against_its_namespace():
     assert owner_of(User("system:serviceaccount:other:app")) != shop
 
 
-async def test_long_urls_without_parameters_or_escapes_are_throttled(api):
+async def test_long_urls_without_parameters_or_escapes_are_throttled(api, monkeypatch):
+    # On a slow machine, the allowance would grow as fast as the requests use it.
+    now = time.monotonic()
+    stopped = SimpleNamespace(monotonic=lambda: now, time=time.time)
+    monkeypatch.setattr("edgekube.apiserver.serving.server.time", stopped)
     async with listening(api.server) as connect:
 
         async def get(namespace):

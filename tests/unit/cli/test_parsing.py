@@ -1,8 +1,5 @@
 """Tests command line parsing, usage errors and shell completion."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
 from edgekube.cli import lab
@@ -12,8 +9,6 @@ from edgekube.cli.main import format_error, run
 from edgekube.cli.parsing import UsageError, split_command_name
 from edgekube.config.settings.table import InvalidSettings
 from edgekube.lib.errors import leaf_exceptions
-
-EDGEKUBE = Path(sys.executable).with_name("edgekube")
 
 
 @pytest.fixture(autouse=True)
@@ -104,16 +99,18 @@ def test_exception_groups_are_formatted_as_one_line_per_error():
     assert [format_error(each) for each in leaf_exceptions(group)] == ["error: x: No such file", "error: b"]
 
 
-def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monkeypatch):
-    monkeypatch.setattr("sys.argv", [str(EDGEKUBE)])
+def test_commands_suggested_in_errors_use_the_full_program_path_when_needed(monkeypatch, tmp_path):
+    program = tmp_path / "edgekube"
+    program.touch(mode=0o755)
+    monkeypatch.setattr("sys.argv", [str(program)])
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     text = pasteable(
         "no lab; edgekube lab up, or: sudo edgekube up; /var/lib/edgekube up is a path", ("lab", "up")
     )
-    assert text == f"no lab; {EDGEKUBE} lab up, or: sudo {EDGEKUBE} up; /var/lib/edgekube up is a path"
-    monkeypatch.setenv("PATH", str(EDGEKUBE.parent))
+    assert text == f"no lab; {program} lab up, or: sudo {program} up; /var/lib/edgekube up is a path"
+    monkeypatch.setenv("PATH", str(program.parent))
     # sudo does not search the user's PATH.
-    assert pasteable("edgekube up; sudo edgekube up", ("up",)) == f"edgekube up; sudo {EDGEKUBE} up"
+    assert pasteable("edgekube up; sudo edgekube up", ("up",)) == f"edgekube up; sudo {program} up"
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert pasteable("sudo edgekube up", ("up",)) == "edgekube up"
 

@@ -30,6 +30,11 @@ HOST_ONLY = (
     "tests/unit/apiserver/streams/test_python_client.py",
     "tests/unit/lib/net/test_grpc.py",
 )
+NEEDS_TCP_INFO = (
+    "tests/unit/apiserver/test_connections.py"
+    "::test_disconnecting_unauthenticated_clients_with_large_headers_does_not_interrupt_a_slow_upload"
+)
+"""qemu-user returns only the first four bytes of that socket option."""
 SECONDS_PER_TEST = 1800
 RUN_PYTEST = """
 import ctypes, pytest, yarl
@@ -78,8 +83,9 @@ def python(tmp_path_factory):
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_unit_tests_pass_on_armhf(python, checkout, part):
-    options = ["-q", f"--timeout={SECONDS_PER_TEST}"]
+def test_unit_tests_pass_on_armhf(python, checkout, part, monkeypatch):
+    monkeypatch.setenv("EMULATION_SLOWDOWN", "15")
+    options = ["-q", f"--timeout={SECONDS_PER_TEST}", f"--deselect={NEEDS_TCP_INFO}"]
     options += (f"--ignore={each}" for each in HOST_ONLY)
     assert (
         subprocess.run([*python, "-c", RUN_PYTEST, *options, part], cwd=checkout, check=False).returncode == 0

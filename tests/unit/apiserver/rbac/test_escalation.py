@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 
 from tests.support.apiserver.api import JOE
+from tests.support.waiting import SLOWDOWN
 
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
 POD = "/api/v1/namespaces/default/pods/p"
@@ -174,7 +175,7 @@ async def test_escalation_check_is_fast_for_a_user_whose_rules_have_the_same_has
 
     started = time.thread_time()
     await api.post(f"{RBAC}/clusterroles", {"metadata": {"name": "held"}, "rules": rules[:1]}, user=JOE)
-    assert time.thread_time() - started < 2
+    assert time.thread_time() - started < 2 * SLOWDOWN
     body = {"metadata": {"name": "more"}, "rules": [rule("delete")]}
     assert "not currently held" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"]
 

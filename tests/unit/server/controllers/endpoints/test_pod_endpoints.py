@@ -6,6 +6,7 @@ import msgspec
 
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.endpoints.pod_endpoints import endpoint_ports
+from tests.support.waiting import SLOWDOWN
 
 
 def test_named_ports_are_not_compared_with_each_port_of_the_pod():
@@ -17,5 +18,5 @@ def test_named_ports_are_not_compared_with_each_port_of_the_pod():
     service = msgspec.convert({"metadata": {}, "spec": {"ports": ports}}, core_v1.Service)
     started_at = time.thread_time()
     found = [endpoint_ports(service, pod) for _ in range(10)]
-    assert time.thread_time() - started_at < 1
+    assert time.thread_time() - started_at < SLOWDOWN
     assert [(each.name, each.port) for each in found[0]] == [("s0", 5000)]
