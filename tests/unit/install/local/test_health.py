@@ -171,7 +171,8 @@ def test_process_that_keeps_being_killed_is_reported(service):
 
 
 def test_new_version_does_not_inherit_the_crash_loop_of_the_old_one(service, monkeypatch):
-    for version, expected in (("", ["CrashLoop"]), ("2", [])):
+    monkeypatch.setattr("edgekube.host.service.health_socket.package_version", lambda: "1")
+    for version, expected in (("1", ["CrashLoop"]), ("2", [])):
         for _ in range(3):
             exit_with(service, KeyError(), after_start=True)
         monkeypatch.setattr("edgekube.host.service.health_socket.package_version", version.strip)
