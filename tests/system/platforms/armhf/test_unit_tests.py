@@ -83,9 +83,11 @@ def python(tmp_path_factory):
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_unit_tests_pass_on_armhf(python, checkout, part, monkeypatch):
+def test_unit_tests_pass_on_armhf(python, checkout, part, monkeypatch, tmp_path):
     monkeypatch.setenv("EMULATION_SLOWDOWN", "15")
     options = ["-q", f"--timeout={SECONDS_PER_TEST}", f"--deselect={NEEDS_TCP_INFO}"]
+    # Some tests leave files with dates after 2038, which a later 32-bit pytest would fail to clean up.
+    options.append(f"--basetemp={tmp_path}")
     options += (f"--ignore={each}" for each in HOST_ONLY)
     assert (
         subprocess.run([*python, "-c", RUN_PYTEST, *options, part], cwd=checkout, check=False).returncode == 0
