@@ -16,7 +16,7 @@ from edgekube.config.paths import LABS
 from edgekube.install import settings
 from edgekube.install.local import installation
 from edgekube.install.local.uninstall import plan_program_removal, plan_uninstall
-from edgekube.install.steps import Action
+from edgekube.install.steps import Action, Step
 from edgekube.lib.version import package_version
 
 
@@ -53,10 +53,12 @@ def run(options: argparse.Namespace) -> None:
     need_root("uninstall")
     current = settings.in_effect()
     member = installation.member(current)
-    steps = plan_uninstall(current, keep_data=options.keep_data)
     labs = [] if options.keep_data else sorted(path for path in LABS.glob("*") if path.is_dir())
-    for path in labs:
-        steps.append(Action(f"remove the test cluster {path.name}", partial(_remove_lab, path)))
+    # The labs stop first, because their programs would create the removed folders in /run again.
+    steps: list[Step] = [
+        Action(f"remove the test cluster {path.name}", partial(_remove_lab, path)) for path in labs
+    ]
+    steps += plan_uninstall(current, keep_data=options.keep_data)
     if not options.keep_data:
         steps += plan_program_removal([current.data_dir, *labs])
     deletes = bool(steps) and not options.keep_data and not options.dry_run
