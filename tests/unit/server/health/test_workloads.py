@@ -28,6 +28,7 @@ from edgekube.server.health.image_failures import misplaced_images
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problems
 from tests.support.kubeconfig import write_kubeconfig
 from tests.support.pods import pod_manifest
+from tests.support.waiting import SLOWDOWN
 
 NOW = 1_800_000_000
 META = {"name": "web", "namespace": "shop", "uid": "owner", "creationTimestamp": format_time(NOW - 20)}
@@ -869,7 +870,7 @@ async def test_missing_claim_is_not_compared_with_many_long_names(count, has_hin
 
 @pytest.mark.parametrize(("pods", "reason"), [(1, "ClaimMissing"), (200, "CheckTooExpensive")])
 async def test_expensive_diagnosis_is_stopped_and_reported(pods, reason, monkeypatch):
-    monkeypatch.setattr(workloads, "CPU_SECONDS", 0.3)
+    monkeypatch.setattr(workloads, "CPU_SECONDS", 0.3 * SLOWDOWN)
     claims = [f"{'ab' * 30}{n}" for n in range(12)]
     controller = controller_with_missing_claim("a" * 40 + "b" * 20, claims, pods=pods)
     await controller.reconcile(Subject("StatefulSet", "shop", "web"))
