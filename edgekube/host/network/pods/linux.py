@@ -482,7 +482,9 @@ class LinuxPodNetwork:
                 self._watcher().watch_peer(outer, inner)
                 # The state of one pod's namespace must not stop the repair of the other pods.
                 with suppress(NetworkError):
-                    await pod_interfaces.pin_gateway(inside, inner, pod.gateways, host_end=outer.name)
+                    pinned = await inside.permanent_neighbors()
+                    missing = [each for each in pod.gateways if (inner.index, each) not in pinned]
+                    await pod_interfaces.pin_gateway(inside, inner, missing, host_end=outer.name)
             await pod_interfaces.pin_pod(
                 kernel, outer, pod.attachment.addresses, mac=inner.mac, existing=existing
             )
