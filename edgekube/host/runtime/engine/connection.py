@@ -86,6 +86,7 @@ class EngineSocket:
         params: Params,
         body: object = None,
         headers: Mapping[str, str] | None = None,
+        accepted: asyncio.Event | None = None,
     ) -> AsyncGenerator[bytes]:
         """Send a request and yield the response body in chunks. Reading the body has no timeout.
 
@@ -94,12 +95,15 @@ class EngineSocket:
             params: The query parameters.
             body: The request body. An async iterator of bytes is streamed, and any other value is sent as
                 JSON.
+            accepted: An event that is set when the headers of a successful response arrive.
         """
         async with self._request_guard():
             connection, status = await self._send(
                 method, _target(path, params), {**CLOSE, **(headers or {})}, body
             )
             _raise_for_status(status, await _read_body(connection) if status >= 400 else b"")
+        if accepted is not None:
+            accepted.set()
         try:
             async for chunk in connection.body():
                 yield chunk

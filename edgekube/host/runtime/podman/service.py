@@ -219,14 +219,15 @@ class PodmanService:
             else:
                 return
 
-    async def prevent_idle_exit(self) -> None:
+    async def prevent_idle_exit(self, accepted: asyncio.Event) -> None:
         """Keep a request open, and return only if the service ends it or does not accept it.
 
         Unlike repeated pings, this also works while a slow disk or a lack of memory stalls the agent.
+        `accepted` is set once the service can no longer exit.
         """
         rare_events = {"stream": "true", "filters": '{"type":["volume"]}'}
         with contextlib.suppress(ContainerRuntimeError):
-            async for _ in self._socket.stream("GET", "/events", params=rare_events):
+            async for _ in self._socket.stream("GET", "/events", params=rare_events, accepted=accepted):
                 pass
 
     def command(self, temporary: Path | None = None) -> list[str]:

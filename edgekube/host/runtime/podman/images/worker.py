@@ -87,11 +87,12 @@ async def run_in_worker(service: PodmanService, work: Work[T], *, ignores_policy
             raise pull_error("podman cannot start", str(error)) from error
         stack.callback(_kill_group, child.pid)
         podman = stack.enter_context(closing(PodmanClientPool(socket, timeout=START_TIMEOUT_SECONDS)))
+        may_start = asyncio.Event()
         return await race(
-            _call(work, podman),
+            _call(work, podman, may_start=may_start),
             _raise_on_exit(child),
             _raise_above(child, limit_bytes),
-            _keep_alive(service),
+            _keep_alive(service, may_start),
             _guard_tmpfs(StoragePaths(service.paths.storage, service.paths.data)),
         )
 
@@ -104,7 +105,8 @@ def _hide_policy(temporary: Path) -> tuple[str, ...]:
     return ("unshare", "--mount", "--propagation=slave", "sh", "-c", script, str(file))
 
 
-async def _call(work: Work[T], podman: PodmanClientPool) -> T:
+async def _call(work: Work[T], podman: PodmanClientPool, *, may_start: asyncio.Event) -> T:
+    await may_start.wait()
     try:
         return await work(podman)
     except RuntimeUnavailable:
@@ -146,12 +148,14 @@ def _file_bytes(folder: Path) -> int:
     return 0
 
 
-async def _keep_alive(service: PodmanService) -> NoReturn:
+async def _keep_alive(service: PodmanService, may_start: asyncio.Event) -> NoReturn:
     """Keep the main service running. It can neither exit nor start while a layer is unpacked."""
     while True:
-        await service.prevent_idle_exit()
+        await service.prevent_idle_exit(may_start)
         await asyncio.sleep(RECONNECT_SECONDS)
         await service.ready(timeout_seconds=PING_TIMEOUT_SECONDS)
+        # If the service refuses the open request, these pings keep it running.
+        may_start.set()
 
 
 def _anonymous_bytes(pid: int) -> int:

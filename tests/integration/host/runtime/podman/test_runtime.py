@@ -430,14 +430,14 @@ async def test_hung_podman_service_is_killed_and_restarted(machine, tmp_path, mo
 
 async def test_podman_service_keeps_running_during_a_pull_even_if_the_agent_stalls(machine):
     async def stall(worker) -> None:
-        await worker.request(ApiRequest("GET", "/version"))
-        time.sleep(1.5)  # The event loop stops for longer than the idle time.
-
-    async with supervised(machine, "pulling", idle_seconds=1) as service:
         before = service.pid
-        await run_in_worker(service, stall)
+        time.sleep(1.5)  # The event loop stops for longer than the idle time.
+        await worker.request(ApiRequest("GET", "/version"))
         await service.ready()
         assert service.pid == before
+
+    async with supervised(machine, "pulling", idle_seconds=1) as service:
+        await run_in_worker(service, stall)
         await until(service.is_idle, "the service exits")
 
 
