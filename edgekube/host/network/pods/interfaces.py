@@ -103,13 +103,20 @@ async def configure_eth0(
         await pod.add_route("::/0" if ":" in gateway else "0.0.0.0/0", index=inner.index, gateway=gateway)
 
 
-async def pin_gateway(pod: Rtnetlink, inner: Link, gateways: Sequence[str], *, host_end: str) -> None:
-    """Give a pod a permanent neighbor entry for its IPv4 gateway.
+async def pin_gateway(
+    pod: Rtnetlink,
+    inner: Link,
+    gateways: Sequence[str],
+    *,
+    host_end: str,
+    existing: Mapping[tuple[int, str], str],
+) -> None:
+    """Give a pod a permanent neighbor entry for its IPv4 gateway, unless `existing` has it.
 
     That address is on `ek0`, so a host with `arp_ignore` would not answer the pod's ARP requests for it.
     """
     for gateway in gateways:
-        if ":" not in gateway:
+        if ":" not in gateway and existing.get((inner.index, gateway)) != host_mac(host_end):
             await pod.put_neighbor(inner.index, gateway, host_mac(host_end))
 
 

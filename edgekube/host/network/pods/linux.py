@@ -17,7 +17,6 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
@@ -436,7 +435,7 @@ class LinuxPodNetwork:
             await pod_interfaces.configure_eth0(
                 inside, inner, attachment.addresses, gateways, rate=pod.bandwidth.egress
             )
-            await pod_interfaces.pin_gateway(inside, inner, pod.gateways, host_end=name)
+            await pod_interfaces.pin_gateway(inside, inner, pod.gateways, host_end=name, existing={})
         ipv6_address = next((address for address in attachment.addresses if ":" in address), "")
         self._ipv6_addresses |= {attachment.uid: ipv6_address} if ipv6_address else {}
         if pod.loopback:
@@ -463,31 +462,35 @@ class LinuxPodNetwork:
         await pod_interfaces.configure_host_interface(kernel, link, _host_end(pod))
         self._watcher().watch(link.name, link.index, mtu=self._mtu, mac=pod_interfaces.host_mac(link.name))
 
-    async def _restore_neighbors(self, kernel: Rtnetlink) -> None:
-        """Correct the neighbor entries at both ends of each pod's veth pair.
+    async def _restore_neighbors(self, kernel: Rtnetlink) -> Sequence[str]:
+        """Correct the neighbor entries of each pod's veth pair, and return an error message for each failure.
 
         A pod may have changed its MAC address, which also deletes its entry for the gateway.
         """
         existing = await kernel.permanent_neighbors()
         attached = {pod.attachment.interface: pod for pod in self._pods.values()}
+        errors = []
         for outer in await kernel.links():
             pod = attached.get(outer.name)
             if pod is None or not is_namespace(Path(pod.attachment.netns)):
                 continue
-            async with await self._connect_inside(Path(pod.attachment.netns)) as inside:
-                inner = await inside.find("eth0")
-                # The pod may have given this name to another interface.
-                if inner is None or inner.peer_namespace is None:
-                    continue
-                self._watcher().watch_peer(outer, inner)
-                # The state of one pod's namespace must not stop the repair of the other pods.
-                with suppress(NetworkError):
+            try:
+                async with await self._connect_inside(Path(pod.attachment.netns)) as inside:
+                    inner = await inside.find("eth0")
+                    # The pod may have given this name to another interface.
+                    if inner is None or inner.peer_namespace is None:
+                        continue
+                    self._watcher().watch_peer(outer, inner)
+                    await pod_interfaces.pin_pod(
+                        kernel, outer, pod.attachment.addresses, mac=inner.mac, existing=existing
+                    )
                     pinned = await inside.permanent_neighbors()
-                    missing = [each for each in pod.gateways if (inner.index, each) not in pinned]
-                    await pod_interfaces.pin_gateway(inside, inner, missing, host_end=outer.name)
-            await pod_interfaces.pin_pod(
-                kernel, outer, pod.attachment.addresses, mac=inner.mac, existing=existing
-            )
+                    await pod_interfaces.pin_gateway(
+                        inside, inner, pod.gateways, host_end=outer.name, existing=pinned
+                    )
+            except (NetworkError, OSError) as error:
+                errors.append(f"cannot restore the neighbor entries of pod {pod.hostname}: {error}")
+        return errors
 
     async def _connect_inside(self, namespace: Path) -> Rtnetlink:
         return Rtnetlink(
@@ -608,7 +611,7 @@ class LinuxPodNetwork:
         await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
         await self._update_pod_mtus(kernel)
-        await self._restore_neighbors(kernel)
+        errors = [*errors, *await self._restore_neighbors(kernel)]
         await self._check_host_settings(kernel, own, remote)
         unreachable = [
             f"no route to {peers[name].pod_cidr} via {peers[name].address} ({name}): {reason}"

@@ -10,11 +10,12 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from edgekube.host.network import netns
-from edgekube.host.network.base import Backend, ForwardingRule, Frontend, Peer
+from edgekube.host.network.base import Backend, ForwardingRule, Frontend, NetworkError, Peer
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.nftables.service_layout import ClusterCidrs
 from edgekube.host.network.nftables.service_rules import NftablesServiceRules
@@ -307,6 +308,34 @@ async def test_pod_that_changes_its_mac_address_is_repaired_at_once(lan):
         await lan.repair()
         assert not lan.broken_path()
     assert not await is_noticed("link set eth0 promisc on; link add tun0 up type veth peer name tun1")
+
+
+async def test_notifications_from_pods_are_read_a_few_at_a_time(lan, monkeypatch):
+    await has_changed(lan.network)
+    monkeypatch.setattr("edgekube.host.network.netlink.interface_changes._MAX_PEER_READS", 1)
+    noise = "link set eth0 promisc on; link set eth0 promisc off; " * 5
+    netns.run_inside(lan.namespaces["web"], partial(ip, noise + "link set eth0 address 02:00:00:00:00:07"))
+    assert not await has_changed(lan.network)
+    await lan.network.changed()
+
+
+async def test_wrong_entry_of_a_pod_for_its_gateway_is_corrected(lan):
+    wrong = "neighbor replace 10.244.1.1 lladdr 02:00:00:00:00:07 dev eth0 nud permanent"
+    netns.run_inside(lan.namespaces["web"], partial(ip, wrong))
+    assert lan.broken_path(timeout=0.1)
+    await lan.repair()
+    assert not lan.broken_path()
+
+
+async def test_failed_repair_of_a_neighbor_entry_is_reported_for_each_pod(lan, monkeypatch):
+    for name in ("web", "client"):
+        netns.run_inside(lan.namespaces[name], partial(ip, "neighbor flush all nud permanent"))
+    with monkeypatch.context() as patch:
+        patch.setattr(Rtnetlink, "put_neighbor", AsyncMock(side_effect=NetworkError("no buffer space")))
+        with pytest.raises(NetworkError, match=r"no buffer space.*no buffer space"):
+            await lan.repair()
+    await lan.repair()
+    assert not lan.broken_path()
 
 
 async def test_udp_server_on_the_node_replies_to_a_pod_from_the_node_address(lan):
