@@ -1,22 +1,31 @@
 #!/bin/sh
-# Install another version of edgekube, and return to the installed version unless the new one becomes healthy.
+# Change this machine on trial, and undo the change unless the machine then passes the health gate.
 #
-#   sh upgrade.sh start SOURCE SECONDS [--offline]
+#   sh upgrade.sh start SOURCE SECONDS [--offline]         Install a package file, or the directory of a bundle.
+#   sh upgrade.sh start-settings FILE SECONDS [--offline]  Replace config.yaml with a file that the caller has validated.
+#   sh upgrade.sh start-network FILE SECONDS               Add or replace the NetworkManager keyfile with this base name.
+#   sh upgrade.sh start-updates SECONDS                    Install Debian's security updates, which cannot be undone.
+#   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of the last successful change, if it has this ID.
 #
-# SOURCE is a package file or the directory of a bundle. SECONDS is the time that the new version gets to start, and
-# then again to become healthy.
+# SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
+# as the ID of the change. An undo is a change like any other, with its own ID, and it ends with the state `succeeded`.
 #
 # The key in EDGEKUBE_KEYRING, or else the last key that this machine has used, must have signed SOURCE. A caller that
-# has verified SOURCE itself can set EDGEKUBE_SKIP_SIGNATURE=1 instead.
+# has verified SOURCE itself can set EDGEKUBE_SKIP_SIGNATURE=1 instead. EDGEKUBE_REQUIRE_SIGNATURE=1 overrides both
+# variables, and accepts only the key that this machine already trusts.
 #
 # If EDGEKUBE_REQUIRE_LOGIN is not empty, a healthy version is kept only if the caller then logs in again within SECONDS
 # and deletes the file $AWAITING_LOGIN. That proves that SSH through the new agent works.
 #
-# The command returns as soon as systemd runs the upgrade, so the upgrade survives the end of an SSH session.
+# The command returns as soon as systemd runs the change, so the change survives the end of an SSH session.
 #
 # edgekube-upgrade.service runs `attempt`. edgekube-rollback.service runs `finish` when that unit ends for any reason, and
 # at the next boot after a power cut. `finish` rolls back unless `attempt` has recorded a success. It needs neither Python
 # nor a network, and it can be repeated.
+#
+# The state before a change is saved in a directory, its restore point. After a new package or new settings,
+# edgekube-boot-check.service runs `check_boot` at the next boot, next to the services. If the gate fails, the machine
+# returns to $LAST. If it still fails and there were several changes since the last good boot, it returns to $OLDEST.
 #
 # Other versions of edgekube and the Ansible collection run this script and read its status file. Before you change
 # either, read docs/development/compatibility.md.
@@ -27,29 +36,57 @@ umask 022
 FOLDER=/var/lib/edgekube-upgrade
 WORK=$FOLDER/work
 PREVIOUS=$FOLDER/previous.deb
+# These are the restore points of the running change, of the last and the oldest change that have not survived a boot,
+# and of the change that start-undo reverses. They share their files through hard links.
+BEFORE=$WORK/before
+LAST=$FOLDER/last
+OLDEST=$FOLDER/oldest
+UNDO=$FOLDER/undo
+CONFIG=/etc/edgekube/config.yaml
+PROFILES=/etc/NetworkManager/system-connections
+TEMPORARY_PROFILES=/run/NetworkManager/system-connections
+TRIAL_PROFILE=$TEMPORARY_PROFILES/edgekube-trial.nmconnection
+APT="apt-get -qq -oDPkg::Lock::Timeout=300 -oDpkg::Use-Pty=0"
 AWAITING_LOGIN=$WORK/awaiting-login
 PREFIX=/usr/lib/edgekube
 PACKAGED_SCRIPT=$PREFIX/lib/site-packages/edgekube/install/upgrade.sh
 UNITS=/etc/systemd/system
 UPGRADE=edgekube-upgrade.service
 ROLLBACK=edgekube-rollback.service
-# This link exists from the start of an upgrade until its end.
+BOOT_CHECK=edgekube-boot-check.service
+SERVICES="edgekube-server.service edgekube-agent.service edgekube-sandbox.service"
+# This link exists from the start of a change until its end.
 ROLLBACK_LINK=$UNITS/multi-user.target.wants/$ROLLBACK
 # The time limit for saving the installed package and installing the new one. It allows for a slow SD card and a slow mirror.
 INSTALL_SECONDS=3600
 # The time after the deadline of the health check in which its last round may end.
-GRACE_SECONDS=40
+GRACE_SECONDS=90
+# The time in which readers of the status file can announce a reboot to the server.
+REBOOT_NOTICE_SECONDS=15
+# The exit code of the gate if an outage of the network or of other machines explains the failure.
+INCONCLUSIVE=4
 
 fail() { echo "error: $*" >&2; exit 1; }
-field() { sed -n "s/^$1=//p" $FOLDER/status 2>/dev/null || true; }
+field() { sed -n "s/^$1=//p" "${2:-$FOLDER/status}" 2>/dev/null || true; }
 boot_id() { cat /proc/sys/kernel/random/boot_id; }
 # A plain `sync` would also wait for the volumes of pods, such as an NFS share that is unreachable.
-sync_system() { sync --file-system /etc /usr /var/lib/dpkg $FOLDER; }
+sync_system() { sync --file-system /etc /usr /var/lib $FOLDER; }
+installed_version() { dpkg-query -W -f '${Version}' edgekube 2>/dev/null || true; }
+
+# Read the description of a change from the status file, or from the given copy of it.
+load_change() {
+    id=$(field id "$@")
+    kind=$(field kind "$@")
+    from=$(field from "$@")
+    to=$(field to "$@")
+    seconds=$(field seconds "$@")
+}
 
 # Replace the status file atomically and durably. The arguments are the state and the reason.
 record() {
     reason=$(printf %s "$2" | tr -cs '[:graph:]' ' ' | tr -cd ' -~' | cut -c 1-900)
-    printf 'state=%s\nfrom=%s\nto=%s\nboot=%s\nreason=%s\n' "$1" "$from" "$to" "$(boot_id)" "$reason" > $FOLDER/status.new &&
+    printf '%s\n' "state=$1" "id=$id" "kind=$kind" "from=$from" "to=$to" "seconds=$seconds" "boot=$(boot_id)" \
+        "reason=$reason" > $FOLDER/status.new &&
         sync $FOLDER/status.new && mv $FOLDER/status.new $FOLDER/status && sync $FOLDER
 }
 
@@ -89,33 +126,133 @@ repack() {
     mv $WORK/previous.deb $PREVIOUS
 }
 
-prepare() {
+# Save the files that `edgekube install` writes.
+save_settings() {
+    cp $CONFIG $BEFORE/config.yaml
+    tar -cPf $BEFORE/settings.tar $(ls $CONFIG /etc/edgekube/fixed-settings.json \
+        $UNITS/edgekube.slice $UNITS/edgekube-*.service | grep -v -e $ROLLBACK -e $BOOT_CHECK)
+}
+
+save_package() {
     repack
+    mkdir $BEFORE/package
+    ln $PREVIOUS $BEFORE/package/edgekube.deb
     # The list includes libraries that the owner has added, which dpkg does not know.
-    find $PREFIX > $WORK/old-files
-    # These are the files that `edgekube install` writes.
-    tar -cPf $WORK/settings.tar $(ls /etc/edgekube/config.yaml /etc/edgekube/fixed-settings.json \
-        $UNITS/edgekube.slice $UNITS/edgekube-*.service | grep -v $ROLLBACK)
+    find $PREFIX > $BEFORE/package/files
+    save_settings
     # dpkg unpacks a package next to the installed files, so a rollback needs space even if the new version fills the disk.
     fallocate --length "$(dpkg-query -W -f '${Installed-Size}' edgekube)KiB" $WORK/reserve
-    sync_system
+}
+
+# Replace a file atomically with a copy that only root can read. If the source is empty, remove the file.
+replace_file() {
+    if [ -s "$1" ]; then
+        # NetworkManager ignores a name that ends with a tilde.
+        install -D -m 600 "$1" "$2~"
+        sync "$2~"
+        mv "$2~" "$2"
+    else
+        rm -f "$2"
+    fi
 }
 
 install_package() {
     if [ -e $WORK/new/install.sh ]; then
         EDGEKUBE_KEYRING= sh $WORK/new/install.sh
     else
-        apt="apt-get -qq -oDPkg::Lock::Timeout=300 -oAPT::Sandbox::User=root -oDpkg::Use-Pty=0"
+        apt="$APT -oAPT::Sandbox::User=root"
         # Package lists are large, so they are downloaded only if the dependencies have changed.
         [ "$(dpkg-deb --field $WORK/new/*.deb Depends)" = "$(dpkg-query -W -f '${Depends}' edgekube)" ] || $apt update || true
         $apt install --reinstall --no-remove --no-install-recommends --allow-downgrades --allow-change-held-packages $WORK/new/*.deb
     fi
 }
 
+# Print the UUID of the profile that NetworkManager has loaded from a file.
+uuid_of() {
+    nmcli --escape no --get-values UUID,FILENAME connection show | while IFS=: read -r uuid file; do
+        [ "$file" != "$1" ] || echo "$uuid"
+    done
+}
+
+active_profiles() { nmcli --get-values UUID connection show --active; }
+saved_profile() { printf '%s/%s' $PROFILES "$(ls "$1/profile")"; }
+
+# Activate the new profile from /run, where it hides a saved profile with the same UUID until the next boot.
+try_profile() {
+    uuid=$(cat $WORK/uuid)
+    if [ ! -s $WORK/profile ]; then
+        ! active_profiles | grep -qxF "$uuid" || nmcli connection down uuid "$uuid"
+        return
+    fi
+    replace_file $WORK/profile $TRIAL_PROFILE
+    nmcli connection load $TRIAL_PROFILE
+    [ "$(uuid_of $TRIAL_PROFILE)" = "$uuid" ] || fail "NetworkManager has rejected the file"
+    [ "$(nmcli --get-values connection.autoconnect connection show uuid "$uuid")" = yes ] ||
+        fail "the profile turns autoconnect off, so it would not be active after a boot"
+    nmcli --wait "$(field seconds)" connection up uuid "$uuid"
+}
+
+keep_profile() {
+    [ ! -s $WORK/profile ] || active_profiles | grep -qxFf $WORK/uuid ||
+        fail "it is no longer active, so the server was reached through another profile"
+    replace_file $WORK/profile "$(saved_profile $BEFORE)"
+    rm -f $TRIAL_PROFILE
+    nmcli connection reload
+}
+
+restore_profile() {
+    rm -f $TRIAL_PROFILE
+    cmp -s $BEFORE/profile/* "$(saved_profile $BEFORE)" || replace_file $BEFORE/profile/* "$(saved_profile $BEFORE)"
+    # Early in a boot, NetworkManager does not run yet. It then starts with the saved profiles.
+    nmcli connection reload || return 0
+    grep -qxFf $WORK/uuid $WORK/active || nmcli connection down uuid "$(cat $WORK/uuid)" || true
+    for uuid in $(cat $WORK/active); do
+        if [ "$uuid" = "$(cat $WORK/uuid)" ] || ! active_profiles | grep -qxF "$uuid"; then
+            nmcli connection up uuid "$uuid" || true
+        fi
+    done
+}
+
+download_lists() {
+    # By default, apt only warns of a mirror that it cannot reach.
+    $APT update --error-on=any
+    apt-cache policy | grep -q 'o=Debian,.*l=Debian-Security' || fail "apt has no source for Debian's security updates"
+}
+
+install_updates() {
+    repair_dpkg
+    if ! command -v unattended-upgrade > /dev/null; then
+        # Otherwise, apt's daily timer would install updates at any time and without the gate.
+        echo "unattended-upgrades unattended-upgrades/enable_auto_updates boolean false" | debconf-set-selections
+        sync_system
+        $APT install --no-remove --no-install-recommends unattended-upgrades
+    fi
+    # apt reads APT_CONFIG first and its main file last, so only the main file can override the machine's settings.
+    echo "Dir::Etc::main \"$WORK/apt-main.conf\";" > $WORK/apt.conf
+    cat > $WORK/apt-main.conf <<END
+$(cat /etc/apt/apt.conf 2>/dev/null)
+#clear Unattended-Upgrade;
+Unattended-Upgrade {
+    Origins-Pattern { "origin=Debian,codename=\${distro_codename}-security,label=Debian-Security"; };
+    Package-Blacklist { "edgekube$"; $(apt-config dump --no-empty --format '"%v"; ' Unattended-Upgrade::Package-Blacklist) };
+    OnlyOnACPower "false";
+    Skip-Updates-On-Metered-Connections "false";
+};
+DPkg::Options { "--force-confdef"; "--force-confold"; };
+END
+    APT_CONFIG=$WORK/apt.conf unattended-upgrade --verbose
+    # unattended-upgrades also reports success if it has skipped packages.
+    apt-get --simulate --with-new-pkgs upgrade > $WORK/pending
+    skipped=$(sed -n '/^Inst edgekube /d; s/^Inst \([^ ]*\) \[.*Debian-Security:.*/\1/p' $WORK/pending)
+    [ -z "$skipped" ] || fail "these packages were skipped. Upgrade them with apt, or exclude them with apt-mark hold:" $skipped
+}
+
 await_login() {
     touch $AWAITING_LOGIN
     while [ -e $AWAITING_LOGIN ]; do sleep 1; done
 }
+
+free_space() { df -k --output=avail $FOLDER | tail -n 1; }
 
 require_space() {
     [ $free -ge $1 ] || fail "the upgrade needs $(($1 / 1024 + 1)) MiB of free space in $FOLDER. Delete files, and try again"
@@ -126,11 +263,16 @@ copy_verified() {
     keyring=${EDGEKUBE_KEYRING:-}
     [ -n "$keyring${EDGEKUBE_SKIP_SIGNATURE:-}" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
     mkdir $WORK/new
-    if [ "$source" = $PREVIOUS ]; then
+    if [ "$source" = $PREVIOUS ] || [ "$source" = $UNDO/package/edgekube.deb ]; then
         # This machine has built the package from its own files.
-        cp $PREVIOUS $WORK/new
+        cp "$source" $WORK/new
         return
-    elif [ $kind = bundle ]; then
+    fi
+    if [ -n "${EDGEKUBE_REQUIRE_SIGNATURE:-}" ]; then
+        keyring=$FOLDER/keyring.gpg
+        [ -e $keyring ] || fail "this machine trusts no signing key. Copy the public key to $keyring"
+    fi
+    if [ $format = bundle ]; then
         for resolve in "realpath -m" "realpath -ms"; do
             case $($resolve "${keyring:-/}") in "$($resolve "$source")"/*)
                 fail "the key $keyring is part of the bundle, so it proves nothing. Use your own copy of the key"
@@ -150,34 +292,73 @@ copy_verified() {
         echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
     fi
     rm -f $WORK/new/SHA256SUMS.sig
-    [ $kind = bundle ] || rm -f $WORK/new/SHA256SUMS
+    [ $format = bundle ] || rm -f $WORK/new/SHA256SUMS
 }
 
-start() {
-    source=$1
-    seconds=$2
-    shift 2
-    [ "$(id -u)" = 0 ] || fail "an upgrade needs root"
-    [ "$seconds" -gt 0 ] || fail "the time limit must be a positive number of seconds"
-    [ "$(dpkg-query -W -f '${db:Status-Status}' edgekube 2>/dev/null)" = installed ] ||
-        fail "the package edgekube is not completely installed, so there is no version to return to. Install it with apt"
-    [ -e $UNITS/edgekube.slice ] || fail "this machine has no edgekube services. Install the package with apt"
-    mkdir -p $FOLDER
+# Print a checksum of what a return to the given restore point would overwrite.
+fingerprint() {
+    {
+        installed_version
+        cat $CONFIG $UNITS/edgekube.slice /opt/edgekube/venv/SOURCE_DIGEST || true
+        [ ! -d "$1/profile" ] || cat "$(saved_profile "$1")" || true
+    } 2>/dev/null | sha256sum
+}
+
+# Succeed if a restore point exists, and the owner has not changed the machine in another way since then.
+is_current() { [ "$(cat "$1/fingerprint" 2>/dev/null)" = "$(fingerprint "$1")" ]; }
+
+# Remove directories so that a power cut cannot leave a part of one.
+discard() {
+    for directory; do
+        rm -rf $FOLDER/discarded
+        [ ! -d "$directory" ] || mv "$directory" $FOLDER/discarded
+    done
+    rm -rf $FOLDER/discarded
+}
+
+remove_boot_check() {
+    discard $OLDEST $LAST
+    rm -f $UNITS/multi-user.target.wants/$BOOT_CHECK $UNITS/$BOOT_CHECK
+    sync_system
+}
+
+lock() {
     exec 9< $FOLDER
     flock --wait 60 9 && [ ! -L $ROLLBACK_LINK ] ||
-        fail "another upgrade is in progress. To see its state, run: edgekube upgrade --status"
+        fail "another change is in progress. To see its state, run: edgekube upgrade --status"
+}
 
+# Take the lock and create $WORK. The argument is the time limit.
+begin() {
+    seconds=$1
+    id=${EDGEKUBE_CHANGE_ID:-}
+    [ "$(id -u)" = 0 ] || fail "a change to this machine needs root"
+    [ "$seconds" -gt 0 ] || fail "the time limit must be a positive number of seconds"
+    case $id in *[![:graph:]]*) fail "the ID of a change must not contain white space" ;; esac
+    [ -e $UNITS/edgekube.slice ] || fail "this machine has no edgekube services. Install the package with apt"
+    mkdir -p $FOLDER
+    lock
+    is_current $LAST || remove_boot_check
     rm -rf $WORK
-    free=$(df -k --output=avail $FOLDER | tail -n 1)
-    size=$(du -skL --apparent-size "$source" | cut -f 1)
-    require_space "$size"
-    mkdir -m 700 $WORK
+    mkdir -m 700 $WORK $BEFORE
     trap 'rm -rf $WORK' EXIT
-    [ -d "$source" ] && kind=bundle || kind=package
+    from=$(installed_version)
+    to=$from
+}
+
+stage_package() {
+    kind=package
+    source=$1
+    [ "$(dpkg-query -W -f '${db:Status-Status}' edgekube 2>/dev/null)" = installed ] ||
+        fail "the package edgekube is not completely installed, so there is no version to return to. Install it with apt"
+    size=$(du -skL --apparent-size "$source" | cut -f 1)
+    free=$(free_space)
+    require_space "$size"
+    [ -d "$source" ] && format=bundle || format=package
     copy_verified
 
     architecture=$(dpkg --print-architecture)
-    if [ $kind = bundle ]; then
+    if [ $format = bundle ]; then
         [ -e $WORK/new/install.sh ] || fail "$source is not a bundle. Pass a package file or the output of edgekube admin bundle"
         package=$WORK/new/$(grep -o "edgekube_.*_$architecture\.deb$" $WORK/new/SHA256SUMS) ||
             fail "the bundle has no package for $architecture"
@@ -189,21 +370,63 @@ start() {
         fail "$source is not a package of edgekube for $architecture"
     dpkg-deb --fsys-tarfile "$package" | tar -t .$PACKAGED_SCRIPT > /dev/null 2>&1 ||
         fail "$source is damaged"
-    from=$(dpkg-query -W -f '${Version}' edgekube)
     to=$(dpkg-deb --field "$package" Version)
     # This covers the copy of the source, the repacked package, the reserve and the new files.
     require_space $((size + 2 * $(dpkg-query -W -f '${Installed-Size}' edgekube) + $(dpkg-deb --field "$package" Installed-Size)))
-    trap - EXIT
-    cp "$0" $WORK/upgrade.sh
-    [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
+}
 
+stage_settings() {
+    kind=settings
+    cat "$1" > $WORK/config.yaml && [ -s $WORK/config.yaml ] || fail "$1 is missing or empty"
+}
+
+# An empty file stands for a profile that does not exist.
+stage_network() {
+    kind=network
+    name=$(basename "$1")
+    [ ! -e $UNITS/edgekube-server.service ] && [ -e $UNITS/edgekube-agent.service ] ||
+        fail "a server reaches itself with any profile, so it cannot test one. Use nmcli on this machine"
+    active_profiles > $WORK/active 2>/dev/null || fail "a network profile needs NetworkManager, which does not run on this machine"
+    case $name in
+    [!.]*.nmconnection) ;;
+    *) fail "the name of a profile must have the form NAME.nmconnection" ;;
+    esac
+    [ ! -e "$TEMPORARY_PROFILES/$name" ] || fail "another program, such as netplan, generates $name. Choose another name"
+    cat "$1" > $WORK/profile
+    # NetworkManager would log a malformed line, which may contain a key.
+    ! grep -qvE '^\s*(#.*|\[[^][]+\]\s*|[[:alnum:]_.:-]+\s*=.*|)$' $WORK/profile || fail "$name is not a NetworkManager keyfile"
+    mkdir $BEFORE/profile
+    if [ -e "$PROFILES/$name" ]; then cat "$PROFILES/$name"; fi > "$BEFORE/profile/$name"
+    # The name identifies the profile, so a UUID in the file is replaced.
+    uuid=$(uuid_of "$PROFILES/$name")
+    echo "${uuid:-$(cat /proc/sys/kernel/random/uuid)}" > $WORK/uuid
+    sed -i "/^\s*uuid\s*=/d; /^\s*\[connection\]/a uuid=$(cat $WORK/uuid)" $WORK/profile
+}
+
+stage_undo() {
+    [ -n "$1" ] && [ "$(field id $UNDO/status)" = "$1" ] || fail "$1 is not the last successful change of this machine"
+    is_current $UNDO || fail "this machine was changed after $1, so that change cannot be undone"
+    case $(field kind $UNDO/status) in
+    package) stage_package $UNDO/package/edgekube.deb ;;
+    settings) stage_settings $UNDO/config.yaml ;;
+    network) stage_network $UNDO/profile/* ;;
+    esac
+}
+
+# Make sure that `finish` runs, even after a power cut.
+enable_rollback() {
+    cp "$0" $WORK/upgrade.sh
+    case $kind in
+    package | settings) delayed=$SERVICES ;;
+    *) delayed= ;;
+    esac
     cat > $UNITS/$ROLLBACK <<END
 # Written by \`edgekube upgrade\`. This unit removes itself when the upgrade has ended.
 [Unit]
 Description=Roll back an edgekube upgrade unless it has succeeded
 RequiresMountsFor=$FOLDER
 # After a power cut, the files can be a mixture of two versions, which must not run.
-Before=edgekube-server.service edgekube-agent.service edgekube-sandbox.service
+Before=$delayed
 StartLimitIntervalSec=1d
 StartLimitBurst=10
 
@@ -223,29 +446,98 @@ END
     trap '' HUP INT
     ln -s $UNITS/$ROLLBACK $ROLLBACK_LINK
     sync $UNITS/multi-user.target.wants
-    record preparing "" || { finish; fail "cannot write to $FOLDER. Check that the disk has free space"; }
-    exec 9<&-
+}
+
+# Run a function of this script in a unit, after which systemd runs `finish`.
+run_in_unit() {
     # apt and dpkg are killed at once when the unit stops, because the rollback repairs whatever they leave behind.
-    systemd-run --quiet --collect --unit=$UPGRADE --description="Upgrade edgekube to $to" \
+    systemd-run --quiet --collect --unit=$UPGRADE --description="Try a change to this machine ($kind)" \
         --property=SyslogIdentifier=edgekube-upgrade --property=TimeoutStopSec=10 \
         --property=RuntimeMaxSec=$((INSTALL_SECONDS + 3 * (seconds + GRACE_SECONDS))) \
         --property="ExecStopPost=-/bin/systemctl start --no-block $ROLLBACK" \
-        /bin/sh $WORK/upgrade.sh attempt "$seconds" "$@" || { finish; fail "systemd could not start the upgrade"; }
+        /bin/sh $WORK/upgrade.sh "$@"
 }
 
-attempt() {
-    seconds=$1
+# Start the staged change. The arguments are flags for the gate.
+launch() {
+    trap - EXIT
+    [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
+    # A running boot check would attribute the effects of this change to the previous one.
+    [ ! -e $UNITS/$BOOT_CHECK ] || systemctl stop $BOOT_CHECK
+    enable_rollback
+    record preparing "" || { finish; fail "cannot write to $FOLDER. Check that the disk has free space"; }
+    exec 9<&-
+    run_in_unit attempt "$@" || { finish; fail "systemd could not start the change"; }
+}
+
+# The arguments are the time limit and further flags.
+gate() {
+    limit=$1
     shift
-    from=$(field from)
-    to=$(field to)
-    # Each function runs in a new shell, because `set -e` has no effect in a command whose result is tested.
-    step "The installed version could not be saved" sh "$0" prepare
+    timeout --kill-after=5 $((limit + GRACE_SECONDS)) edgekube upgrade --check-health --timeout "${limit}s" "$@"
+}
+
+begin_installing() {
+    sync_system
     record installing ""
+}
+
+# An established connection can outlive a change that prevents new ones, so the gate always checks a new agent process.
+restart_agent() {
+    [ ! -e $UNITS/edgekube-agent.service ] ||
+        step "The agent did not start" timeout "$seconds" systemctl restart edgekube-agent.service
+}
+
+# Each function of a step runs in a new shell, because `set -e` has no effect in a command whose result is tested.
+attempt_package() {
+    step "The installed version could not be saved" sh "$0" save_package
+    begin_installing
     step "The package could not be installed" sh "$0" install_package
     record checking ""
     step "The new version did not start" timeout --kill-after=5 "$seconds" edgekube install
-    step "The new version did not become healthy" timeout --kill-after=5 $((seconds + GRACE_SECONDS)) \
-        edgekube upgrade --check-health --timeout "${seconds}s" "$@"
+    step "The new version did not become healthy" gate "$seconds" "$@"
+}
+
+attempt_settings() {
+    step "The present settings could not be saved" sh "$0" save_settings
+    begin_installing
+    step "The settings could not be written" sh "$0" replace_file $WORK/config.yaml $CONFIG
+    record checking ""
+    step "The services did not start" timeout --kill-after=5 "$seconds" edgekube install
+    step "The machine did not become healthy" gate "$seconds" --previous-settings $BEFORE/config.yaml "$@"
+}
+
+attempt_network() {
+    begin_installing
+    step "The profile could not be activated" sh "$0" try_profile
+    record checking ""
+    restart_agent
+    step "The machine did not become healthy" gate "$seconds"
+    step "The profile was not saved" sh "$0" keep_profile
+}
+
+attempt_updates() {
+    if [ "$(field state)" = preparing ]; then
+        step "The package lists could not be downloaded" sh "$0" download_lists
+        begin_installing
+        step "Not all updates could be installed" sh "$0" install_updates
+        sync_system
+        # unattended-upgrades has a hook that creates this file for a new kernel. A few packages, such as dbus, do so too.
+        if [ -e /run/reboot-required ]; then
+            record rebooting ""
+            sleep $REBOOT_NOTICE_SECONDS
+            step "The updates are installed, but the machine did not reboot" systemctl reboot
+            exec sleep $INSTALL_SECONDS
+        fi
+        restart_agent
+    fi
+    record checking ""
+    step "The updates are installed, but the machine did not become healthy" gate $((2 * seconds))
+}
+
+attempt() {
+    load_change
+    "attempt_$kind" "$@"
     [ ! -e $WORK/require-login ] ||
         step "Ansible could not log in through the new version" timeout "$seconds" sh "$0" await_login
     sync_system
@@ -263,22 +555,112 @@ locked_dpkg() {
     return 1
 }
 
-roll_back() {
-    # If dpkg was interrupted while it unpacked a dependency, that package must be unpacked again.
+# If dpkg was interrupted while it unpacked a package, that package must be unpacked again.
+unpack_interrupted() {
     for name in $(dpkg-query -W -f '${db:Status-Eflag} ${Package}\n' | sed -n '/ edgekube$/d; s/^reinstreq //p'); do
         release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
         file=$(ls -t "$WORK/new/debs/$release-$(dpkg --print-architecture)/$name"_*.deb \
             "/var/cache/apt/archives/$name"_*.deb 2>/dev/null | head -n 1)
         [ -z "$file" ] || locked_dpkg --unpack "$file" || true
     done
-    locked_dpkg --force-depends --force-hold --install $PREVIOUS
+}
+
+repair_dpkg() {
+    unpack_interrupted
+    # apt completes a set of packages that depend on each other's versions, of which dpkg has unpacked only some.
+    locked_dpkg --force-confdef --force-confold --configure --pending ||
+        $APT -oDPkg::Options::=--force-confold install --fix-broken --no-remove
+}
+
+restore_package() {
+    unpack_interrupted
+    locked_dpkg --force-depends --force-hold --install $BEFORE/package/edgekube.deb
     dpkg --configure --pending || true
     # After a power cut, dpkg may not know all files of the new version. Python could import them instead of the old ones.
     dpkg-query --listfiles edgekube > $WORK/listed
-    find $PREFIX -depth | grep -vxF -f $WORK/old-files -f $WORK/listed | xargs -r -d '\n' rm -rf
-    tar -xPf $WORK/settings.tar
-    sync_system
+    find $PREFIX -depth | grep -vxF -f $BEFORE/package/files -f $WORK/listed | xargs -r -d '\n' rm -rf
 }
+
+roll_back() {
+    [ -d $BEFORE ] || mv $LAST $BEFORE
+    [ ! -d $BEFORE/package ] || restore_package
+    if [ -d $BEFORE/profile ]; then restore_profile; else tar -xPf $BEFORE/settings.tar; fi
+    if [ -d $OLDEST ] && [ ! -d $LAST ]; then
+        fingerprint $OLDEST > $OLDEST/fingerprint
+        # A further rollback is reported under the same ID. The restored state has not been booted yet.
+        sed -i '/^id=/d; /^boot=/d' $OLDEST/status
+        grep -e ^id= -e ^boot= $FOLDER/status >> $OLDEST/status
+        sync_system
+        mv $OLDEST $LAST
+    fi
+    sync_system
+    systemctl daemon-reload
+    # systemd starts the services when this unit has ended, so waiting for them would be a deadlock.
+    for unit in $SERVICES; do
+        [ ! -e $UNITS/$unit ] || systemctl restart --no-block $unit
+    done
+}
+
+# Keep the restore point of a successful change. This can be repeated after a power cut at any line.
+keep_restore_point() {
+    [ -d $BEFORE ] || return 0
+    cp $FOLDER/status "$0" $BEFORE
+    fingerprint $BEFORE > $BEFORE/fingerprint
+    discard $UNDO
+    cp -al $BEFORE $UNDO
+    # At boot, a wrong profile cannot be distinguished from an outage, and the previous Wi-Fi key may no longer work.
+    [ "$kind" != network ] || return 0
+    cat > $UNITS/$BOOT_CHECK <<END
+# Written by \`edgekube upgrade\`. This unit removes itself when the last change has survived a boot.
+[Unit]
+Description=Roll back the last change to edgekube if it fails after a boot
+RequiresMountsFor=$FOLDER
+After=$ROLLBACK
+ConditionPathExists=$LAST
+
+[Service]
+ExecStart=/bin/sh $LAST/upgrade.sh check_boot
+SyslogIdentifier=edgekube-upgrade
+END
+    ln -sf $UNITS/$BOOT_CHECK $UNITS/multi-user.target.wants
+    [ ! -d $LAST ] || [ -d $OLDEST ] || mv $LAST $OLDEST
+    [ ! -d $LAST/package ] || [ -d $OLDEST/package ] || mv $LAST/package $OLDEST
+    discard $LAST
+    sync_system
+    mv $BEFORE $LAST
+}
+
+# Nothing is recorded before the gate has a result, so the next boot repeats a check that a power cut has interrupted.
+check_boot() {
+    # Security updates start this check when they have ended. A kernel on trial has its own gate and its own rollback.
+    [ ! -L $ROLLBACK_LINK ] && [ ! -e /boot/firmware/tryboot.txt ] && [ ! -e /boot/tryboot.txt ] || return 0
+    load_change $LAST/status
+    code=0
+    ! is_current $LAST || output=$(gate $((2 * seconds)) --offline 2>&1) || code=$?
+    lock
+    if ! is_current $LAST; then
+        remove_boot_check
+    elif [ $code = 0 ]; then
+        [ "$(field boot $LAST/status)" = "$(boot_id)" ] || remove_boot_check
+    elif [ $code = $INCONCLUSIVE ] || is_shutting_down; then
+        echo "The next boot repeats this check, because the last change may not be the cause of its failure: $output"
+    else
+        to=$(installed_version)
+        if [ -d $LAST/package ]; then
+            kind=package
+            free=$(free_space)
+            require_space "$(dpkg-deb --field $LAST/package/edgekube.deb Installed-Size)"
+        fi
+        rm -rf $WORK
+        mkdir -m 700 $WORK
+        touch $WORK/has-booted
+        enable_rollback
+        record rolling-back "The machine did not become healthy after a boot: $(printf %s "$output" | tail -c 800)" || true
+        systemctl start --no-block $ROLLBACK
+    fi
+}
+
+is_shutting_down() { [ "$(systemctl is-system-running)" = stopping ]; }
 
 finish() {
     exec 9< $FOLDER
@@ -286,38 +668,79 @@ finish() {
     # Free the space first, because the disk may be full.
     rm -rf $WORK/reserve $WORK/root $WORK/new/*.deb
     state=$(field state)
-    from=$(field from)
-    to=$(field to)
+    load_change
     reason=$(field reason)
+    [ "$state" != rebooting ] || ! is_shutting_down || return 0
+    [ "$(field boot)" = "$(boot_id)" ] || touch $WORK/has-booted || true
     if [ -z "$reason" ] && [ "$(field boot)" != "$(boot_id)" ]; then
+        case $kind:$state in updates:rebooting | updates:checking)
+            record checking ""
+            run_in_unit attempt
+            return
+        esac
         reason="The machine lost power or rebooted during the step \"$state\"."
     fi
-    reason=${reason:-"The upgrade was stopped or exceeded its time limit during the step \"$state\"."}
+    reason=${reason:-"The change was stopped or exceeded its time limit during the step \"$state\"."}
     # apt has changed nothing without the lock, and a rollback would wait for the same lock.
     case $state:$reason in installing:*"Unable to acquire the dpkg frontend lock"*) state=preparing ;; esac
-    case $state in
-    preparing)
+    case $kind:$state in
+    *:preparing | updates:rebooting | updates:checking)
         record failed "$reason"
         ;;
-    installing | checking | rolling-back)
-        echo "Returning to edgekube $from. $reason"
+    updates:installing)
+        sh "$0" repair_dpkg || reason="$reason Some packages are not configured. Run: sudo apt --fix-broken install"
+        sync_system
+        record failed "$reason"
+        ;;
+    *:installing | *:checking | *:rolling-back)
+        echo "Rolling back the change ($kind). $reason"
         record rolling-back "$reason"
         roll_back
-        systemctl daemon-reload
-        # systemd starts the services when this unit has ended, so waiting for them would be a deadlock.
-        for unit in edgekube-server.service edgekube-agent.service edgekube-sandbox.service; do
-            [ ! -e $UNITS/$unit ] || systemctl restart --no-block $unit
-        done
         record rolled-back "$reason"
         ;;
+    package:succeeded | settings:succeeded | network:succeeded)
+        keep_restore_point
+        ;;
     esac
+    [ -d $LAST ] || remove_boot_check
+    sync_system
     rm -f $ROLLBACK_LINK $UNITS/$ROLLBACK
     sync $UNITS/multi-user.target.wants $UNITS
-    rm -rf $WORK
     systemctl daemon-reload
+    [ ! -d $LAST ] || [ ! -e $WORK/has-booted ] || systemctl restart --no-block $BOOT_CHECK
+    rm -rf $WORK
 }
 
-case ${1:-} in
-start | attempt | finish | prepare | install_package | await_login) "$@" ;;
-*) fail "usage: sh $0 start SOURCE SECONDS [--offline]" ;;
+case ${1:-}:$# in
+start:[34])
+    begin "$3"
+    stage_package "$2"
+    launch ${4:-}
+    ;;
+start-settings:[34])
+    begin "$3"
+    stage_settings "$2"
+    launch ${4:-}
+    ;;
+start-network:3)
+    [ -s "$2" ] || fail "$2 is missing or empty"
+    begin "$3"
+    stage_network "$2"
+    launch
+    ;;
+start-updates:2)
+    begin "$2"
+    kind=updates
+    launch
+    ;;
+start-undo:3)
+    begin "$3"
+    stage_undo "$2"
+    launch
+    ;;
+attempt:* | finish:1 | check_boot:1 | save_package:1 | save_settings:1 | install_package:1 | replace_file:3 | \
+    try_profile:1 | keep_profile:1 | download_lists:1 | install_updates:1 | repair_dpkg:1 | await_login:1)
+    "$@"
+    ;;
+*) fail "invalid arguments. For the usage, read the first lines of $0" ;;
 esac

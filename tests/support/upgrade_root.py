@@ -60,7 +60,10 @@ STUBS = {
             exec sleep 600
         esac
     """,
-    "systemctl": 'checkpoint systemctl "$@"',
+    "systemctl": f"""
+        checkpoint systemctl "$@"
+        [ "$*" != "restart --no-block {upgrade_status.BOOT_CHECK}" ] || touch /run/start-boot-check
+    """,
     "systemd-run": """
         while [ "${1#--}" != "$1" ]; do shift; done
         echo "$@" > /run/upgrade-command
@@ -78,6 +81,19 @@ cat root/run/stopped &
 exec chroot root sh -c "$2"
 """
 RUN_ROLLBACK_UNIT = f"$(sed -n 's/^ExecStart=//p' {upgrade_status.ROLLBACK_LINK})"
+BOOT_CHECK_LINK = upgrade_status.ROLLBACK_LINK.with_name(upgrade_status.BOOT_CHECK)
+# A unit can start another one, so this runs them until none is left to start.
+BOOT = f"""
+finish() {{ test ! -L {upgrade_status.ROLLBACK_LINK} || {RUN_ROLLBACK_UNIT}; }}
+set -e
+finish
+if [ -e /run/upgrade-command ]; then sh /run/upgrade-command || true; finish; fi
+touch /run/start-boot-check
+while [ -L {BOOT_CHECK_LINK} ] && rm /run/start-boot-check 2>/dev/null; do
+    $(sed -n 's/^ExecStart=//p' {BOOT_CHECK_LINK})
+    finish
+done
+"""
 
 
 def build_package(
@@ -150,13 +166,17 @@ class UpgradeRoot:
 
     def upgrade(self, source: str, *, seconds: int = 600, stop_at: int | str = 0) -> str:
         """Run an upgrade as systemd would, and return its output. See `run` for `stop_at`."""
-        start = f"sh /{SCRIPT} start {source} {seconds}"
+        return self.change(f"start {source} {seconds}", stop_at=stop_at)
+
+    def change(self, arguments: str, *, variables: str = "", stop_at: int | str = 0) -> str:
+        """Like `upgrade`, but with any arguments and environment variables for the script."""
+        start = f"{variables} sh /{SCRIPT} {arguments}"
         return self.run(f"{start} || exit 0; sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}", stop_at=stop_at)
 
     def boot(self, *, stop_at: int | str = 0) -> str:
-        """Run the rollback unit if it is enabled, and return its output. See `run` for `stop_at`."""
+        """Run the units that the script has enabled, and return their output. See `run` for `stop_at`."""
         self._new_boot_id()
-        return self.run(f"test ! -L {upgrade_status.ROLLBACK_LINK} || {RUN_ROLLBACK_UNIT}", stop_at=stop_at)
+        return self.run(BOOT, stop_at=stop_at)
 
     def run(self, script: str, *, stop_at: int | str = 0) -> str:
         """Run a shell script that must succeed, and return its output followed by the passed checkpoints.
@@ -198,11 +218,15 @@ class UpgradeRoot:
         query = ("dpkg-query", f"--admindir={self.path('var/lib/dpkg')}")
         return {
             "status": run(*query, "--show", "--showformat=${Status} ${Version}", "edgekube"),
-            **{str(each.relative_to(self.disk.folder)): each.read_text() for each in files},
+            **{str(each.relative_to(self.disk.folder)): _content(each) for each in files},
         }
 
     def _new_boot_id(self) -> None:
         self.path("proc/sys/kernel/random/boot_id").write_text(f"{uuid.uuid4()}\n")
+
+
+def _content(file: Path) -> str:
+    return str(file.readlink()) if file.is_symlink() else file.read_text()
 
 
 def _process_tree(parent: psutil.Process) -> list[int]:

@@ -82,6 +82,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-snapshot", action="store_true", help="do not save a snapshot on a server")
     parser.add_argument("--status", action="store_true", help="show the state of the last upgrade")
     parser.add_argument("--check-health", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--previous-settings", type=Path, help=argparse.SUPPRESS)
 
 
 def run(options: argparse.Namespace) -> int:

@@ -1,4 +1,4 @@
-"""Read the state of this machine's last upgrade, which the script `upgrade.sh` records."""
+"""Read the state of this machine's last upgrade or other change on trial, which the script `upgrade.sh` records."""
 
 import json
 from collections.abc import Iterator
@@ -13,26 +13,39 @@ FOLDER = Path("/var/lib/edgekube-upgrade")
 FILE = FOLDER / "status"
 ROLLBACK_LINK = Path("/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service")
 """The link that enables the rollback at boot. It exists from the start of an upgrade until its end."""
+BOOT_CHECK = "edgekube-boot-check.service"
+"""The unit that exists until the last change has survived a boot."""
+REBOOTING = "rebooting"
 SUCCEEDED = "succeeded"
 ROLLED_BACK = "rolled-back"
 FAILED = "failed"
-"""The upgrade ended before it had changed anything."""
+"""The change ended without a rollback. Only security updates may have changed something by then."""
+UPDATES = "updates"
 MAX_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpgradeStatus:
-    """The state of an upgrade between two versions of the Debian package.
+    """The state of a change to this machine.
 
     Attributes:
         state: The result, or the current step, such as "installing".
-        reason: Why the upgrade did not succeed, or "".
+        reason: Why the change did not succeed, or "".
+        change_id: The ID that the caller has given to the change, or "".
+        kind: "package", "settings", "network" or "updates".
     """
 
     state: str
     old_version: str
     new_version: str
     reason: str
+    change_id: str = ""
+    kind: str = "package"
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether a power cut or a reboot has ended the change, which is no evidence against it."""
+        return self.reason.startswith("The machine lost power")
 
     @property
     def has_ended(self) -> bool:
@@ -44,10 +57,16 @@ class UpgradeStatus:
         outcomes = {
             SUCCEEDED: "has succeeded",
             ROLLED_BACK: "was rolled back",
-            FAILED: "has failed without changing anything",
+            FAILED: "has failed" if self.kind == UPDATES else "has failed without changing anything",
         }
         outcome = outcomes.get(self.state, f"is in progress ({self.state})")
-        return f"The upgrade from {self.old_version} to {self.new_version} {outcome}. {self.reason}".rstrip()
+        subjects = {
+            "settings": "The change of the settings",
+            "network": "The change of a network profile",
+            UPDATES: "The installation of security updates",
+        }
+        subject = subjects.get(self.kind, f"The upgrade from {self.old_version} to {self.new_version}")
+        return f"{subject} {outcome}. {self.reason}".rstrip()
 
 
 def is_in_progress() -> bool:
@@ -66,6 +85,8 @@ def load(file: Path = FILE) -> UpgradeStatus | None:
             old_version=fields["from"],
             new_version=fields["to"],
             reason=fields["reason"],
+            change_id=fields.get("id", ""),
+            kind=fields.get("kind", "package"),
         )
     except (OSError, KeyError):
         return None
@@ -83,6 +104,8 @@ def last_rollback(
     status = load(file)
     if status is None or status.state != ROLLED_BACK:
         return None
+    if status.kind != "package":
+        return status
     try:
         return status if build.read_bytes().strip() == status.old_version.encode() else None
     except OSError:
@@ -90,9 +113,12 @@ def last_rollback(
 
 
 def find_rollbacks(root: Path = Path("/")) -> Iterator[Problem]:
-    """Yield a problem if the last upgrade was rolled back, and one if the last trial boot was."""
+    """Yield a problem for a change or a trial boot that was rolled back, and for failed security updates."""
     if status := last_rollback(root / FILE.relative_to("/"), build=root / "usr/lib/edgekube/BUILD"):
         yield Problem(reason="UpgradeRolledBack", message=status.describe())
+    status = load(root / FILE.relative_to("/"))
+    if status and status.kind == UPDATES and status.state == FAILED:
+        yield Problem(reason="SecurityUpdatesFailed", message=status.describe())
     for boot in MOUNT_POINTS:
         with suppress(OSError, ValueError, KeyError, TypeError):
             # See `edgekube.install.firmware.trial.Trial`.

@@ -41,10 +41,11 @@ def test_healthy_version_is_kept_and_the_saved_package_installs_the_old_one_agai
     assert outcome(machine) == ("succeeded", "1", "2"), output
     assert "edgekube install\nedgekube upgrade\n" in output
     assert machine.installation()["status"] == "install ok installed 2"
-    assert {each.name for each in machine.path(upgrade_status.FOLDER).iterdir()} == {"status", "previous.deb"}
+    assert not machine.path(upgrade_status.FOLDER / "work").exists()
 
     machine.upgrade(f"{upgrade_status.FOLDER}/previous.deb")
     assert outcome(machine) == ("succeeded", "2", "1")
+    machine.boot()
     assert machine.installation() == old
 
 
@@ -149,7 +150,7 @@ def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade
 
     machine.run(f"sh /{SCRIPT} start {package} 600")
     assert outcome(machine) == ("preparing", "1", "2")
-    assert "error: another upgrade is in progress" in machine.upgrade(package)
+    assert "error: another change is in progress" in machine.upgrade(package)
 
 
 @pytest.mark.extended

@@ -44,8 +44,15 @@ ENTRIES = {
     ),
     "UpgradeRolledBack": Entry(
         is_external=True,
-        summary="has rolled back an upgrade",
-        remedy="Fix the cause, and upgrade again. To dismiss this problem instead, run:",
+        summary="has rolled back an upgrade or another change",
+        remedy="Fix the cause, and repeat the change. To dismiss this problem instead, run:",
+        command="sudo rm /var/lib/edgekube-upgrade/status",
+        docs="installation.md#an-upgrade-was-rolled-back",
+    ),
+    "SecurityUpdatesFailed": Entry(
+        is_external=True,
+        summary="has a failed installation of security updates",
+        remedy="Fix the cause, and install the updates again. To dismiss this problem instead, run:",
         command="sudo rm /var/lib/edgekube-upgrade/status",
         docs="installation.md#an-upgrade-was-rolled-back",
     ),
