@@ -12,6 +12,8 @@ from edgekube.lib.tasks import current_task, gather, time_limit
 
 TIMEOUT_SECONDS = 20.0
 """The time after which a check that has not returned counts as failed."""
+GATE_TIMEOUT_SECONDS = 60.0
+"""The same for a check that only the gate runs."""
 PERIOD_SECONDS = 30.0
 GRACE_SECONDS = 45.0
 """The default time for which a fault must last. Shorter ones are normal while a component restarts."""
@@ -58,13 +60,17 @@ async def keep_reporting_from_thread(find: Callable[[], Iterable[Problem]], prob
     await keep_reporting(run, problems, grace_seconds=0)
 
 
-async def check_now(problems: Problems, *, online: bool = False) -> tuple[Problem, ...]:
+async def check_now(
+    problems: Problems, *, online: bool = False, is_gate: bool = False
+) -> tuple[Problem, ...]:
     """Run the checks of a process once. Return its lasting problems, followed by the new findings.
 
     Args:
         online: Whether to include the checks that fail on an offline node.
+        is_gate: Whether to include the checks that run only for a change on trial.
     """
     checks = [each for each in problems.checks if online or not each.needs_server]
+    checks = [each for each in checks if is_gate or not each.is_gate_only]
     results = await gather(*map(_run, checks))
     periodic = [found for check, found in zip(checks, results, strict=True) if found and check.is_periodic]
     problems.update(PERIODIC, [found for found in periodic if problems.has(found.reason)])
@@ -83,7 +89,7 @@ async def check_periodically(problems: Problems) -> None:
 
 async def _run(check: HealthCheck) -> Problem | None:
     try:
-        async with time_limit(TIMEOUT_SECONDS):
+        async with time_limit(GATE_TIMEOUT_SECONDS if check.is_gate_only else TIMEOUT_SECONDS):
             cause = await check.run()
     except Exception as error:  # noqa: BLE001 - any error means that the function does not work
         cause = str(error) or ("the check timed out" if isinstance(error, TimeoutError) else repr(error))

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.cli.commands import LINUX, Command
-from edgekube.cli.machine import apply_steps, install, service_flags, up_services
+from edgekube.cli.machine import apply_steps, install, service_flags, trial, up_services
 from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, add_cluster_dir, describe
+from edgekube.cli.parsing import UsageError, add_cluster_dir, add_duration, describe
 from edgekube.config import saved_options
 from edgekube.config.options import UpOptions
 from edgekube.install import service_settings, settings, systemd, units
@@ -28,6 +28,7 @@ SUBCOMMANDS = (
     Command("get", "show the settings of this machine", needs=LINUX, aliases=("list",)),
     Command("set", "change settings, and restart the services that use them", needs=LINUX),
     Command("unset", "return settings to their defaults", needs=LINUX, aliases=("remove",)),
+    Command("network", "try a network profile, such as a new Wi-Fi key", needs=LINUX),
 )
 
 
@@ -70,6 +71,9 @@ def add_set(parser: argparse.ArgumentParser) -> None:
         """
         The command checks the values, saves them, and restarts the services that use them. Pods keep
         running, except in a cluster that `edgekube up` runs in a sandbox or without systemd.
+
+        On a healthy machine with systemd services, the change is a trial that continues if your SSH session
+        ends. The previous settings return unless the machine stays healthy and reaches the server.
         """,
         examples="""
         # Turn on a switch, and replace a list
@@ -92,6 +96,31 @@ def add_unset(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("keys", nargs="+", metavar="KEY", help="a setting")
     _add_change_options(parser)
+
+
+def add_network(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `edgekube config network`."""
+    describe(
+        parser,
+        """
+        The node activates the profile, and saves it only after the agent has reached the server. Otherwise,
+        or after a power cut, it returns to its previous profiles. The trial continues if your SSH session
+        ends. The command needs NetworkManager, and does not work on a server.
+
+        The file replaces the one with the same name in `/etc/NetworkManager/system-connections`, if any.
+        """,
+        examples="""
+        # Try an edited copy of the Wi-Fi profile
+        sudo edgekube config network wifi.nmconnection
+        """,
+    )
+    parser.add_argument("file", type=Path, metavar="FILE", help="a NetworkManager keyfile")
+    add_duration(
+        parser,
+        "--timeout",
+        default=trial.DEFAULT_TIMEOUT_SECONDS,
+        text="how long the node may take to connect, and then to become healthy",
+    )
 
 
 def _add_change_options(parser: argparse.ArgumentParser) -> None:
@@ -127,6 +156,14 @@ def run_set(options: argparse.Namespace) -> None:
 def run_unset(options: argparse.Namespace) -> None:
     """Remove settings and apply the defaults."""
     _change(dict.fromkeys(options.keys), options)
+
+
+def run_network(options: argparse.Namespace) -> int:
+    """Try a network profile, and return the exit code."""
+    need_root("config", "network")
+    if sandbox.is_inside():
+        raise UsageError("a simulated machine has no network profiles")
+    return trial.run("start-network", options.file, seconds=options.timeout)
 
 
 def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:

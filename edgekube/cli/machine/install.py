@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine import apply_steps, service_flags
+from edgekube.cli.machine import apply_steps, service_flags, trial
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_json_output
 from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, add_root, describe
@@ -77,7 +77,8 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
         parser,
         "--wait",
         default=wait_seconds,
-        text="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
+        text="how long to wait until the API server is ready and the node has joined, or 0 not to wait. "
+        "A trial of changed settings always waits, and uses this time limit unless it is 0",
     )
     add_root(parser)
     add_dry_run(parser)
@@ -141,10 +142,15 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
     started = live and not options.dry_run and not options.no_start
-    with explaining_undo(base, changes if installation.is_installed() else {}):
-        apply_steps.apply_steps(steps, options)
-        if started and options.wait:
-            _wait(new_settings, options.wait)
+    if started and trial.try_settings(new_settings, seconds=options.wait or trial.DEFAULT_TIMEOUT_SECONDS):
+        # The trial has applied everything except the join token, which a healthy machine does not need.
+        for step in plan_install(desired_services, installation.observe(), root=root):
+            step.apply()
+    else:
+        with explaining_undo(base, changes if installation.is_installed() else {}):
+            apply_steps.apply_steps(steps, options)
+            if started and options.wait:
+                _wait(new_settings, options.wait)
     apply_steps.print_result(steps, options, problems=problems)
     if started and steps and not options.output:
         print(f"To check the edgekube services, run: {sudo_command_line('status')}")

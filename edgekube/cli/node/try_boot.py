@@ -32,7 +32,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The Raspberry Pi firmware boots the new files once. They become the default only if the node stays
-        healthy. Otherwise, the board returns to the previous system by itself.
+        healthy, reaches the server and starts a container. Otherwise, the board returns to the previous
+        system by itself.
 
         Run this command once before the first kernel update, so that the running kernel is kept.
         """,
@@ -81,6 +82,9 @@ def add(parser: argparse.ArgumentParser) -> None:
             "the directory where the new root file system is mounted, if the new cmdline.txt changes "
             "root= (default: none)"
         ),
+    )
+    parser.add_argument(
+        "--offline", action="store_true", help="keep the new system even if it does not reach the server"
     )
     actions = parser.add_mutually_exclusive_group()
     actions.add_argument(
@@ -155,6 +159,7 @@ def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
         slot="slot-b" if trials.default_slot(boot) == "slot-a" else "slot-a",
         timeout_seconds=options.timeout,
         settle_seconds=options.settle,
+        is_offline=options.offline,
     )
     if value_of(files.text("/proc/cmdline"), trials.PARAMETER) == trial.slot:
         raise UsageError(
@@ -188,7 +193,7 @@ def health_problem(files: SystemFiles, trial: trials.Trial) -> str:
     has_agent = files.exists(str(FOLDER / unit_name("agent")))
     if has_agent and "memory" not in cgroups.controllers(files):
         return "the kernel's memory cgroup is off"
-    checks = [(*program(sudo=True), "status", "--gate"), *trial_gate.own_checks(files)]
+    checks = trial_gate.gate_checks(program(sudo=True), files, is_offline=trial.is_offline)
     return trial_gate.await_health(
         checks, timeout_seconds=trial.timeout_seconds, settle_seconds=trial.settle_seconds
     )

@@ -89,7 +89,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_cluster_dir(parser)
     add_json_output(parser)
     parser.add_argument(
-        "--gate", action="store_true", help="like --local, but only for failures that roll back an upgrade"
+        "--gate",
+        action="store_true",
+        help="like --local, but also start a container, and show only failures that roll back a change",
     )
     add_namespace(parser, "check only this namespace (default: the whole cluster)")
     add_api_options(parser)

@@ -51,7 +51,7 @@ def check_machine(report: StatusReport, options: argparse.Namespace) -> dict[str
     except ProblemError as error:
         report.add(error.problem)
         return {}
-    results = health.check(services, online=options.online)
+    results = health.check(services, online=options.online, is_gate=options.gate)
     report.local_names = {each.service: each.name for each in results}
     report.add(*plan_problems(found, health.problems_of(results), is_gate=options.gate))
     if not any(each.service == SERVER and each.is_serving for each in results):

@@ -118,6 +118,16 @@ def hash_mismatch(token: JoinToken, stored: str) -> Problem | None:
     )
 
 
+def verify_server(url: str, certificate: Path) -> None:
+    """Perform a TLS handshake. Raise OSError unless the CA in `certificate` has certified the server."""
+    parts = urlsplit(url)
+    context = ignore_dates(verifying_context(cafile=certificate))
+    context.check_hostname = False
+    address = (parts.hostname, parts.port or API_PORT)
+    with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
+        context.wrap_socket(connection).close()
+
+
 def server_mismatch(url: str, certificate: Path) -> Problem | None:
     """Connect to a server, and return a warning if it does not belong to this machine's cluster.
 
@@ -132,14 +142,8 @@ def server_mismatch(url: str, certificate: Path) -> Problem | None:
         The warning, or None if the server matches, is unreachable or does not have an HTTPS URL.
     """
     try:
-        parts = urlsplit(url)
-        if parts.scheme != "https":
-            return None
-        context = ignore_dates(verifying_context(cafile=certificate))
-        context.check_hostname = False
-        address = (parts.hostname, parts.port or API_PORT)
-        with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
-            context.wrap_socket(connection).close()
+        if urlsplit(url).scheme == "https":
+            verify_server(url, certificate)
     except ssl.SSLCertVerificationError:
         return Problem(
             message=f"--server {url} is not a server of the cluster that this machine belongs to",

@@ -45,7 +45,8 @@ COMPANIONS = ("ingress", "port-publisher")
 """The processes that run next to an agent, which passes their problems on to the server."""
 RUN_CHECKS = 1
 ONLINE = 2
-"""A request is one byte with these two flags. See `HealthFiles.query`."""
+GATE = 4
+"""A request is one byte with these three flags. See `HealthFiles.query`."""
 DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
 SQLITE_DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR")
 
@@ -124,21 +125,29 @@ class HealthFiles:
         return False
 
     def query(
-        self, *, run_checks: bool, online: bool = False, timeout_seconds: float = RESPONSE_SECONDS
+        self,
+        *,
+        run_checks: bool,
+        online: bool = False,
+        is_gate: bool = False,
+        timeout_seconds: float = RESPONSE_SECONDS,
     ) -> HealthResponse | None:
         """Return the state of the process, or None if it is not running.
 
         Args:
             run_checks: Whether the process runs its health checks before it responds.
             online: Whether those checks require a connection to the server.
+            is_gate: Whether they include the checks for a change on trial, which get additional time.
             timeout_seconds: The time to wait for the response.
 
         Raises:
             TimeoutError: The process is running but does not respond.
         """
+        if is_gate:
+            timeout_seconds += health_checks.GATE_TIMEOUT_SECONDS - health_checks.TIMEOUT_SECONDS
         try:
             with self.connect(timeout_seconds) as connection:
-                connection.sendall(bytes([RUN_CHECKS * run_checks | ONLINE * online]))
+                connection.sendall(bytes([RUN_CHECKS * run_checks | ONLINE * online | GATE * is_gate]))
                 with connection.makefile("rb") as response:
                     return msgspec.json.decode(response.read(), type=HealthResponse)
         except (TimeoutError, BlockingIOError) as error:
@@ -329,7 +338,7 @@ class HealthPublisher:
                 problems=problems.current,
             )
         # If the event loop hangs, the client times out and reports that.
-        checks = health_checks.check_now(problems, online=bool(flags & ONLINE))
+        checks = health_checks.check_now(problems, online=bool(flags & ONLINE), is_gate=bool(flags & GATE))
         checked = asyncio.run_coroutine_threadsafe(checks, self._loop)
         return HealthResponse(is_started=True, name=problems.name, problems=checked.result())
 

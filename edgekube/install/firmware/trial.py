@@ -49,6 +49,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     timeout_seconds: float = 600
     settle_seconds: float = 30
+    is_offline: bool = False
 
 
 class Decision(enum.Enum):

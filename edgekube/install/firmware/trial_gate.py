@@ -1,7 +1,7 @@
 """Check the health of an operating system update during its trial boot.
 
 This module also computes the steps that each boot performs until the update is accepted or rejected.
-`edgekube upgrade` uses the same health check for a new version of edgekube.
+`upgrade.sh` uses the same health check for all other changes to a machine.
 """
 
 import os
@@ -72,9 +72,15 @@ def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str
     return [*trials.plan_commit(boot, trial), *plan_file(files.path(PASSED), b"")]
 
 
-def own_checks(files: SystemFiles) -> list[tuple[str, ...]]:
-    """Return the commands of the health checks that the owner has added to the machine."""
-    return [(str(each),) for each in files.glob(OWN_CHECKS) if os.access(each, os.X_OK)]
+def gate_checks(program: Sequence[str], files: SystemFiles, *, is_offline: bool) -> list[tuple[str, ...]]:
+    """Return the commands of edgekube's health check and of those that the owner has added to the machine.
+
+    Args:
+        program: The command that runs edgekube.
+        is_offline: Whether the machine may pass without reaching the server.
+    """
+    status = (*program, "status", "--gate", *(() if is_offline else ("--online",)))
+    return [status, *((str(each),) for each in files.glob(OWN_CHECKS) if os.access(each, os.X_OK))]
 
 
 def await_health(

@@ -91,14 +91,17 @@ def stopped(cluster: UpOptions) -> Problem:
     return Problem(reason="ClusterStopped", message="the cluster is not running", values={"command": command})
 
 
-def check(services: Sequence[LocalService], *, online: bool = False) -> list[ServiceHealth]:
+def check(
+    services: Sequence[LocalService], *, online: bool = False, is_gate: bool = False
+) -> list[ServiceHealth]:
     """Make each service run its health checks, and return the results.
 
     Args:
         online: Whether it is a problem that the agent cannot reach the server.
+        is_gate: Whether the agent must also start a container.
     """
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(partial(_check, online=online), services))
+        return list(pool.map(partial(_check, online=online, is_gate=is_gate), services))
 
 
 def problems_of(results: Sequence[ServiceHealth]) -> list[Problem]:
@@ -119,10 +122,10 @@ def start_failure(services: Sequence[LocalService], *, since: float) -> Problem 
     return None
 
 
-def _check(service: LocalService, *, online: bool) -> ServiceHealth:
+def _check(service: LocalService, *, online: bool, is_gate: bool) -> ServiceHealth:
     name = service.files.service
     try:
-        response = service.files.query(run_checks=True, online=online)
+        response = service.files.query(run_checks=True, online=online, is_gate=is_gate)
         fallback = Problem(reason=NOT_STARTED, message=f"The {name} has not started.")
     except TimeoutError:
         response = None

@@ -80,7 +80,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     """
     if upgrade_status.is_in_progress():
         raise ProvisionError(
-            "an upgrade is in progress. Try again when it has ended",
+            "an upgrade or another change is in progress. Try again when it has ended",
             problem_reason="UpgradeRolledBack",
         )
     observed = installation.observe() if systemd.is_booted() else None
@@ -95,6 +95,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     if started_by_up and not steps:
         steps += _plan_stop_without_systemd(settings.data_dir)
     paths = [installation.FINGERPRINTS, health_socket.FOLDER]
+    paths += [folder / upgrade_status.BOOT_CHECK for folder in (units.WANTS, units.FOLDER)]
     # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
     if not keep_data and (settings.role or steps or started_by_up or (settings.data_dir / PURGED).exists()):
         server = ServerPaths(settings.data_dir / SERVER)

@@ -171,12 +171,14 @@ class HealthCheck:
         is_periodic: Whether the check also runs in the background. It must then not write to the disk or
             send network traffic.
         needs_server: Whether the check fails on an offline node. It then runs only for `status --online`.
+        is_gate_only: Whether the check is so expensive that it runs only for `status --gate`.
     """
 
     run: Callable[[], Awaitable[str]]
     problem: Problem
     is_periodic: bool = False
     needs_server: bool = False
+    is_gate_only: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,6 +42,7 @@ OFFERED = (
     "systemd-resolved",
     "ufw",
     "uidmap",
+    "unattended-upgrades",
 )
 KUBECTL_PACKAGE = {"bookworm": "kubernetes-client", "trixie": "kubectl"}
 

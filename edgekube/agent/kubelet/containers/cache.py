@@ -223,6 +223,8 @@ class ContainerCache:
         """Cache a container's state, unless a later request to the runtime has already updated it."""
         if self._last_request.get(container_id, 0) > request_number:
             return
+        if info is not None and container_labels.POD_UID not in info.labels:
+            return  # Unlike lists, events include the containers that belong to no pod.
         old = self._infos.get(container_id)
         self._last_request[container_id] = request_number
         if info is None:

@@ -1,0 +1,261 @@
+"""Tests changes on trial on two booted machines: a server without an agent, and a node with NetworkManager."""
+
+import json
+from email.utils import formatdate
+
+import pytest
+
+from edgekube.host.service import upgrade_status
+from edgekube.lab import demo
+from tests.support.machines.bundles import changed_package, checksum, current_package
+from tests.support.machines.images import RUNTIME, Image, run
+from tests.support.machines.laptop import version_of
+from tests.support.machines.nspawn import BOOT_ID, LAPTOP, NETWORK, Lan, Machine
+from tests.support.pods import pod_manifest
+from tests.support.upgrade_root import BOOT_CHECK_LINK, SCRIPT
+
+pytestmark = pytest.mark.timeout(1200)
+
+LAN = Lan("trials")
+SERVER = Machine(LAN, "hq")
+NODE = Machine(LAN, "shop")
+SECONDS = 15
+PROFILE = "/etc/NetworkManager/system-connections/lan.nmconnection"
+POD_PROCESS = "pgrep -f '^sleep 99999'"
+NO_CONTAINERS = """
+async def _create(*_):
+    raise InvalidContainerSpec("injected")
+PodmanContainers._create = _create
+"""
+NEEDS_FILE_IN_RUN = "import os\nif not os.path.exists('/run/warm'):\n    raise SystemExit(1)\n"
+
+
+def profile(address):
+    return (
+        "[connection]\nid=lan\ntype=ethernet\ninterface-name=eth0\n"
+        f"[ipv4]\nmethod=manual\naddress1={address}\n[ipv6]\nmethod=disabled\n"
+    )
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LAN:
+        LAN.create(SERVER.name, Image("trixie", RUNTIME), host=10)
+        LAN.create(NODE.name, Image("trixie", (*RUNTIME, "curl", "network-manager")), host=11, dhcp=True)
+        NODE.path(PROFILE).write_text(profile(f"{NODE.address}/24,{LAPTOP}"))
+        NODE.path(PROFILE).chmod(0o600)
+        for machine in (SERVER, NODE):
+            run("chroot", machine.path("/"), "systemctl", "disable", "docker-registry", "mosquitto")
+            machine.put(current_package(), "/srv/edgekube.deb")
+            machine.start()
+            machine.run("dpkg --install /srv/edgekube.deb")
+        SERVER.run("edgekube install server --disable traefik --wait 3m")
+        join = f"edgekube install agent --server https://{SERVER.address}:6443 --token-file token --wait 3m"
+        NODE.run(f"cat > token && {join}", stdin=SERVER.run("edgekube token add"))
+        demo.place_image(NODE.path("/var/lib/edgekube/agent/images"))
+        pod = pod_manifest(
+            "till",
+            {"terminationGracePeriodSeconds": 0},
+            container={"image": demo.IMAGE, "command": ["sleep", "99999"]},
+        )
+        SERVER.run("edgekube apply -f -", stdin=json.dumps(pod))
+        wait_until_node_works()
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _node_works_afterward(cluster):
+    yield
+    print(NODE.run("journalctl -t edgekube-upgrade -n 40"))
+    wait_until_node_works()
+
+
+def wait_until_node_works():
+    NODE.wait_until(f"edgekube status --gate --online && {POD_PROCESS}", seconds=90)
+
+
+def result():
+    NODE.wait_until(f"test ! -L {upgrade_status.ROLLBACK_LINK}")
+    return upgrade_status.load(NODE.path(str(upgrade_status.FILE)))
+
+
+def assert_result(state, reason=""):
+    status = result()
+    assert status.state == state, status.reason
+    assert reason in status.reason
+
+
+def wait_for_state(state):
+    NODE.wait_until(f"grep -x state={state} {upgrade_status.FILE}")
+
+
+def cut_power():
+    NODE.power_off()
+    NODE.start()
+
+
+def upgrade_to(package):
+    NODE.put(package, "/srv/new.deb")
+    NODE.attempt(f"edgekube upgrade /srv/new.deb --timeout {SECONDS}s")
+
+
+def publish(name, version, *, label, postinst=""):
+    """Add a package to a repository on the node that looks like one of Debian's, and return its path."""
+    folder = NODE.path(f"/srv/{label}")
+    control = folder / name / "DEBIAN"
+    control.mkdir(parents=True, exist_ok=True)
+    (control / "control").write_text(
+        f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: tests\nDescription: a test\n"
+    )
+    (control / "postinst").write_text(f"#!/bin/sh\n{postinst}\n")
+    (control / "postinst").chmod(0o755)
+    run("dpkg-deb", "--build", control.parent, folder / f"{name}.deb")
+    index = folder / "Packages"
+    index.write_text(run("dpkg-scanpackages", ".", cwd=folder))
+    codename = "trixie-security" if label == "Debian-Security" else "trixie"
+    (folder / "Release").write_text(
+        f"Origin: Debian\nLabel: {label}\nSuite: stable\nCodename: {codename}\nDate: {formatdate(usegmt=True)}\n"
+        f"SHA256:\n {checksum(index)} {index.stat().st_size} Packages\n"
+    )
+    NODE.path(f"/etc/apt/sources.list.d/{label}.list").write_text(f"deb [trusted=yes] copy:/srv/{label} ./\n")
+    return f"/srv/{label}/{name}.deb"
+
+
+def start_updates():
+    NODE.run(f"sh /{SCRIPT} start-updates {SECONDS}")
+
+
+def test_settings_of_a_server_without_an_agent_pass_the_gate():
+    SERVER.run(f"edgekube config set tls-san=hq.example.com --wait {SECONDS}s")
+    assert "settings has succeeded" in SERVER.run("edgekube upgrade --status")
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [
+        (f"config set server=https://{NETWORK}.99:6443", "no server of this cluster responds"),
+        (f"install --node-ip {NETWORK}.99", "does not have the address"),
+    ],
+    ids=["server", "node-ip"],
+)
+def test_settings_with_a_wrong_address_are_rolled_back(command, reason):
+    observe = f"cat /etc/edgekube/config.yaml; {POD_PROCESS}"
+    before = NODE.run(observe)
+    assert NODE.attempt(f"edgekube {command}").returncode == 1
+    assert_result("rolled-back", reason)
+    assert NODE.run(observe) == before
+
+
+def test_settings_survive_the_end_of_the_session_and_boots_during_an_outage():
+    NODE.run(
+        f"timeout 90 edgekube config set max-pods=21 --wait {SECONDS}s &"
+        f"timeout 90 sh -c 'until test -L {upgrade_status.ROLLBACK_LINK}; do sleep 0.2; done'; sleep 1; kill -HUP $!"
+    )
+    assert_result("succeeded")
+    SERVER.power_off()
+    try:
+        cut_power()
+        NODE.wait_until(f"systemctl is-active {upgrade_status.BOOT_CHECK}")
+        cut_power()
+        NODE.set_carrier(enabled=False)
+        NODE.wait_until(f"{POD_PROCESS} && ! systemctl is-active {upgrade_status.BOOT_CHECK}")
+        assert_result("succeeded")
+        assert NODE.run("edgekube config get max-pods") == "21\n"
+        NODE.run(f"test ! -L {BOOT_CHECK_LINK}")
+        assert "is offline" in NODE.run(f"edgekube config set max-pods=22 --wait {2 * SECONDS}s 2>&1")
+    finally:
+        SERVER.start()
+        NODE.set_carrier(enabled=True)
+
+
+def test_settings_of_a_broken_node_are_applied_without_a_trial():
+    NODE.run("systemctl stop edgekube-agent")
+    assert "without a trial" in NODE.run("edgekube config set max-pods=23 2>&1")
+    assert NODE.run("edgekube config get max-pods") == "23\n"
+
+
+def test_package_that_cannot_create_containers_is_rolled_back(tmp_path):
+    before = (version_of(NODE), NODE.run(POD_PROCESS))
+    upgrade_to(
+        changed_package(tmp_path, "91", additions={"host/runtime/podman/containers.py": NO_CONTAINERS})
+    )
+    assert_result("rolled-back", "cannot run a new container")
+    assert (version_of(NODE), NODE.run(POD_PROCESS)) == before
+
+
+def test_package_that_fails_only_at_boot_is_rolled_back_at_that_boot(tmp_path):
+    version = version_of(NODE)
+    NODE.run("touch /run/warm")
+    upgrade_to(changed_package(tmp_path, "92", additions={"agent/app/main.py": NEEDS_FILE_IN_RUN}))
+    assert_result("succeeded")
+    cut_power()
+    wait_for_state("rolled-back")
+    assert_result("rolled-back", "after a boot")
+    assert version_of(NODE) == version
+
+
+@pytest.mark.parametrize("name", ["lan", "second"])
+def test_wrong_profile_is_rolled_back_and_a_working_one_is_saved_and_can_be_undone(name):
+    observe = "grep -r address /etc/NetworkManager/system-connections; ip -4 -brief address show eth0"
+    before = NODE.run(observe)
+    file = f"/srv/{name}.nmconnection"
+    NODE.path(file).write_text(profile("10.61.0.11/24"))
+    assert NODE.attempt(f"edgekube config network {file} --timeout {SECONDS}s").returncode == 1
+    assert_result("rolled-back", "ServerUnreachable")
+    assert NODE.run(observe) == before
+
+    NODE.path(file).write_text(profile(f"{NETWORK}.12/24,{LAPTOP}"))
+    NODE.run(f"EDGEKUBE_CHANGE_ID=move edgekube config network {file} --timeout {2 * SECONDS}s")
+    assert NODE.run(observe).count(f"{NETWORK}.12/24") == 2
+    NODE.run(f"sh /{SCRIPT} start-undo move {2 * SECONDS}")
+    assert_result("succeeded")
+    assert NODE.run(observe) == before
+
+
+def test_wrong_profile_does_not_survive_a_power_cut():
+    saved = NODE.path(PROFILE).read_text()
+    NODE.path("/srv/lan.nmconnection").write_text(profile("10.61.0.11/24"))
+    NODE.run(f"sh /{SCRIPT} start-network /srv/lan.nmconnection 300")
+    wait_for_state("checking")
+    assert NODE.path(PROFILE).read_text() == saved
+    cut_power()
+    assert_result("rolled-back", "lost power")
+
+
+def test_apt_without_a_working_security_mirror_is_a_failure():
+    start_updates()
+    assert_result("failed", "no source for Debian's security updates")
+    source = NODE.path("/etc/apt/sources.list.d/down.list")
+    source.write_text("deb http://127.0.0.1:1/debian-security trixie-security main\n")
+    start_updates()
+    assert_result("failed", "Failed to fetch")
+    source.unlink()
+    assert "SecurityUpdatesFailed" in NODE.attempt("edgekube status --local").stdout
+
+
+def test_apt_installs_only_security_updates_and_reboots():
+    version = version_of(NODE)
+    for name, label in (("patched", "Debian-Security"), ("feature", "Debian")):
+        NODE.run(f"dpkg --install {publish(name, '1', label=label)}")
+        publish(name, "2", label=label, postinst="/etc/kernel/postinst.d/unattended-upgrades")
+    publish("edgekube", "99", label="Debian-Security")
+    boot = NODE.run(f"cat {BOOT_ID}")
+    start_updates()
+    assert_result("succeeded")
+    assert NODE.run(f"cat {BOOT_ID}") != boot
+    assert NODE.run("dpkg-query -W feature patched").split() == ["feature", "1", "patched", "2"]
+    assert version_of(NODE) == version
+    assert '"1"' not in NODE.run("apt-config dump APT::Periodic")
+    assert NODE.attempt("systemctl is-active unattended-upgrades").stdout == "inactive\n"
+
+
+def test_apt_is_repaired_after_a_power_cut():
+    NODE.run(f"dpkg --install {publish('slow', '1', label='Debian-Security')}; touch /run/warm")
+    publish("slow", "2", label="Debian-Security", postinst="sync -f /; test ! -e /run/warm || sleep 777")
+    start_updates()
+    NODE.wait_until("pgrep -f '^sleep 777'")
+    cut_power()
+    assert_result("failed", "lost power")
+    assert NODE.run("dpkg --audit") == ""
+    start_updates()
+    assert_result("succeeded")
