@@ -463,7 +463,7 @@ launch() {
     trap - EXIT
     [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
     # A running boot check would attribute the effects of this change to the previous one.
-    [ ! -e $UNITS/$BOOT_CHECK ] || systemctl stop $BOOT_CHECK
+    systemctl stop $BOOT_CHECK 2>/dev/null || true
     enable_rollback
     record preparing "" || { finish; fail "cannot write to $FOLDER. Check that the disk has free space"; }
     exec 9<&-

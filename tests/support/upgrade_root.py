@@ -2,7 +2,7 @@
 
 The chroot uses the host's programs through an overlay on /usr. systemd is replaced by `run` and `boot`, which
 execute the commands that the script has passed to `systemd-run` and written to its unit. The packages contain
-a shell script in place of edgekube.
+a shell script in place of edgekube. Its health check first runs the machine's file /etc/gate, if any.
 
 Several programs and the packages' maintainer scripts pass a checkpoint when they start. The machine can
 stop at any checkpoint, so that a test can cut its power there.
@@ -46,12 +46,15 @@ PROGRAM = """#!/bin/sh
 checkpoint edgekube "$1"
 case $1 in
 install)
-    for file in /etc/edgekube/config.yaml /etc/systemd/system/edgekube-agent.service; do echo {version} > $file; done
+    grep -qs : /etc/edgekube/config.yaml || echo {version} > /etc/edgekube/config.yaml
+    echo {version} > /etc/systemd/system/edgekube-agent.service
     touch /etc/systemd/system/edgekube.slice
     {install} ;;
-upgrade) {check} ;;
+upgrade)
+    [ ! -e /etc/gate ] || . /etc/gate
+    {check} ;;
 esac
-"""  # noqa: E501
+"""
 STUBS = {
     "checkpoint": f"""
         echo "$*" >> /run/checkpoints
@@ -158,11 +161,15 @@ class UpgradeRoot:
         for name in ("dev/null", "var/lib/dpkg/status", "etc/apt/sources.list"):
             self.path(name).touch()
         for name, text in STUBS.items():
-            _write_program(self.path(f"usr/local/sbin/{name}"), f"#!/bin/sh\n{text}\n")
+            self.add_program(name, text)
         self.path("etc/apt/apt.conf").write_text(f'DPkg::Path "{PATH}";\n')
         self._new_boot_id()
         self.run(f"dpkg --install {package} && edgekube install")
         self.disk.sync()
+
+    def add_program(self, name: str, script: str) -> None:
+        """Add a shell script that takes precedence over the host's program with this name."""
+        _write_program(self.path(f"usr/local/sbin/{name}"), f"#!/bin/sh\n{script}\n")
 
     def upgrade(self, source: str, *, seconds: int = 600, stop_at: int | str = 0) -> str:
         """Run an upgrade as systemd would, and return its output. See `run` for `stop_at`."""

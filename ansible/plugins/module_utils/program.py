@@ -1,10 +1,20 @@
 """Run the edgekube executable from a module on a managed host."""
 
 import json
+from pathlib import Path
 
 PROGRAM = "/usr/bin/edgekube"
 ROLLBACK_LINK = "/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service"
 """This link exists from the start of an upgrade until its end. See edgekube/install/upgrade.sh."""
+STATUS = Path("/var/lib/edgekube-upgrade/status")
+
+
+def read_trial_status():
+    """Return the fields of the last upgrade or other change on trial, or {} if they cannot be read."""
+    try:
+        return dict(line.partition("=")[::2] for line in STATUS.read_text(errors="replace").splitlines())
+    except OSError:
+        return {}
 
 
 def converge(module, words, stdin=None):

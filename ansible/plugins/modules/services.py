@@ -1,10 +1,12 @@
 """A module that runs `edgekube install` or `edgekube uninstall`."""
 
 import json
+import time
+from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.program import PROGRAM, converge
+from ..module_utils.program import PROGRAM, ROLLBACK_LINK, converge, read_trial_status
 
 DOCUMENTATION = """
 module: services
@@ -15,6 +17,11 @@ description:
 author: The edgekube authors
 extends_documentation_fragment: edgekube.fleet.program
 options:
+  change_id:
+    description:
+      - A unique name for the trial of changed settings. If the module is repeated with the same name after a
+        lost connection, it reports the result of that trial and does not start another one.
+    type: str
   state:
     description: V(absent) also stops all pods and deletes all data, local volumes included.
     type: str
@@ -43,9 +50,23 @@ restarted:
 ARGUMENTS = {
     "program": {"type": "path", "default": PROGRAM},
     "state": {"choices": ["present", "absent"], "default": "present"},
+    "change_id": {},
     "settings": {"type": "dict"},
     "token": {"no_log": True},
 }
+TRIAL_SECONDS = 2400
+
+
+def await_trial(module, change_id):
+    """If the trial with this ID has started, wait for its end, and fail unless it has succeeded."""
+    if read_trial_status().get("id") != change_id:
+        return
+    deadline = time.monotonic() + TRIAL_SECONDS
+    while Path(ROLLBACK_LINK).is_symlink() and time.monotonic() < deadline:
+        time.sleep(1)
+    status = read_trial_status()
+    if status.get("state") != "succeeded":
+        module.fail_json(msg=f"The new settings were not kept. {status.get('reason', '')}")
 
 
 def main():
@@ -55,6 +76,9 @@ def main():
     )
     if module.params["state"] == "absent":
         converge(module, ["uninstall", "--yes"])
+    if change_id := module.params["change_id"]:
+        await_trial(module, change_id)
+        module.run_command_environ_update = {"EDGEKUBE_CHANGE_ID": change_id}
     token = {"token": module.params["token"]} if module.params["token"] else {}
     converge(module, ["install", "--config", "-"], json.dumps({**module.params["settings"], **token}))
 

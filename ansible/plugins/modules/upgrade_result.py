@@ -5,7 +5,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.program import ROLLBACK_LINK
+from ..module_utils.program import ROLLBACK_LINK, STATUS, read_trial_status
 
 DOCUMENTATION = """
 module: upgrade_result
@@ -28,7 +28,6 @@ EXAMPLES = """
   edgekube.fleet.upgrade_result:
 """
 ARGUMENTS = {"timeout": {"type": "int", "default": 2400}}
-STATUS = Path("/var/lib/edgekube-upgrade/status")
 AWAITING_LOGIN = Path("/var/lib/edgekube-upgrade/work/awaiting-login")
 POWER_CUT = "The machine lost power"
 LOG = "For details, run `sudo journalctl -t edgekube-upgrade` on that host."
@@ -46,9 +45,9 @@ def main():
             module.exit_json(changed=False, awaits_login=True)
         time.sleep(1)
     try:
-        status = dict(line.partition("=")[::2] for line in STATUS.read_text(errors="replace").splitlines())
+        status = read_trial_status()
         state, old, new, reason = (status[key] for key in ("state", "from", "to", "reason"))
-    except (OSError, KeyError) as error:
+    except KeyError as error:
         module.fail_json(msg=f"Cannot read the result of the upgrade in {STATUS}: {error!r}\n{LOG}")
     if state != "succeeded":
         outcome = OUTCOMES.get(state, f"is still in progress ({state})")

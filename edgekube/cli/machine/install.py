@@ -4,7 +4,7 @@ import argparse
 import contextlib
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +19,10 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
 from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
 from edgekube.install import installed_trust, service_settings, settings, systemd, units
-from edgekube.install.install import plan_install
+from edgekube.install.install import DesiredInstallation, plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
-from edgekube.install.steps import ProvisionError
+from edgekube.install.steps import ProvisionError, Step
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem
 
@@ -142,11 +142,7 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
     started = live and not options.dry_run and not options.no_start
-    if started and trial.try_settings(new_settings, seconds=options.wait or trial.DEFAULT_TIMEOUT_SECONDS):
-        # The trial has applied everything except the join token, which a healthy machine does not need.
-        for step in plan_install(desired_services, installation.observe(), root=root):
-            step.apply()
-    else:
+    if not (started and _apply_on_trial(desired_services, steps, options=options)):
         with explaining_undo(base, changes if installation.is_installed() else {}):
             apply_steps.apply_steps(steps, options)
             if started and options.wait:
@@ -154,6 +150,20 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
     apply_steps.print_result(steps, options, problems=problems)
     if started and steps and not options.output:
         print(f"To check the edgekube services, run: {sudo_command_line('status')}")
+
+
+def _apply_on_trial(
+    desired: DesiredInstallation, steps: Sequence[Step], *, options: argparse.Namespace
+) -> bool:
+    """Reach the result of `steps` through a trial. Return False if this change can have no trial."""
+    if not trial.try_settings(desired.settings, seconds=options.wait or trial.DEFAULT_TIMEOUT_SECONDS):
+        return False
+    # The trial has applied everything except the join token, which a healthy machine does not need.
+    for step in plan_install(desired, installation.observe(), root=installation.ROOT):
+        step.apply()
+    if not options.output:
+        print("\n".join(step.summary for step in steps))
+    return True
 
 
 @contextlib.contextmanager

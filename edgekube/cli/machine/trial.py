@@ -96,7 +96,9 @@ def try_settings(new_settings: Settings, *, seconds: float) -> bool:
         before = settings.load()
     except ProvisionError:
         return False
-    if before == new_settings:
+    # The script runs `edgekube install` too. That is no change, even if it moves a token to its own file.
+    values = {key: value for key, value in before.values.items() if key not in {"token", "token-file"}}
+    if Settings(before.role, values) == new_settings:
         return False
     if upgrade_status.is_in_progress():
         raise ProvisionError(

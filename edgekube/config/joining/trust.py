@@ -118,14 +118,14 @@ def hash_mismatch(token: JoinToken, stored: str) -> Problem | None:
     )
 
 
-def verify_server(url: str, certificate: Path) -> None:
+def verify_server(url: str, certificate: Path, *, check_hostname: bool = True) -> None:
     """Perform a TLS handshake. Raise OSError unless the CA in `certificate` has certified the server."""
     parts = urlsplit(url)
     context = ignore_dates(verifying_context(cafile=certificate))
-    context.check_hostname = False
+    context.check_hostname = check_hostname
     address = (parts.hostname, parts.port or API_PORT)
     with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
-        context.wrap_socket(connection).close()
+        context.wrap_socket(connection, server_hostname=parts.hostname).close()
 
 
 def server_mismatch(url: str, certificate: Path) -> Problem | None:
@@ -143,7 +143,7 @@ def server_mismatch(url: str, certificate: Path) -> Problem | None:
     """
     try:
         if urlsplit(url).scheme == "https":
-            verify_server(url, certificate)
+            verify_server(url, certificate, check_hostname=False)
     except ssl.SSLCertVerificationError:
         return Problem(
             message=f"--server {url} is not a server of the cluster that this machine belongs to",

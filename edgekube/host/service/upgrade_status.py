@@ -1,4 +1,4 @@
-"""Read the state of this machine's last upgrade or other change on trial, which the script `upgrade.sh` records."""
+"""Read the state of this machine's last change on trial, which the script `upgrade.sh` records."""
 
 import json
 from collections.abc import Iterator

@@ -15,11 +15,28 @@ from edgekube.install import bundle, signatures
 from tests.support.disks import fill_disk
 from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
-from tests.support.upgrade_root import PREFIX, RUN_ROLLBACK_UNIT, SCRIPT, STOPPED, UpgradeRoot, build_package
+from tests.support.upgrade_root import (
+    BOOT_CHECK_LINK,
+    PREFIX,
+    RUN_ROLLBACK_UNIT,
+    SCRIPT,
+    STOPPED,
+    UNITS,
+    UpgradeRoot,
+    build_package,
+)
 from tools.release.repository import local_key
 
 pytestmark = pytest.mark.root
 UNHEALTHY = "echo 'no camera'; false"
+CONFIG = "etc/edgekube/config.yaml"
+NMCLI = """
+case $* in
+*FILENAME*) echo u:$(ls /run/NetworkManager/*/* 2>/dev/null) ;;
+*autoconnect*) echo yes ;;
+*--active) echo u ;;
+esac
+"""
 ADDED_LIBRARY = f"{PREFIX}/lib/site-packages/libcloud.py"
 
 
@@ -131,6 +148,8 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
         source = f"/mnt/{folder.name}/{'' if is_bundle else name}"
         return machine.run(f"{variable} sh /{SCRIPT} start {source} 600 || exit 0; {RUN_ROLLBACK_UNIT}")
 
+    required = "EDGEKUBE_REQUIRE_SIGNATURE=1 EDGEKUBE_SKIP_SIGNATURE=1"
+    assert "trusts no signing key" in start(real, f"{required} EDGEKUBE_KEYRING=/mnt/key")
     assert "does not match" in start(forged)
     bundle.write_checksums(forged)
     assert "no valid signature" in start(forged)
@@ -139,6 +158,8 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert machine.status().new_version == "2"
     (forged / "SHA256SUMS.sig").unlink()
     assert "no valid signature" in start(forged, "")
+    assert "no valid signature" in start(forged, required)
+    assert "error" not in start(real, required)
     assert "error" not in start(forged, "EDGEKUBE_SKIP_SIGNATURE=1")
 
 
@@ -187,10 +208,167 @@ def test_upgrade_ends_without_a_rollback_while_another_program_holds_the_dpkg_lo
 
 @pytest.mark.extended
 def test_upgrade_starts_although_its_session_ends_after_the_rollback_was_enabled(machine):
-    machine.path("usr/local/sbin/ln").write_text('#!/bin/sh\n/usr/bin/ln "$@"\nkill -HUP $PPID\n')
-    machine.path("usr/local/sbin/ln").chmod(0o755)
+    machine.add_program("ln", '/usr/bin/ln "$@"; [ "$1" != -s ] || kill -HUP $PPID')
     output = machine.upgrade(build_package(machine.packages, "2"))
     assert outcome(machine) == ("succeeded", "1", "2"), output
+
+
+def change_settings(machine, value, **options):
+    (machine.packages / "config.yaml").write_text(f"key: {value}")
+    return machine.change(
+        "start-settings /mnt/config.yaml 600", variables=f"EDGEKUBE_CHANGE_ID={value}", **options
+    )
+
+
+def set_gate(machine, script):
+    machine.path("etc/gate").write_text(script)
+    machine.disk.sync()
+
+
+def test_settings_are_rolled_back_after_a_failure_or_a_power_cut(machine):
+    old = machine.installation()
+    set_gate(machine, f"! grep wrong /{CONFIG} || exit 1")
+    change_settings(machine, "wrong")
+    status = machine.status()
+    assert (status.state, status.kind, status.change_id) == ("rolled-back", "settings", "wrong")
+    assert not status.was_interrupted
+    assert machine.installation() == old
+
+    change_settings(machine, "right", stop_at="edgekube upgrade")
+    machine.boot()
+    assert machine.status().was_interrupted
+    assert machine.installation() == old
+    change_settings(machine, "right")
+    assert machine.path(CONFIG).read_text() == "key: right"
+
+
+def test_only_a_conclusive_failure_at_boot_undoes_a_change_and_only_until_a_good_boot(machine):
+    change_settings(machine, "a")
+    change_settings(machine, "b")
+    set_gate(machine, "exit 4")
+    assert machine.boot(stop_at="edgekube upgrade").endswith(STOPPED)
+    machine.boot()
+    assert machine.status().state == "succeeded"
+
+    set_gate(machine, f"! grep b /{CONFIG} || exit 1")
+    machine.boot()
+    assert (machine.status().state, machine.status().change_id) == ("rolled-back", "b")
+    assert machine.path(BOOT_CHECK_LINK).is_symlink()
+    machine.boot()
+    set_gate(machine, "exit 1")
+    machine.boot()
+    assert machine.path(CONFIG).read_text() == "key: a"
+
+
+@pytest.mark.extended
+def test_version_that_fails_at_boot_is_undone_despite_other_changes_before_that_boot(machine):
+    old = machine.installation()
+    change_settings(machine, "a")
+    machine.upgrade(build_package(machine.packages, "2"))
+    change_settings(machine, "b")
+    set_gate(machine, f"! grep 2 /{PREFIX}/BUILD || exit 1")
+    output = machine.boot()
+    assert outcome(machine) == ("rolled-back", "1", "2"), output
+    assert machine.installation() == old
+
+
+@pytest.mark.parametrize(
+    "command", [f"echo own: edit > /{CONFIG}", "dpkg --install /mnt/edgekube_2_*.deb"], ids=["edit", "apt"]
+)
+def test_change_by_the_owner_is_never_overwritten(machine, command):
+    build_package(machine.packages, "2")
+    change_settings(machine, "a")
+    machine.run(command)
+    expected = machine.path(CONFIG).read_text()
+    set_gate(machine, "exit 1")
+    machine.boot()
+    assert "was changed after a" in machine.change("start-undo a 600")
+    assert machine.path(CONFIG).read_text() == expected
+
+
+@pytest.mark.extended
+def test_undo_reverses_only_the_last_successful_change(machine):
+    change_settings(machine, "a")
+    change_settings(machine, "b")
+    assert "not the last successful change" in machine.change("start-undo a 600")
+    machine.change("start-undo b 600")
+    assert machine.path(CONFIG).read_text() == "key: a"
+
+    machine.change(f"start {build_package(machine.packages, '2')} 600", variables="EDGEKUBE_CHANGE_ID=c")
+    machine.boot()
+    machine.upgrade(build_package(machine.packages, "3", check=UNHEALTHY))
+    machine.change("start-undo c 600", variables="EDGEKUBE_REQUIRE_SIGNATURE=1")
+    assert outcome(machine) == ("succeeded", "2", "1")
+
+
+def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machine):
+    file = machine.packages / "wifi.nmconnection"
+    saved = machine.path("etc/NetworkManager/system-connections") / file.name
+    start = f"start-network /mnt/{file.name} 600"
+    file.write_text("[connection]\npsk hunter2\n")
+    assert "needs NetworkManager" in machine.change(start)
+    machine.path("proc/sys/kernel/random/uuid").write_text("u\n")
+    machine.add_program("nmcli", NMCLI)
+    machine.path(f"{UNITS}/edgekube-server.service").touch()
+    assert "a server reaches itself" in machine.change(start)
+    machine.path(f"{UNITS}/edgekube-server.service").unlink()
+    output = machine.change(start)
+    assert "is not a NetworkManager keyfile" in output
+
+    file.write_text("[connection]\npsk=hunter2\n")
+    set_gate(machine, "grep -rl psk /etc/NetworkManager /run/NetworkManager 2>/dev/null; exit 1")
+    output += machine.change(start)
+    assert "healthy: /run/NetworkManager" in machine.status().reason
+    assert not saved.exists()
+    set_gate(machine, "")
+    output += machine.change(start)
+    assert "psk=hunter2" in saved.read_text()
+    assert saved.stat().st_mode & 0o777 == 0o600
+    assert "hunter2" not in output
+
+
+@pytest.mark.extended
+def test_updates_succeed_only_with_a_mirror_and_a_healthy_machine(machine):
+    sources = machine.path("etc/apt/sources.list")
+    machine.add_program("unattended-upgrade", "")
+    machine.change("start-updates 600")
+    assert "no source for Debian's security updates" in machine.status().reason
+    machine.add_program("apt-cache", "echo o=Debian,l=Debian-Security")
+    machine.path("etc/apt/apt.conf.d/retries").write_text('Acquire::Retries "0";')
+    sources.write_text("deb http://127.0.0.1:1/ stable main")
+    machine.change("start-updates 600")
+    assert "127.0.0.1:1" in machine.status().reason
+    sources.write_text("")
+    set_gate(machine, "exit 1")
+    machine.change("start-updates 600")
+    (problem,) = upgrade_status.find_rollbacks(machine.path("/"))
+    assert problem.reason == "SecurityUpdatesFailed"
+    assert "has failed. The updates are installed, but" in problem.message
+
+    set_gate(machine, "")
+    machine.add_program("unattended-upgrade", "touch /run/reboot-required")
+    machine.add_program("sleep", '[ "$1" -lt 60 ] || exec /usr/bin/sleep "$1"')
+    machine.change("start-updates 600", stop_at="systemctl reboot")
+    assert machine.status().state == "rebooting"
+    assert "edgekube upgrade" in machine.boot()
+    assert machine.status().state == "succeeded"
+
+
+@pytest.mark.extended
+@pytest.mark.fuzz
+def test_power_cut_at_any_step_of_a_rollback_at_boot_does_not_prevent_it(machine):
+    old = machine.installation()
+    for checkpoint in [14] if settings().derandomize else range(1, 200):
+        set_gate(machine, "")
+        change_settings(machine, "a")
+        change_settings(machine, "b")
+        set_gate(machine, "exit 1")
+        output = machine.boot(stop_at=checkpoint)
+        machine.boot()
+        assert machine.status().state == "rolled-back", checkpoint
+        assert machine.installation() == old, checkpoint
+        if not output.endswith(STOPPED):
+            break
 
 
 @pytest.mark.fuzz

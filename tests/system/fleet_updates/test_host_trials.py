@@ -1,4 +1,4 @@
-"""Tests changes on trial on two booted machines: a server without an agent, and a node with NetworkManager."""
+"""Tests changes on trial on booted machines: a server without an agent, and a node with NetworkManager."""
 
 import json
 from email.utils import formatdate
@@ -114,7 +114,8 @@ def publish(name, version, *, label, postinst=""):
     index.write_text(run("dpkg-scanpackages", ".", cwd=folder))
     codename = "trixie-security" if label == "Debian-Security" else "trixie"
     (folder / "Release").write_text(
-        f"Origin: Debian\nLabel: {label}\nSuite: stable\nCodename: {codename}\nDate: {formatdate(usegmt=True)}\n"
+        f"Origin: Debian\nLabel: {label}\nSuite: stable\nCodename: {codename}\n"
+        f"Date: {formatdate(usegmt=True)}\n"
         f"SHA256:\n {checksum(index)} {index.stat().st_size} Packages\n"
     )
     NODE.path(f"/etc/apt/sources.list.d/{label}.list").write_text(f"deb [trusted=yes] copy:/srv/{label} ./\n")
@@ -149,7 +150,8 @@ def test_settings_with_a_wrong_address_are_rolled_back(command, reason):
 def test_settings_survive_the_end_of_the_session_and_boots_during_an_outage():
     NODE.run(
         f"timeout 90 edgekube config set max-pods=21 --wait {SECONDS}s &"
-        f"timeout 90 sh -c 'until test -L {upgrade_status.ROLLBACK_LINK}; do sleep 0.2; done'; sleep 1; kill -HUP $!"
+        f"timeout 90 sh -c 'until test -L {upgrade_status.ROLLBACK_LINK}; do sleep 0.2; done';"
+        "sleep 1; kill -HUP $!"
     )
     assert_result("succeeded")
     SERVER.power_off()

@@ -92,6 +92,14 @@ def test_site_playbook_survives_the_agent_restart_and_keeps_the_other_settings(l
     assert (laptop.home / ".kube/config").read_text() == kubeconfig
 
 
+def test_site_playbook_reports_settings_that_were_rolled_back(laptop):
+    before = settings_of(SHOP1)
+    run = laptop.play("site", "--limit=pi0,shop1", extra_agent_args="--node-ip 192.168.8.99", fails=True)
+    assert "does not have the address" in " ".join(run.output.split())
+    assert settings_of(SHOP1) == before
+    SHOP1.wait_until("edgekube status --gate --online")
+
+
 def test_reboot_playbook_waits_for_a_board_behind_nat(laptop):
     before = SHOP1.run(f"cat {BOOT_ID}")
     laptop.play("reboot", "--limit=shop1")

@@ -52,3 +52,12 @@ async def test_findings_end_with_their_job_and_leave_other_problems_alone():
         await asyncio.sleep(50)
         assert len(problems.current) == 9
     assert problems.current == (PROBLEM,)
+
+
+async def test_gate_only_check_runs_only_for_the_gate_and_may_be_slow():
+    problems = Problems()
+    problems.mark_started(
+        "pi", HealthCheck(run=lambda: asyncio.sleep(40, "no crun"), problem=PROBLEM, is_gate_only=True)
+    )
+    assert await check_now(problems, online=True) == ()
+    assert [each.message for each in await check_now(problems, is_gate=True)] == ["It is broken: no crun"]

@@ -22,6 +22,7 @@
   edgekube.fleet.services:
     program: "{{ board_package.program | default(omit) }}"
     settings: "{{ edgekube_merged.settings }}"
+    change_id: "ansible-{{ 1000000000000 | random }}"
     token: "{{ edgekube_token.stdout | default(edgekube_check_mode_token if edgekube_token_flags else omit) }}"
   vars:
     # The role derives these settings from the inventory's addresses, which a remote site may be unable to reach.

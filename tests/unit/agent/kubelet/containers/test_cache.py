@@ -125,3 +125,13 @@ async def test_containers_are_listed_at_once_when_the_runtime_has_lost_events():
 
     await race(ContainerCache(Containers(), lambda _uid: None, period=3600.0).run(), asyncio.sleep(10))
     assert listed_at[-1] - listed_at[0] == pytest.approx(5)
+
+
+async def test_container_cache_ignores_a_container_that_belongs_to_no_pod(tmp_path):
+    runtime = FakeRuntime()
+    await runtime.images.pull("fake/sleep")
+    cache = ContainerCache(runtime.containers, lambda _uid: None, period=60.0)
+    for name, labels in (("gate", {}), ("app", {POD_UID: "u"})):
+        spec = ContainerSpec(name=name, image="fake/sleep", labels=labels, log_path=tmp_path / name)
+        await cache.refresh(await runtime.containers.create(spec))
+    assert [each.name for each in cache.all()] == ["app"]
