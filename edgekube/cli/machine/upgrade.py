@@ -14,6 +14,7 @@ from edgekube.cli.machine import trial
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.config.paths import ServerPaths
+from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.host.service import upgrade_status
 from edgekube.install import settings, units
 from edgekube.install.firmware import trial_gate
@@ -138,4 +139,5 @@ def _check_health(options: argparse.Namespace) -> int:
     states = installation.observe().states
     if any(states[units.unit_name(each)].active == "inactive" for each in installed.services):
         reasons.add("ServiceStopped")
-    return 1 if gate_evidence.is_conclusive(reasons, installed) else INCONCLUSIVE
+    has_address = any(not each.is_link_local for addresses in lan_interfaces().values() for each in addresses)
+    return 1 if gate_evidence.is_conclusive(reasons, installed, has_address=has_address) else INCONCLUSIVE

@@ -48,9 +48,15 @@ NETWORK_KEYS = ("cluster-init", "server", "store")
 CONNECT_ATTEMPTS = 3
 
 
-def is_conclusive(reasons: Collection[str], installed: Settings) -> bool:
-    """Return whether the problems with these reasons justify a rollback after a boot."""
-    needs_others = SERVER in installed.services and any(map(installed.values.get, NETWORK_KEYS))
+def is_conclusive(reasons: Collection[str], installed: Settings, *, has_address: bool) -> bool:
+    """Return whether the problems with these reasons justify a rollback after a boot.
+
+    Args:
+        has_address: Whether the machine has an address in a LAN. A server may be waiting for one.
+    """
+    needs_others = SERVER in installed.services and (
+        not has_address or any(map(installed.values.get, NETWORK_KEYS))
+    )
     faults = RUNTIME_FAULTS if needs_others else RUNTIME_FAULTS | SERVICE_FAULTS
     return OTHER_CAUSES.isdisjoint(reasons) and not faults.isdisjoint(reasons)
 

@@ -23,7 +23,12 @@ ETCD_SERVER = Settings("both", {"cluster-init": True})
     ],
 )
 def test_only_a_fault_of_the_machine_itself_is_conclusive(reasons, installed, expected):
-    assert is_conclusive(reasons, installed) is expected
+    assert is_conclusive(reasons, installed, has_address=True) is expected
+
+
+def test_missing_address_explains_only_the_failure_of_a_server():
+    assert not is_conclusive({"NotStarted"}, Settings("both"), has_address=False)
+    assert is_conclusive({"NotStarted"}, NODE, has_address=False)
 
 
 @pytest.mark.parametrize(
