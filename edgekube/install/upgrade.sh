@@ -226,6 +226,8 @@ install_updates() {
         echo "unattended-upgrades unattended-upgrades/enable_auto_updates boolean false" | debconf-set-selections
         sync_system
         $APT install --no-remove --no-install-recommends unattended-upgrades
+        # This service would keep a Python process in memory only to wait for a shutdown.
+        systemctl disable --now unattended-upgrades.service
     fi
     # apt reads APT_CONFIG first and its main file last, so only the main file can override the machine's settings.
     echo "Dir::Etc::main \"$WORK/apt-main.conf\";" > $WORK/apt.conf

@@ -164,5 +164,15 @@ def test_trial_boot_of_a_node_requires_the_memory_cgroup(tmp_path, monkeypatch, 
         "sys/fs/cgroup/cgroup.controllers": "cpu memory" if has_memory_cgroup else "cpu",
     }
     file_trees.write(tmp_path, files)
-    problem = health_problem(SystemFiles(tmp_path), SimpleNamespace(timeout_seconds=1, settle_seconds=1))
+    problem = health_problem(
+        SystemFiles(tmp_path), SimpleNamespace(timeout_seconds=1, settle_seconds=1, is_offline=False)
+    )
     assert problem == ("" if has_memory_cgroup else "the kernel's memory cgroup is off")
+
+
+@pytest.mark.parametrize("is_offline", [False, True])
+def test_trial_boot_requires_the_server_unless_it_is_an_offline_trial(tmp_path, monkeypatch, is_offline):
+    offline_node = ("sh", "-c", "case $* in *--online) echo no server ;; esac; false")
+    monkeypatch.setattr("edgekube.cli.node.try_boot.program", lambda **_: offline_node)
+    trial = SimpleNamespace(timeout_seconds=0, settle_seconds=0, is_offline=is_offline)
+    assert health_problem(SystemFiles(tmp_path), trial).endswith("failed: no server") != is_offline
