@@ -172,7 +172,6 @@ def test_trial_boot_of_a_node_requires_the_memory_cgroup(tmp_path, monkeypatch, 
 
 @pytest.mark.parametrize("is_offline", [False, True])
 def test_trial_boot_requires_the_server_unless_it_is_an_offline_trial(tmp_path, monkeypatch, is_offline):
-    offline_node = ("sh", "-c", "case $* in *--online) echo no server ;; esac; false")
-    monkeypatch.setattr("edgekube.cli.node.try_boot.program", lambda **_: offline_node)
+    monkeypatch.setattr(trial_gate, "await_health", lambda checks, **_: " ".join(checks[0]))
     trial = SimpleNamespace(timeout_seconds=0, settle_seconds=0, is_offline=is_offline)
-    assert health_problem(SystemFiles(tmp_path), trial).endswith("failed: no server") != is_offline
+    assert health_problem(SystemFiles(tmp_path), trial).endswith("--gate --online") != is_offline
