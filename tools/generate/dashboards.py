@@ -27,7 +27,7 @@ from edgekube.server.dashboards.mqtt.plan import plan_board
 from edgekube.server.dashboards.mqtt.topics import DashboardTopics
 
 TOP = Path(__file__).parents[2]
-JSON_TYPES = {"StrType": "string", "IntType": "integer", "BoolType": "boolean"}
+JSON_TYPES = {"NoneType": "null", "StrType": "string", "IntType": "integer", "BoolType": "boolean"}
 
 
 def generate() -> dict[str, bytes]:
@@ -102,6 +102,8 @@ def _json_type(info: msgspec.inspect.Type) -> str:
     match info:
         case msgspec.inspect.LiteralType():
             return ", ".join(f"`{each}`" for each in info.values)
+        case msgspec.inspect.UnionType():
+            return " or ".join(map(_json_type, info.types))
         case msgspec.inspect.VarTupleType():
             return f"array of {JSON_TYPES.get(type(info.item_type).__name__, 'object')}s"
     return JSON_TYPES[type(info).__name__]

@@ -5,8 +5,9 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
-from edgekube.agent.app import health, host_files
+from edgekube.agent.app import health, host_files, os_updates
 from edgekube.agent.app.authority import AuthorityExchange
 from edgekube.agent.app.kubelet_api.activation import KubeletPort
 from edgekube.agent.app.listeners import report_closed_ports
@@ -39,6 +40,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.membership import Membership
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths
+from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.runtime.base import ContainerRuntime, RuntimeUnavailable
 from edgekube.host.runtime.podman.runtime import PodmanRuntime
 from edgekube.host.runtime.podman.service import PodmanService
@@ -137,6 +139,15 @@ class Agent:
             "machine", partial(health.check_machine, self.options, self.config, problems=self.problems)
         )
         yield Component("runtime-check", partial(health.check_pod_workers, kubelet, self.problems))
+        yield until_done(
+            "os-updates",
+            partial(
+                os_updates.keep_annotating,
+                SystemFiles(Path("/")),
+                kubelet.annotate,
+                wait_for_apps=kubelet.wait_for_apps,
+            ),
+        )
         yield until_done("heap", single_heap.keep_trimmed)
 
         # The network.

@@ -71,6 +71,7 @@ from edgekube.agent.kubelet.volumes.pod_certificates import PodCertificates
 from edgekube.agent.kubelet.volumes.reclaim import VolumeReclaimer
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.agent.state.reporter import Reporter
+from edgekube.api.edge.board_annotations import REBOOT_FAILURE_ANNOTATION
 from edgekube.api.resource import Key
 from edgekube.client.control.recorded_times import RecordedTimes
 from edgekube.config.kubelet import KubeletConfig
@@ -148,6 +149,7 @@ class KubeletAssembly:
             conditions=self._conditions,
             status_changed=self._status_changed,
             stream_handler=self._streams.serve,
+            annotate=self._node_status.annotate,
             loops=self._loops(),
         )
 
@@ -701,5 +703,5 @@ class KubeletAssembly:
             command=reboot_command(),
             failure_file=(self._config.run_dir or self._config.data_dir) / "failed-reboot",
             record_event=self._events.node_event,
-            report_failure=self._node_status.report_reboot_failure,
+            report_failure=partial(self._node_status.annotate, REBOOT_FAILURE_ANNOTATION),
         )

@@ -74,6 +74,7 @@ class Kubelet:
     Attributes:
         workers: A live view of the pod workers, by pod UID.
         stream_handler: The handler for exec, attach, logs and port-forward streams.
+        annotate: Sets an annotation of the Node, given its name and value.
     """
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
@@ -82,6 +83,7 @@ class Kubelet:
         loops: Sequence[Component],
         workers: Mapping[str, PodWorker],
         stream_handler: StreamHandler,
+        annotate: Callable[[str, str], None],
         events: EventRecorder,
         budget: BudgetMeter,
         devices: DeviceManager,
@@ -99,6 +101,7 @@ class Kubelet:
         self._loops = loops
         self.workers = workers
         self.stream_handler = stream_handler
+        self.annotate = annotate
         self.events = events
         self.budget = budget
         self.devices = devices

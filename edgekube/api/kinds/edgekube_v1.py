@@ -84,6 +84,11 @@ class Board(_Value, frozen=True, kw_only=True):
     external_address: str = ""
     """The address at which the node's ports are published, for example outside of a sandbox."""
     version: str = ""
+    security_updates: int | None = None
+    """The number of packages with a pending security update, or None if it is unknown or out of date."""
+    package_lists_time: str = ""
+    """The time at which the node's lists of security updates were published."""
+    reboot_required: bool | None = None
     kernel: str = ""
     firmware: str = ""
     boot_id: str = ""

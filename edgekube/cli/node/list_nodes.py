@@ -17,7 +17,19 @@ from edgekube.cli.session import Session
 
 BOARDS = "/apis/edgekube.io/v1/boards"
 UNKNOWN = "<unknown>"
-COLUMNS = ("NAME", "STATUS", "VERSION", "ADDRESS", "CPU", "MEMORY", "DISK", "TEMP", "PROBLEMS")
+COLUMNS = (
+    "NAME",
+    "STATUS",
+    "VERSION",
+    "UPDATES",
+    "REBOOT",
+    "ADDRESS",
+    "CPU",
+    "MEMORY",
+    "DISK",
+    "TEMP",
+    "PROBLEMS",
+)
 WIDE_COLUMNS = ("SERIAL", "MODEL", "NETWORK", "WEAR", "DATA(today)", "DATA(month)", "WRITTEN(today)")
 WAITING_COLUMNS = ("NAME", "CODE", "SERIAL", "MODEL", "ADDRESS", "MESSAGE")
 USAGE_COLUMNS = {
@@ -38,6 +50,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         """
         The first table shows the nodes with their edgekube version, usage and problems. The second shows the
         waiting boards, with the verification codes for `edgekube node approve`.
+
+        UPDATES is the number of packages with a pending security update. It is unknown unless the node has
+        package lists from the last 7 days. REBOOT shows whether an installed update needs a reboot.
 
         `-o wide` adds the hardware, the wear of the SD card, and the network data and flash writes with their
         budgets. The values of a metered node can be 5 minutes old, or 30 minutes if it is over its budget.
@@ -123,6 +138,7 @@ def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": board["metadata"]["name"],
         **{field: board.get(field, "") for field in ("status", "version", "serial", "model", "address")},
+        **{field: board.get(field) for field in ("securityUpdates", "packageListsTime", "rebootRequired")},
         "problems": [each["reason"] for each in board.get("problems", ())],
         "volumes": [],
         "unschedulable": board.get("unschedulable", False),
@@ -154,6 +170,8 @@ def _cells(node: dict[str, Any]) -> dict[str, Any]:
         cells[column] = f"{usage[field]}{unit}" if field in usage else UNKNOWN
     return cells | {
         "STATUS": node["status"] + (",SchedulingDisabled" if node["unschedulable"] else ""),
+        "UPDATES": UNKNOWN if node["securityUpdates"] is None else node["securityUpdates"],
+        "REBOOT": {True: "required", False: "no", None: UNKNOWN}[node["rebootRequired"]],
         "DATA(today)": _format_budget_usage(usage.get("dataTodayBytes"), node["dataBudgetBytes"]),
         "DATA(month)": _format_budget_usage(usage.get("dataMonthBytes"), None),
         "WRITTEN(today)": _format_budget_usage(usage.get("flashTodayBytes"), node["flashBudgetBytes"]),

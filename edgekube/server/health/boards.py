@@ -17,6 +17,7 @@ from edgekube.client.control.reconcile import Controller
 from edgekube.lib.clock import Clock
 from edgekube.lib.formats.decoding import MalformedData
 from edgekube.lib.problems import Problem
+from edgekube.lib.tasks import gather
 from edgekube.server.health.check import Check
 from edgekube.server.health.plan import (
     ZONE_LABEL,
@@ -32,6 +33,7 @@ BATCH_SECONDS = 1.0
 """Changes to a node's pods and statistics within this time are combined into one Board update."""
 REBOOT_SECONDS = 110.0
 """The time for which a node may be down after a requested reboot, before that is a failure."""
+EXPIRY_CHECK_SECONDS = 3600.0
 BOARDS_PER_SECOND = 50
 """The maximum rate of Board updates from pod changes.
 
@@ -102,7 +104,16 @@ class BoardController:
         await self._pods.synced.wait()
         if not len(self._controller.queue):
             self.boards.synced.set()
-        await self._controller.run()
+        await gather(self._controller.run(), self._expire_update_counts())
+
+    async def _expire_update_counts(self) -> None:
+        """Rebuild Boards periodically, because a count of security updates expires without any event."""
+        while True:
+            await asyncio.sleep(EXPIRY_CHECK_SECONDS)
+            for board in self.boards:
+                if board.package_lists_time:
+                    self._planned.discard(board.metadata.name)
+                    self._controller.queue.add(board.metadata.name)
 
     async def reconcile(self, name: str) -> float | None:
         """Rebuild the Board (health summary) of one node."""
@@ -146,6 +157,7 @@ class BoardController:
             self._pods_on.of(name),
             sample=self.samples.get(name),
             before=before,
+            now=self._clock(),
             is_zone_offline=is_zone_offline,
             is_rebooting=reboot_seconds > 0,
         )

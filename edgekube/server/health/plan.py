@@ -30,11 +30,12 @@ from edgekube.api.edge.node_conditions import (
     SHUTTING_DOWN,
     split_condition_message,
 )
+from edgekube.api.edge.os_updates import read_os_updates
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardStatus, BoardWorkload, Health
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import format_time, parse_time
 from edgekube.lib.debian_packages import is_tested_podman
 from edgekube.lib.problems import Problem, Severity, Subject
 from edgekube.lib.problems.catalog import AGENT_REASONS
@@ -85,6 +86,7 @@ def plan_board(
     *,
     sample: StatsSample | None,
     before: Board | None,
+    now: float,
     is_zone_offline: bool,
     is_rebooting: bool = False,
 ) -> Board:
@@ -95,6 +97,7 @@ def plan_board(
         pods: The pods that are bound to the node.
         sample: The node's latest statistics, or None if there are none.
         before: The node's previous Board, or None if there is none.
+        now: The current Unix time.
         is_zone_offline: Whether the node's zone has several nodes, and all of them went offline together.
         is_rebooting: Whether the node has recently gone down for a requested reboot.
     """
@@ -116,6 +119,7 @@ def plan_board(
     # An offline node does not know that its pods were deleted, so it still runs them.
     running = [pod for pod in active if status in OFFLINE_MESSAGES or not pod.metadata.deletion_timestamp]
     budgets = read_budgets(meta.annotations)
+    updates = read_os_updates(meta.annotations)
     return Board(
         metadata=meta_v1.ObjectMeta(
             name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels
@@ -131,6 +135,9 @@ def plan_board(
         address=_address(node, "InternalIP"),
         external_address=_address(node, "ExternalIP"),
         version=printable(meta.annotations.get(VERSION_ANNOTATION, "")),
+        security_updates=updates.current_count(now),
+        package_lists_time=format_time(updates.lists_time),
+        reboot_required=updates.reboot_required,
         kernel=printable(info.kernel_version if info else ""),
         boot_id=printable(info.boot_id if info else ""),
         memory_bytes=memory,

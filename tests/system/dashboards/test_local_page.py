@@ -152,6 +152,12 @@ async def test_dashboard_pages_have_correct_headings_and_pass_accessibility_chec
         fleet.measure("boat", temperatureCelsius=31, wifiSignalDbm=-66, received=12_300_000)
         await navigate(page, "/board/boat", "boat")
         await expect(page.locator("main")).to_contain_text("12.3 of 50 MB")
+        details = page.get_by_label("About the board")
+        await expect(details).to_contain_text("Security updatesUnknown")
+        report = f'{{"count": 0, "listsTime": {int(time.time())}, "rebootRequired": true}}'
+        patch = {"metadata": {"annotations": {"edgekube.io/os-updates": report}}}
+        await fleet.client.patch(NODES, Key("", "boat"), patch)
+        await expect(details).to_contain_text(re.compile(r"Security updates0Package lists.+RebootRequired"))
         await navigate(page, "/", "Everything")
         for name, zone, workload in (
             ("attic", "House", "jellyfin"),

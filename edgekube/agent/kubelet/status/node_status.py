@@ -24,7 +24,6 @@ from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.state.reporter import Reporter
 from edgekube.api.edge import node_ssh
 from edgekube.api.edge.board_annotations import (
-    REBOOT_FAILURE_ANNOTATION,
     ROUTERS_ANNOTATION,
     SUBNETS_ANNOTATION,
     VERSION_ANNOTATION,
@@ -284,7 +283,7 @@ class NodeBuilder:
         *,
         images: tuple[core_v1.ContainerImage, ...],
         node_conditions: tuple[core_v1.NodeCondition, ...],
-        reboot_failure: str,
+        annotations: Mapping[str, str],
     ) -> core_v1.Node:
         """Return the current Node object.
 
@@ -292,7 +291,7 @@ class NodeBuilder:
             runtime: Information about the container runtime, or None if it is down.
             images: The value for status.images.
             node_conditions: The value for status.conditions.
-            reboot_failure: The value for REBOOT_FAILURE_ANNOTATION, or "" if no reboot has failed.
+            annotations: The annotations that other parts of the agent have set.
         """
         config = self.config
         capacity = self.resources.measure_capacity()
@@ -326,7 +325,7 @@ class NodeBuilder:
                 **self.hardware().annotations,
                 **({} if subnets is None else {SUBNETS_ANNOTATION: ",".join(subnets)}),
                 **({} if subnets is None else {ROUTERS_ANNOTATION: ",".join(self.network.routers)}),
-                **({REBOOT_FAILURE_ANNOTATION: reboot_failure} if reboot_failure else {}),
+                **annotations,
             },
         )
         taints = tuple(
@@ -370,12 +369,13 @@ class NodeStatusLoop:
         self._images_at = -float("inf")
         self._reported: core_v1.Node | None = None
         self._reported_at = -float("inf")
-        self._reboot_failure = ""
+        self._annotations: dict[str, str] = {}
 
-    def report_reboot_failure(self, value: str) -> None:
-        """Report the Node immediately, with `value` in REBOOT_FAILURE_ANNOTATION."""
-        self._reboot_failure = value
-        self._changed.set()
+    def annotate(self, name: str, value: str) -> None:
+        """Set an annotation, and report the Node immediately if its value has changed."""
+        if self._annotations.get(name) != value:
+            self._annotations[name] = value
+            self._changed.set()
 
     def labels(self) -> Mapping[str, str]:
         """Return the node's labels, combining locally derived labels with those on the Node object.
@@ -418,7 +418,7 @@ class NodeStatusLoop:
         verdicts = self._node_conditions.verdicts(self._runtime_info)
         node = self._builder.build(
             self._runtime_info,
-            reboot_failure=self._reboot_failure,
+            annotations=self._annotations,
             images=self._images,
             node_conditions=conditions(verdicts, self._previous_conditions(), self._clock()),
         )

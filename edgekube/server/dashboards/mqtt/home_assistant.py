@@ -22,11 +22,11 @@ def _sensor(name: str, **extra: Any) -> JsonObject:
     return {"platform": "sensor", "name": name, **extra}
 
 
-def _flag(name: str, device_class: str) -> JsonObject:
+def _flag(name: str, **extra: Any) -> JsonObject:
     return {
         "platform": "binary_sensor",
         "name": name,
-        "device_class": device_class,
+        **extra,
         "payload_on": "True",
         "payload_off": "False",
     }
@@ -55,7 +55,7 @@ def _attributes(*fields: str) -> str:
 
 
 HEALTH_STATES = {
-    "problem": _flag("Problem", "problem"),
+    "problem": _flag("Problem", device_class="problem"),
     "summary": _sensor(
         "Health",
         icon="mdi:heart-pulse",
@@ -76,8 +76,11 @@ HEALTH_STATES = {
 }
 """The entities that the fleet, nodes, workloads and volumes share, by field of the state message."""
 BOARD_STATES = {
-    "online": _flag("Connection", "connectivity"),
+    "online": _flag("Connection", device_class="connectivity"),
     **HEALTH_STATES,
+    "securityUpdates": _sensor("Security updates", icon="mdi:shield-alert", state_class="measurement"),
+    "rebootRequired": _flag("Reboot required", icon="mdi:restart-alert"),
+    "version": _sensor("Version", icon="mdi:tag", entity_category="diagnostic"),
     "firmware": _sensor("Firmware", icon="mdi:chip", entity_category="diagnostic"),
     "kernel": _sensor("Kernel", icon="mdi:linux", entity_category="diagnostic"),
 }
@@ -101,7 +104,7 @@ FLEET_STATES = {
     "workloads": _measurement("Workloads", icon="mdi:cube-outline"),
     "workloadsReady": _measurement("Workloads ready", icon="mdi:check"),
     "serverBackupTime": _time("Last server backup", "serverBackupTime"),
-    "backupProblem": _flag("Backups", "problem"),
+    "backupProblem": _flag("Backups", device_class="problem"),
 }
 VOLUME_STATES = {
     **HEALTH_STATES,
@@ -152,6 +155,7 @@ def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) ->
     Args:
         board: The node's health summary.
         state: The payload of the node's `state` topic. Only non-empty fields get a Home Assistant entity.
+            A field that is null gets one, which shows "unknown".
         topics: The MQTT topics of the cluster.
     """
     subject = TopicSubject(NODE, board.metadata.name)

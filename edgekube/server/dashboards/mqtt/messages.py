@@ -94,6 +94,12 @@ class NodeState(_SubjectState, frozen=True, kw_only=True):
     """The model of the board."""
     version: str
     """The version of the agent."""
+    security_updates: int | None
+    """The number of packages with a pending security update, or null if that is unknown."""
+    package_lists_time: str
+    """The time at which the node's lists of security updates were published, or an empty string."""
+    reboot_required: bool | None
+    """Whether an installed update needs a reboot, or null if that is unknown."""
     kernel: str
     """The version of the kernel."""
     firmware: str

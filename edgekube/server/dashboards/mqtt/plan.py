@@ -89,6 +89,9 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[List
         zone=board.zone,
         model=board.model,
         version=board.version,
+        security_updates=board.security_updates,
+        package_lists_time=board.package_lists_time,
+        reboot_required=board.reboot_required,
         kernel=board.kernel,
         firmware=board.firmware,
     )

@@ -14,8 +14,10 @@ from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import User
 from edgekube.client.base import ApiRequest
+from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.metrics import exposition
+from edgekube.server.health.boards import BoardController
 from edgekube.server.health.history import UsageHistory
 from edgekube.server.health.interruptions import InterruptionLog
 from tests.support.dashboards import until
@@ -270,3 +272,19 @@ async def test_requested_reboot_is_expected_for_two_minutes(fleet):
     for expected in (["Stopped", "Rebooting"], ["Stopped", "Stopped"]):
         await asyncio.sleep(60)
         assert [each.reason for each in fleet.monitor.update().shown] == expected
+
+
+async def test_count_of_security_updates_expires_although_the_node_does_not_change(api_client, background):
+    annotations = {"edgekube.io/os-updates": '{"count": 0, "listsTime": 1000000000}'}
+    await api_client.post(NODES, Key("", ""), "", {"metadata": {"name": "pi", "annotations": annotations}})
+    now = 10**9
+    informers = Informers(api_client)
+    controller = BoardController(informers, clock=lambda: now)
+    background(informers.run())
+    background(controller.run())
+    await controller.boards.synced.wait()
+    assert controller.boards.get(PI).security_updates == 0
+    now += 8 * 86400
+    await asyncio.sleep(3601)
+    assert controller.boards.get(PI).security_updates is None
+    assert controller.boards.get(PI).package_lists_time == "2001-09-09T01:46:40Z"

@@ -24,7 +24,7 @@ def test_untested_podman_is_a_warning(runtime, is_untested):
     required = {each.name: "" for each in fields(core_v1.NodeSystemInfo) if each.required}
     info = core_v1.NodeSystemInfo(**required | {"container_runtime_version": runtime})
     described = replace(node("a"), status=replace(node("a").status, node_info=info))
-    board = plan_board(described, (), sample=None, before=None, is_zone_offline=False)
+    board = plan_board(described, (), sample=None, before=None, now=0, is_zone_offline=False)
     expected = [("PodmanUntested", "Warning")] if is_untested else []
     assert [(each.reason, each.severity) for each in board.problems] == expected
 
@@ -46,7 +46,9 @@ def test_untested_podman_is_a_warning(runtime, is_untested):
 def test_node_can_fill_in_only_simple_values_of_its_own_reasons(reason, message, command):
     condition = core_v1.NodeCondition(type=f"agent.edgekube.io/{reason}", status="True", message=message)
     status = replace(node("a").status, conditions=(*node("a").status.conditions, condition))
-    board = plan_board(replace(node("a"), status=status), (), sample=None, before=None, is_zone_offline=False)
+    board = plan_board(
+        replace(node("a"), status=status), (), sample=None, before=None, now=0, is_zone_offline=False
+    )
     assert [each.command for each in board.problems] == [command]
 
 
@@ -64,7 +66,7 @@ def test_failed_reboot_is_listed_until_the_next_boot_or_request(boot, requested,
         metadata=replace(node("a").metadata, annotations=annotations),
         status=replace(node("a").status, node_info=core_v1.NodeSystemInfo(**required | {"boot_id": boot})),
     )
-    board = plan_board(described, (), sample=None, before=None, is_zone_offline=False)
+    board = plan_board(described, (), sample=None, before=None, now=0, is_zone_offline=False)
     assert [(each.reason, each.message) for each in board.problems] == [
         ("RebootFailed", "Cannot reboot")
     ] * is_listed

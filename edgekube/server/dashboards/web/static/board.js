@@ -13,6 +13,11 @@ import { Events } from "./workloads.js";
 const gigabytes = (bytes = 0) => `${+(bytes / 2 ** 30).toFixed(1)} GB`;
 const megabytes = (bytes) => +(bytes / 1e6).toFixed(1);
 const formatUsage = (bytes, budget) => bytes !== undefined && `${megabytes(bytes)}${budget ? ` of ${megabytes(budget)}` : ""} MB`;
+const osUpdates = (b) => ({
+  "Security updates": `${b.securityUpdates ?? "Unknown"}`,
+  "Package lists": b.packageListsTime && when(new Date(b.packageListsTime)),
+  Reboot: { true: "Required", false: "Not required" }[b.rebootRequired] ?? "Unknown",
+});
 const dailyUsage = (b) => !b.isOffline && { "Data today": formatUsage(b.usage.dataTodayBytes, b.dataBudgetBytes), "Disk writes today": formatUsage(b.usage.flashTodayBytes, b.flashBudgetBytes) };
 
 /* Each entry is [label, value, isBad, note]. The value is false if the board does not measure it. */
@@ -85,7 +90,7 @@ export function Board({ path: [name] }) {
       <h2>Events</h2><${Events} namespace="default" selector="involvedObject.kind=Node,involvedObject.name=${b.name}" limit=${5} />
       <h2>Last 24 hours</h2><${Plots} board=${b} /></section>
     <aside aria-label="About the board"><${Picture} board=${b} part=${part} label=${!!part} />
-      <div><h2>Details</h2><${Details} of=${{ Zone: b.zone && html`<a href="#/zone/${b.zone}">${b.zone}</a>`, Model: b.model, Address: b.address, Serial: b.serial, Kernel: b.kernel, Firmware: b.firmware, Agent: b.version, ...dailyUsage(b) }} />
+      <div><h2>Details</h2><${Details} of=${{ Zone: b.zone && html`<a href="#/zone/${b.zone}">${b.zone}</a>`, Model: b.model, Address: b.address, Serial: b.serial, Kernel: b.kernel, Firmware: b.firmware, Agent: b.version, ...osUpdates(b), ...dailyUsage(b) }} />
       <h2>In a terminal</h2><${Command} text="kubectl describe node ${b.name}" />
       ${b.problems[0]?.type === "Offline" && html`<h2>If the connection is intermittent</h2><${Command} text="kubectl annotate node ${b.name} edgekube.io/connection=intermittent" />`}
       ${!b.zone && html`<h2>Assign a zone</h2><${Command} text="kubectl label node ${b.name} topology.kubernetes.io/zone=ZONE" />`}</div></aside>

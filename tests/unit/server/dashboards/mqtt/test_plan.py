@@ -123,3 +123,12 @@ def test_node_state_has_an_array_of_problems_and_counts_all_data_in_bytes():
     assert {name for name, value in found.items() if type(value) is int and not name.endswith(units)} == {
         "pods"
     }
+
+
+@pytest.mark.parametrize(("count", "reboot"), [(None, None), (0, False), (3, True)])
+def test_updates_have_a_state_and_entities_even_if_they_are_unknown(count, reboot):
+    described = msgspec.structs.replace(board(), security_updates=count, reboot_required=reboot, version="1")
+    messages = plan_board(described, DashboardTopics("farm", discovery_prefix="homeassistant"))
+    assert (state(messages)["securityUpdates"], state(messages)["rebootRequired"]) == (count, reboot)
+    device = next(json.loads(payload) for topic, payload in messages.items() if topic.endswith("/config"))
+    assert {"securityUpdates", "rebootRequired", "version"} <= device["components"].keys()
