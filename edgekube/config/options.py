@@ -66,6 +66,8 @@ class ServerOptions:
     broker_port: int = BROKER_PORT
     dashboard_port: int = DASHBOARD
     dashboard_broker_port: int = DASHBOARD_BROKER
+    websocket_port: int = 0
+    websocket_proxies: str = "127.0.0.1/32,::1/128"
     store: str = ""
     scheduler_config: Path | None = None
     token_auth_file: Path | None = None
@@ -161,7 +163,14 @@ class ServerOptions:
         """The server's own TCP ports, such as those of the API, the MQTT broker and the dashboard."""
         shared = (self.peer_port, self.etcd_port, self.etcd_port + 1) if self.is_replicated else ()
         return frozenset(
-            {*shared, self.port, self.broker_port, self.dashboard_port, self.dashboard_broker_port}
+            {
+                *shared,
+                self.port,
+                self.broker_port,
+                self.dashboard_port,
+                self.dashboard_broker_port,
+                self.websocket_port,
+            }
         ) - {0}
 
     @property
@@ -244,6 +253,8 @@ class AgentOptions:
     data_dir: Path = DEFAULT / "agent"
     server: str = ""
     """The server to join, as `https://host:6443`. With "" or AUTO, the agent searches the LAN."""
+    websocket_url: str = ""
+    """At its start, the agent moves a wss:// URL from `server` to here. See `edgekube.config.websocket`."""
     token_file: Path | None = None
     insecure_join: bool = False
     await_token_file: bool = False

@@ -42,6 +42,16 @@ def server_url(text: str) -> str:
     return text
 
 
+def agent_server_url(text: str) -> str:
+    """Validate the URL of a server, or the wss:// URL of a reverse proxy in front of it."""
+    if not text.startswith("wss://"):
+        return server_url(text)
+    parts = urlsplit(text)
+    if not (re.fullmatch(r"(?a)[\w.:/\[\]~-]+", text) and host(parts.hostname or "") and parts.port != 0):
+        raise ValueError("the URL must be wss://HOST[:PORT][/PATH]")
+    return text
+
+
 def port_number(text: str) -> int:
     """Parse a TCP port."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):

@@ -55,13 +55,14 @@ from edgekube.api.edge.board_annotations import (
 )
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.api.edge.offline_policy import FENCING_LABEL
-from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD, NEIGHBORS, SSH
+from edgekube.api.edge.reserved_ports import DASHBOARD, DASHBOARD_BROKER, ETCD, FORWARDED_API, NEIGHBORS, SSH
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.membership import ClusterFacts, Membership
 from edgekube.config.node_options import reservations
 from edgekube.config.options import API_PORT, AgentOptions
 from edgekube.config.paths import AgentPaths
+from edgekube.config.websocket import last_server
 from edgekube.host.board.checks.system import SERVER_TIME_MARKER
 from edgekube.host.board.clock import LinuxClock
 from edgekube.host.board.linux import LinuxBoard
@@ -134,7 +135,7 @@ async def build_agent(
     )
     service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
     servers = ClusterServers(
-        urls=partial(_api_servers, member, transport),
+        urls=partial(_api_servers, last_server(options.server, member.server), transport),
         authority=paths.api_authority,
         certificate=paths.api_certificate,
         key=paths.key,
@@ -180,6 +181,7 @@ async def build_agent(
         status_port=proxy_health.STATUS_PORT,
         guard=guard,
         usage=usage,
+        api_endpoint=(facts.cluster_dns, FORWARDED_API) if options.websocket_url else None,
     )
     config = network.announce(_kubelet_config(options, facts, name, network.node_ips))
     board_devices = BoardDevices(SystemFiles(Path("/")), options.run_dir / "firmware")
@@ -337,9 +339,9 @@ async def _reaches_server(link: NodeLink, transport: MqttTransport) -> bool:
     return await link.requests.is_answered() and await transport.can_reconnect()
 
 
-def _api_servers(member: Membership, transport: MqttTransport) -> tuple[str, ...]:
+def _api_servers(server: str, transport: MqttTransport) -> tuple[str, ...]:
     """Return the URLs of the API servers, starting with the server whose broker the node is using."""
-    joined = urlsplit(member.server)
+    joined = urlsplit(server)
     hosts = (transport.connected_host, joined.hostname, *sorted(transport.hosts()))
     return tuple(
         dict.fromkeys(f"https://{url_host(host)}:{joined.port or API_PORT}" for host in hosts if host)

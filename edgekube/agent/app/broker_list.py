@@ -13,6 +13,7 @@ from edgekube.api.types import discovery_v1
 from edgekube.client.control.object_cache import Lister
 from edgekube.config.membership import Membership
 from edgekube.config.options import AgentOptions
+from edgekube.config.websocket import FORWARDED_BROKER_URL, last_server
 from edgekube.lib.net.hosts import url_host
 from edgekube.protocol.mqtt import MqttTransport
 
@@ -29,8 +30,11 @@ def joined_brokers(options: AgentOptions, member: Membership) -> tuple[str, ...]
     The last URL uses the host from `--server`, in case the server's address has changed since the node
     joined. If a server was replaced, that host may be the old server, so the last verified URL is used.
     """
+    if options.websocket_url:
+        return (FORWARDED_BROKER_URL,)
     facts = member.facts
-    host = urlsplit(member.server if facts.replaced_servers else options.server).hostname
+    verified = last_server(options.server, member.server)
+    host = urlsplit(verified if facts.replaced_servers else options.server).hostname
     port = urlsplit(facts.brokers[0]).port
     configured = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *configured)))
@@ -64,7 +68,8 @@ class BrokerList:
     def _slice_changed(
         self, _old: discovery_v1.EndpointSlice | None, new: discovery_v1.EndpointSlice | None
     ) -> None:
-        if new is not None and key_of(new) == SERVERS_SLICE:
+        # With a WebSocket, the reverse proxy chooses the server.
+        if new is not None and key_of(new) == SERVERS_SLICE and FORWARDED_BROKER_URL not in self._joined:
             self._learned = [
                 f"mqtts://{url_host(address)}:{port.port}"
                 for port in new.ports

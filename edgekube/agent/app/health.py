@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.kubelet import Kubelet
 from edgekube.agent.link.link import NodeLink
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.options import AgentOptions
+from edgekube.config.websocket import FORWARDED_BROKER_URL
 from edgekube.host.network.base import NetworkError, ServiceRules
 from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
 from edgekube.host.service.full_disks import find_full_disks
@@ -26,6 +27,7 @@ from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.problems import HealthCheck, Problem, Problems
 from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import gather, time_limit
+from edgekube.protocol.failover import probe
 from edgekube.protocol.mqtt import MqttTransport
 
 CONNECT_SECONDS = 3.0
@@ -218,6 +220,8 @@ async def _accepts_connections(url: str) -> bool:
     parts = urlsplit(url)
     try:
         async with time_limit(CONNECT_SECONDS):
+            if url == FORWARDED_BROKER_URL:  # The local port also accepts connections on an offline node.
+                return bool(await probe((parts.scheme, parts.hostname or "", parts.port or 0)))
             _, writer = await asyncio.open_connection(parts.hostname, parts.port)
     except OSError:
         return False

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import signal
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from edgekube.agent.kubelet.shutdown import MARKER, is_machine_shutting_down
 from edgekube.config.membership import Membership, forget_command
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, create_private_directories
+from edgekube.config.websocket import FORWARDED_API_URL, is_websocket_url
 from edgekube.host.board.checks.network import has_default_route
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.host.network.nftables.ruleset_events import RulesetMonitor
@@ -86,7 +88,12 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
     notifier = ServiceNotifier.from_environment()
     report_repairs(repair_credentials(paths), problems)
     leave_if_replaced(options, paths)
-    with notifier.waiting("waiting to join a cluster"):
+    with notifier.waiting("waiting to join a cluster"), contextlib.ExitStack() as stack:
+        if is_websocket_url(options.server):
+            from edgekube.agent.app.websocket_forwarder import forwarding_for_join  # noqa: PLC0415 - few nodes need it
+
+            options = replace(options, server=FORWARDED_API_URL, websocket_url=options.server)
+            stack.enter_context(forwarding_for_join(options.websocket_url, problems))
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
     _set_oom_score_adj(options.node.oom_score_adj)
@@ -120,7 +127,8 @@ async def _run_until_signal(
             check = partial(check_host, options.data_dir.resolve())
             is_routed = partial(has_default_route, SystemFiles(Path("/")))
             host = Component("host-checks", partial(keep_checking, problems, check, is_routed=is_routed))
-            await race(supervise(*agent.components(), host), _wait_for_shutdown(agent, stop_requested))
+            components = (*_websocket_components(agent), *agent.components(), host)
+            await race(supervise(*components), _wait_for_shutdown(agent, stop_requested))
 
     task = asyncio.create_task(serve(), name="agent")
 
@@ -134,6 +142,20 @@ async def _run_until_signal(
     loop.add_signal_handler(signal.SIGINT, task.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await notifier.watch(task, started.is_set)
+
+
+def _websocket_components(agent: Agent) -> tuple[Component, ...]:
+    if not agent.options.websocket_url:
+        return ()
+    from edgekube.agent.app.websocket_forwarder import keep_forwarding  # noqa: PLC0415 - few nodes need it
+
+    forward = partial(
+        keep_forwarding,
+        agent.options.websocket_url,
+        address_for_pods=agent.member.facts.cluster_dns,
+        is_connected=lambda: agent.link.connected,
+    )
+    return (Component("websocket", forward),)
 
 
 async def _wait_for_shutdown(agent: Agent, stop_requested: asyncio.Event) -> None:

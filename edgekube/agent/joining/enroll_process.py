@@ -20,6 +20,7 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.options import API_PORT, AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.config.websocket import last_server
 from edgekube.host.board.facts import serial_number
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.aio import race, run_until_event, wait_for_event
@@ -283,7 +284,7 @@ class ServerSearch:
         while True:
             await self._has_unverified_broker.wait()
             await asyncio.sleep(backoff.next("switch"))
-            port = urlsplit(self._member.server).port or API_PORT
+            port = urlsplit(last_server(self._options.server, self._member.server)).port or API_PORT
             url = f"https://{url_host(self._unverified_host)}:{port}"
             await self.refresh(self._options.server if _is_on_server(self._options, self._paths) else url)
             self._has_unverified_broker.clear()
@@ -362,8 +363,9 @@ def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
     The list ends with AUTO, which stands for discovery on the LAN, unless the node's server is on a loopback
     address.
     """
-    is_local = is_loopback(urlsplit(member.server or member.facts.brokers[0]).hostname or "")
-    return [url for url in (options.server, member.server, "" if is_local else AUTO) if url]
+    last = last_server(options.server, member.server)
+    is_local = is_loopback(urlsplit(last or member.facts.brokers[0]).hostname or "")
+    return [url for url in (options.server, last, "" if is_local else AUTO) if url]
 
 
 def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:

@@ -11,6 +11,10 @@ NEIGHBORS = 8473
 VOLUME_COPIES = 8474
 """A node listens on this port only while it holds the standby copy of a volume."""
 MACHINE_PORTS = frozenset({SSH, NEIGHBORS, VOLUME_COPIES, KUBELET, PROXY_HEALTH})
+FORWARDED_API = 254
+"""Leads to the API server on a node that uses a WebSocket. Only root can listen on such a low port."""
+FORWARDED_BROKER = 255
+"""Leads to the MQTT broker on a node that uses a WebSocket."""
 DASHBOARD = 6446
 """The default port of the web dashboard. Only servers listen on it, and it receives passwords."""
 DASHBOARD_BROKER = 6883

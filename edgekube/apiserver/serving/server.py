@@ -104,6 +104,8 @@ class HttpServer:
         self._watching: set[asyncio.Transport] = set()
         self._writes: set[asyncio.Task[Response]] = set()
         self.limits = ConnectionLimits()
+        self.relayed_clients: dict[tuple[str, int], str] = {}
+        """The client's real address for the source address and port of each relayed connection."""
         self.budget = ConnectionBudget(machine_memory_bytes(), resident_bytes)
         self.reauthorizer = Reauthorizer(authentication, handler.services.authorization)
         self.protocols = MeteredServer(
@@ -166,7 +168,7 @@ class HttpServer:
 
     async def _serve_request(self, raw: web.BaseRequest, slots: ExitStack) -> web.StreamResponse:
         """Authenticate and impersonate the user of a request, and pass it to the filter chain."""
-        head = head_of(raw)
+        head = self._head_of(raw, MAX_ANONYMOUS_TARGET_BYTES)
         request = head.to_request(UNKNOWN_USER)
         user = ANONYMOUS
         try:
@@ -177,7 +179,7 @@ class HttpServer:
             elif len(raw.raw_path) > MAX_ANONYMOUS_TARGET_BYTES:
                 self._throttle_long_url(request.user, raw.raw_path)
                 _check_parameter_names(raw.raw_path)
-                head = head_of(raw, MAX_REQUEST_LINE_BYTES)
+                head = self._head_of(raw, MAX_REQUEST_LINE_BYTES)
                 request = head.to_request(request.user)
             request = self._impersonate(request, head)
             if request.impersonator is not None and request.impersonator.name == DASHBOARD_USER_NAME:
@@ -197,6 +199,14 @@ class HttpServer:
             return await self._send_body(raw, await self._handler.answer(request), user=user)
         with self.reauthorizer.tracking(raw.transport, head, expires=user.expires):
             return await self._serve_api(raw, head, request=request, slots=slots)
+
+    def _head_of(self, raw: web.BaseRequest, limit: int) -> RequestHead:
+        """Parse a request's head. A relayed client's real address replaces any that the client has sent."""
+        head = head_of(raw, limit)
+        peer = raw.get_extra_info("peername") if self.relayed_clients else None
+        if isinstance(peer, tuple) and (client := self.relayed_clients.get((head.peer, peer[1]))):
+            return replace(head, headers={**head.headers, "x-forwarded-for": client, "x-real-ip": client})
+        return head
 
     def _throttle_long_url(self, user: User, target: str) -> None:
         """Count the cost of parsing a long URL. Raise TooManyRequests if the user has reached its limit."""

@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import os
 import sys
 import time
 from collections.abc import Iterator, Mapping
@@ -18,9 +19,11 @@ from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
 from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
+from edgekube.config.websocket import is_websocket_url
 from edgekube.install import installed_trust, service_settings, settings, systemd, units
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
+from edgekube.install.proxy_variables import plan_proxy_variables
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
 from edgekube.install.steps import ProvisionError
 from edgekube.lib.errors import EdgekubeError
@@ -138,6 +141,13 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
         new_settings, arguments, token=b"" if removes_token else token_file
     )
     steps = plan_install(desired_services, installation.observe() if live else None, root=root)
+    # The environment of a later command must not change the proxy of a node that works.
+    is_joining = (
+        live and is_websocket_url(new_settings.values.get("server")) and not installation.member(new_settings)
+    )
+    if is_joining and (proxy_steps := plan_proxy_variables(os.environ, root)):
+        restart = systemd.RestartUnit(units.unit_name(AGENT))
+        steps = [*proxy_steps, *(step for step in steps if step != restart), restart]
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
     started = live and not options.dry_run and not options.no_start

@@ -18,7 +18,7 @@ from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.filesystem.files import read_user_text
 
 PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
-SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
+SERVER = re.compile(r"auto|(?:https|wss)://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -140,7 +140,9 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
         OSError: A file cannot be read.
     """
     if options.server and not SERVER.fullmatch(options.server):
-        raise UsageError(f"--server {options.server}: the URL must have the form https://HOST:6443")
+        raise UsageError(
+            f"--server {options.server}: the URL must have the form https://HOST:6443 or wss://HOST"
+        )
     if re.match(r"https://(127\.|localhost\b|\[::1\])", options.server or ""):
         raise UsageError(
             f"--server {options.server}: a loopback address would point to the board itself. Use "

@@ -20,6 +20,7 @@ import msgspec
 from edgekube.api.edge.join_codes import printable
 from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.config.membership import AUTHORITY_PATH, JOIN_PATH, PEM_HEADER
+from edgekube.config.websocket import FORWARDED_API_URL
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
@@ -28,6 +29,7 @@ from edgekube.lib.net.tls import ignore_dates, unverified_context, verifying_con
 CONNECT_TIMEOUT_SECONDS = 10.0
 RESPONSE_TIMEOUT_SECONDS = 20.0
 MAX_RESPONSE_BYTES = 64 << 10
+WEBSOCKET_HINT = "An agent that can reach only port 443 or an HTTP proxy needs --server wss://HOST"
 
 
 class _Status(msgspec.Struct):
@@ -170,6 +172,10 @@ def _call(
             data = bytearray(limit)
             return response.status, bytes(data[: response.readinto(data)])
     except (OSError, ValueError, http.client.HTTPException) as error:
+        if server == FORWARDED_API_URL:
+            raise ServerUnavailable("the WebSocket failed. `sudo edgekube status` shows why") from error
+        if isinstance(error, TimeoutError):
+            raise ServerUnavailable(f"timed out. {WEBSOCKET_HINT}") from error
         raise ServerUnavailable(printable(str(error), 300)) from error
 
 

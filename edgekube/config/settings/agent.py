@@ -52,8 +52,8 @@ _GROUPS = {
     "Joining": (
         Setting(
             "server",
-            Syntax("URL", lambda text: text if text == AUTO else values.server_url(text)),
-            help="the server to join, as https://HOST:6443",
+            Syntax("URL", lambda text: text if text == AUTO else values.agent_server_url(text)),
+            help="the server to join, as https://HOST:6443, or as wss://HOST to use port 443 and HTTPS_PROXY",
             default="auto, which searches the LAN",
         ),
         Setting(

@@ -118,6 +118,17 @@ _GROUPS = {
                 "with `edgekube mqtt add-user`"
             ),
         ),
+        Setting(
+            "websocket-port",
+            PORT,
+            help="the plain HTTP port to which a reverse proxy forwards the nodes that use a wss:// URL",
+            default="none",
+        ),
+        Setting(
+            "websocket-proxies",
+            Syntax("CIDR[,CIDR]", values.cidr_list),
+            help="the reverse proxies that may use --websocket-port. Their X-Forwarded-For is trusted",
+        ),
     ),
     "Pod and Service network": (
         Setting(
@@ -298,6 +309,8 @@ PORTABLE_KEYS = frozenset(
         "broker-port",
         "dashboard-port",
         "dashboard-broker-port",
+        "websocket-port",
+        "websocket-proxies",
         "published-address",
         "cluster-cidr",
         "service-cidr",
@@ -380,6 +393,10 @@ def _check(options: ServerOptions) -> None:
         and not is_shared,
         "--port, --broker-port, --dashboard-port and --dashboard-broker-port must differ": len(set(ports))
         < len(ports),
+        "--websocket-port must differ from the server's other ports": options.websocket_port
+        and options.websocket_port in ports,
+        "--websocket-port needs the built-in broker, and an IPv4 address in --bind": options.websocket_port
+        and (options.broker or ":" in local_address(options.bind)),
         "--virtual-ip is this server's own address. Choose one that no machine uses": options.virtual_ip
         == options.advertise,
     }

@@ -6,6 +6,7 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from edgekube.config.options import API_PORT, BROKER_PORT
+from edgekube.config.websocket import FORWARDED_API_URL, is_websocket_url
 from edgekube.host.board import preflight
 from edgekube.host.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
 from edgekube.host.board.checks.inputs import BOOT_ID, REBOOT_NOTE, CheckInputs
@@ -91,6 +92,9 @@ def failures_of(
     addresses = [(url.hostname or "", url.port or BROKER_PORT) for url in brokers]
     if addresses and (host := urlsplit(str(values.get("server", ""))).hostname):
         addresses.insert(0, (host, addresses[0][1]))
+    server = values.get("server") or (member and member.server)
+    if is_websocket_url(server) or server == FORWARDED_API_URL:
+        addresses = []  # Only the agent has the proxy's settings, and it reports a failure itself.
     inputs = replace(
         LinuxBoard().check_inputs(),
         server=bool({SERVER, SANDBOX} & set(settings.services)),

@@ -371,7 +371,8 @@ class ControlPlane:
                 Component(
                     "denied-pods", partial(report_denied_pods, self.api, self.problems, client=self.manager)
                 ),
-                # Each of these four returns if its feature is turned off or unavailable.
+                # Each of these five returns if its feature is turned off or unavailable.
+                Component("websocket-relay", self._relay_websockets, restart=Restart.ON_FAILURE),
                 Component("discovery", self._serve_discovery, restart=Restart.ON_FAILURE),
                 Component(self._page.name, self._page.run, restart=Restart.ON_FAILURE),
                 Component("address", self._follow_address, restart=Restart.ON_FAILURE),
@@ -397,6 +398,12 @@ class ControlPlane:
         sockets = self._sockets or listening_sockets(self.options)
         self._sockets = []
         await self.api.serve(sockets, self._context)
+
+    async def _relay_websockets(self) -> None:
+        if self.options.websocket_port:
+            from edgekube.server.app.websocket_relay import serve  # noqa: PLC0415 - few servers need it
+
+            await serve(self.options, self.api.http.relayed_clients)
 
     async def _serve_discovery(self) -> None:
         await serve_discovery(self.joining, lambda: self._renewal.options, api=self.api.handler.answer)

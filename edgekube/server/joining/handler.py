@@ -51,6 +51,7 @@ from edgekube.config import membership
 from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.config.membership import PEM_HEADER, ClusterFacts
 from edgekube.config.paths import AgentPaths
+from edgekube.config.websocket import RELAYED_CIDR
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.formats.certificate_request import CertificateRequestInfo
@@ -379,7 +380,8 @@ class JoinHandler:
         token = attempt.token
         if attempt.message.certificate_end is not None:
             return ""
-        needs_token = self.needs_token or ipaddress.ip_address(attempt.address).is_global
+        address = ipaddress.ip_address(attempt.address)
+        needs_token = self.needs_token or address.is_global or address in RELAYED_CIDR
         if token is None:
             if needs_token:
                 raise Forbidden("this server requires a join token. Create one with `edgekube token add`")

@@ -12,6 +12,7 @@ from edgekube.config.joining import trust
 from edgekube.config.joining.client import JoinRefused, ServerUnavailable, fetch_authority
 from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths
+from edgekube.config.websocket import FORWARDED_API_URL
 from edgekube.lib import pki
 from edgekube.lib.net.hosts import url_host
 from edgekube.server.security.ca_rotation import SERVER_CA
@@ -63,7 +64,7 @@ def require_no_server(agent: AgentPaths, origin: Origin) -> None:
     """Raise RestoreError if the server still responds, or if another holder has already taken over."""
     port = origin.settings.get("port", API_PORT)
     holders = [f"https://{url_host(address)}:{port}" for address in origin.succession.holders.values()]
-    for url in (membership.load(agent.membership).server, *holders):
+    for url in (membership.load(agent.membership).server, FORWARDED_API_URL, *holders):
         with suppress(ServerUnavailable, JoinRefused):
             fetch_authority(url, trust.known_authority(agent))
             raise RestoreError(f"a server of this cluster is running at {url}, so nothing was changed")

@@ -102,16 +102,28 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
         connect: Opens the upstream connection for one client.
         max_clients: Further clients wait in the listener's backlog while this many are connected.
     """
+
+    async def relay(client: socket.socket) -> None:
+        with await connect() as upstream:
+            async with TaskGroup() as directions:
+                directions.create_task(_copy(client, upstream))
+                directions.create_task(_copy(upstream, client))
+
+    await serve_tcp(listener, relay, max_clients=max_clients)
+
+
+async def serve_tcp(
+    listener: socket.socket, handle: Callable[[socket.socket], Awaitable[None]], *, max_clients: int
+) -> None:
+    """Call `handle` for each connection, and then close it. `relay_tcp` describes the other arguments."""
     loop = asyncio.get_running_loop()
     listener.setblocking(False)  # noqa: FBT003 - the parameter is positional-only
     free_slots = asyncio.Semaphore(max_clients)
 
     async def serve(client: socket.socket) -> None:
         try:
-            with client, await connect() as upstream:
-                async with TaskGroup() as directions:
-                    directions.create_task(_copy(client, upstream))
-                    directions.create_task(_copy(upstream, client))
+            with client:
+                await handle(client)
         except* OSError as errors:
             log.debug("a relayed connection failed: %s", errors.exceptions[0])
         finally:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
+from msgspec import structs
+
 from edgekube.agent.network.services.reachability import ALL_REACHABLE, Reachability
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.host.network.base import ANY_IPV4, ANY_IPV6, Backend
@@ -73,6 +75,18 @@ class PortEndpoints:
     """The endpoints for the traffic policy Cluster."""
     local: tuple[Backend, ...]
     """The endpoints for the traffic policy Local, which are all on this node."""
+
+
+def with_only_endpoint(
+    original: discovery_v1.EndpointSlice, endpoint: tuple[str, int]
+) -> discovery_v1.EndpointSlice:
+    """Return a copy of an EndpointSlice that leads to one address and port."""
+    address, port = endpoint
+    return structs.replace(
+        original,
+        endpoints=(discovery_v1.Endpoint(addresses=(address,)),),
+        ports=tuple(structs.replace(each, port=port) for each in original.ports),
+    )
 
 
 def select_endpoints(

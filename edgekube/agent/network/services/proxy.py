@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import replace
 
-from edgekube.agent.network.services.endpoints import unreachable_nodes
+from edgekube.agent.network.services.endpoints import unreachable_nodes, with_only_endpoint
 from edgekube.agent.network.services.health_check_ports import (
     HealthCheckServer,
     ServiceHealthCheck,
@@ -80,6 +80,7 @@ class ServiceProxy:
         status_port: int = 0,
         guard: PortGuard | None = None,
         usage: ServiceUsage | None = None,
+        api_endpoint: tuple[str, int] | None = None,
     ) -> None:
         """Create the service proxy.
 
@@ -96,10 +97,12 @@ class ServiceProxy:
             status_port: The loopback port of the kube-proxy-compatible status pages, or 0 to disable it.
             guard: Prevents forwarding of ports that the cluster's machines need themselves.
             usage: The tracker of the Services that this node uses.
+            api_endpoint: The address and port that replace the endpoints of the `kubernetes` Service.
         """
         self._cache = cache
         self._rules = rules
         self._usage = usage
+        self._api_endpoint = api_endpoint
         self._context = NodeContext(node_name, frozenset(own_addresses))
         self._guard = guard or PortGuard(node_name)
         self._batch_seconds = batch_seconds
@@ -361,6 +364,8 @@ class ServiceProxy:
     def _plan_service(self, key: Key) -> set[Frontend]:
         service = self._cache.services.get(key)
         slices = tuple(filter(is_proxied, self._slices.get(key, {}).values()))
+        if key == _KUBERNETES and self._api_endpoint:
+            slices = tuple(with_only_endpoint(each, self._api_endpoint) for each in slices)
         rules: Rules = plan_service(service, slices, self._context) if service is not None else {}
         if self._usage is not None:
             rules = self._usage.adjust(key, rules)

@@ -18,7 +18,7 @@ from edgekube.agent.network.services.machine_sockets import MachineSockets, Used
 from edgekube.agent.network.services.plan import is_confined
 from edgekube.agent.state.reporter import NodeEvent, Reporter
 from edgekube.api.edge.listeners import Listener
-from edgekube.api.edge.reserved_ports import MACHINE_PORTS, SERVER_PORTS, SSH
+from edgekube.api.edge.reserved_ports import FORWARDED_API, FORWARDED_BROKER, MACHINE_PORTS, SERVER_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.host.network.base import ForwardingRule, Frontend, Transport
@@ -68,7 +68,7 @@ def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPor
     own = node_addresses(node) if node is not None else frozenset()
     # If the node's addresses are not known yet, it could be any of the servers.
     local_server_ports = {port for host, port in servers if not own or host in own or is_loopback(host)}
-    local_server_ports |= SERVER_PORTS if local_server_ports else set()
+    local_server_ports |= SERVER_PORTS if local_server_ports - {FORWARDED_API, FORWARDED_BROKER} else set()
     return ReservedPorts(MACHINE_PORTS | local_server_ports, own, frozenset(host for host, _port in servers))
 
 

@@ -21,6 +21,7 @@ from hashlib import blake2b
 from itertools import product
 
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
+from edgekube.api.edge.reserved_ports import FORWARDED_API
 from edgekube.host.network.base import Transport
 from edgekube.host.network.nftables import expressions as nft
 from edgekube.host.network.nftables.families import FAMILIES, AddressFamily
@@ -45,7 +46,7 @@ from edgekube.host.network.policy import (
 )
 
 SELF_TRAFFIC = "itself"
-FIXED_RULES = 10
+FIXED_RULES = 11
 """The number of rules that `write_base_rules` writes."""
 _MAX_NAME_BYTES = 200
 """The length above which a name is shortened with a hash. The kernel's limit is 256 bytes."""
@@ -206,6 +207,8 @@ def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -
     for transport in (Transport.UDP, Transport.TCP):
         dns = nft.match_protocol(transport) + nft.match_ports(DNS_LISTEN_PORT, DNS_LISTEN_PORT)
         change.add_rule(chain, dns, judge, comment="the DNS server's own port")
+    api = nft.match_protocol(Transport.TCP) + nft.match_ports(FORWARDED_API, FORWARDED_API)
+    change.add_rule(chain, api, judge, comment="the forwarded API port")
 
 
 def write_change(change: Transaction, old: PolicyTable, new: PolicyTable) -> None:

@@ -99,13 +99,21 @@ class ProxySettings:
 
 
 def _parse_proxy(url: str) -> HttpProxy:
-    parts = urlsplit(url if "://" in url else f"http://{url}")
+    # With a special character in it, a part of the password would appear in errors as the host or the port.
+    invalid = ValueError("the proxy's URL is invalid. Percent-encode special characters in its password")
+    try:
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        port = parts.port
+    except ValueError:
+        raise invalid from None
+    if "@" in parts.path + parts.query + parts.fragment:
+        raise invalid
     if parts.scheme not in {"http", "https"} or not parts.hostname:
         raise ValueError("the proxy's URL must start with http:// or https://")
     login = base64.b64encode(unquote(f"{parts.username}:{parts.password or ''}").encode()).decode()
     return HttpProxy(
         host=parts.hostname,
-        port=parts.port or (443 if parts.scheme == "https" else 80),
+        port=port or (443 if parts.scheme == "https" else 80),
         uses_tls=parts.scheme == "https",
         headers={"Proxy-Authorization": f"Basic {login}"} if parts.username else {},
     )

@@ -79,6 +79,16 @@ ENTRIES = {
         remedy="Check the network cable and the firewall, then run `sudo edgekube status` on the server.",
         docs="nodes.md#a-node-cannot-reach-the-broker",
     ),
+    "WebSocketFailing": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="cannot open a WebSocket to the server",
+        remedy=(
+            "Check HTTPS_PROXY, its password and NO_PROXY in /etc/default/edgekube, and restart the agent "
+            "after a change. Check that the reverse proxy forwards WebSockets to the server's websocket-port."
+        ),
+        docs="nodes.md#a-node-cannot-reach-the-broker",
+    ),
     "CertificateExpiring": Entry(
         severity="Warning",
         summary="has a certificate that is not valid or expires soon",

@@ -4,6 +4,8 @@ import subprocess
 import sys
 
 UNNEEDED_MODULES = (
+    # Used only with a wss:// URL.
+    "wsproto",
     # Used only by the server, by joining a cluster, or by other CLI commands.
     "aiocoap",
     "aiohttp",

@@ -105,6 +105,7 @@ STORED = "stored a new request"
         ({"token": ""}, "requires a join token"),
         ({"token": "", "needs_token": False}, "pools ['no-token']"),
         ({"token": "", "needs_token": False, "address": GLOBAL_ADDRESS}, "requires a join token"),
+        ({"token": "", "needs_token": False, "address": "127.200.1.2"}, "requires a join token"),
         ({"token": "", "certificate_end": 0.0}, "was removed"),
         ({"secret": {"data.usage-bootstrap-authentication": ""}}, "is unknown"),
         ({"secret": {"data.node-names": encode(b"other")}}, "requires a valid join token"),

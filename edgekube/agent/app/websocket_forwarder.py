@@ -1,0 +1,161 @@
+"""Forward local ports to the server through WebSockets, for `--server wss://...`.
+
+The agent, its helper programs and the `kubernetes` Service all connect to these ports, so none of them needs
+to support proxies. The forwarder has its own thread, because the node needs it before the agent's event loop
+starts, and because a download must not block that loop.
+
+The certificate of the outer TLS connection is not verified. The TLS connection inside it authenticates both
+ends, and this way a wrong clock or a firewall that inspects TLS cannot keep a node offline.
+"""
+
+import asyncio
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from http import HTTPStatus
+from urllib.parse import urlsplit
+
+from wsproto import ConnectionType
+from wsproto.events import RejectConnection, Request
+
+from edgekube.agent.network.relays.relay import serve_tcp
+from edgekube.api.edge.reserved_ports import FORWARDED_API, FORWARDED_BROKER
+from edgekube.config.listeners import listen_on
+from edgekube.host.runtime.registry.http_proxy import ProxySettings
+from edgekube.lib.aio import abort, race, wait_until_readable
+from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.net.http1 import ClientConnection
+from edgekube.lib.net.tls import unverified_context
+from edgekube.lib.problems import Problem, Problems
+from edgekube.lib.supervisor import Component, supervise
+from edgekube.lib.tasks import time_limit
+from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
+from edgekube.protocol.websocket import API, BROKER, WebSocket
+
+REASON = "WebSocketFailing"
+CONNECT_TIMEOUT_SECONDS = 15.0
+MAX_CLIENTS = 64
+"""The limit on connections for each listening socket. Pods have their own, so they cannot block the agent."""
+REPORT_DELAY_SECONDS = 15.0
+
+
+@contextmanager
+def forwarding_for_join(url: str, problems: Problems) -> Iterator[None]:
+    """Forward the API port before the agent's event loop starts, and report each failure at once."""
+    forwarder = WebSocketForwarder(url, os.environ, report=partial(problems.update, REASON))
+    with forwarder.forwarding("127.0.0.1", {FORWARDED_API: API}):
+        yield
+    problems.update(REASON, ())
+
+
+async def keep_forwarding(url: str, *, address_for_pods: str, is_connected: Callable[[], bool]) -> None:
+    """Forward all ports until canceled. While the node is offline, report why the last attempt failed."""
+    latest: Sequence[Problem] = ()
+
+    def record(found: Sequence[Problem]) -> None:
+        nonlocal latest
+        latest = found
+
+    forwarder = WebSocketForwarder(url, os.environ, report=record)
+    with (
+        forwarder.forwarding("127.0.0.1", {FORWARDED_API: API, FORWARDED_BROKER: BROKER}),
+        forwarder.forwarding(address_for_pods, {FORWARDED_API: API}),
+    ):
+        await keep_reporting(lambda: () if is_connected() else latest, grace_seconds=REPORT_DELAY_SECONDS)
+
+
+class WebSocketForwarder:
+    """Opens a new WebSocket for each local connection.
+
+    Args:
+        url: The value of `--server`.
+        environment: The environment variables, which may select an HTTP proxy.
+        report: Is called from the forwarder's thread after each attempt, with its problem or with none.
+    """
+
+    def __init__(
+        self, url: str, environment: Mapping[str, str], *, report: Callable[[Sequence[Problem]], None]
+    ) -> None:
+        self._url = urlsplit(url)
+        self._environment = environment
+        self._report = report
+        self._context = unverified_context()
+
+    @contextmanager
+    def forwarding(self, address: str, targets: Mapping[int, str]) -> Iterator[None]:
+        """Forward each port of a local address to its target, for the duration of the block.
+
+        Raises:
+            OSError: A port is in use.
+        """
+        with ExitStack() as stack:
+            components = []
+            for port, target in targets.items():
+                (listener,) = listen_on((address,), port)
+                forward = partial(self._forward, target)
+                work = partial(serve_tcp, stack.enter_context(listener), forward, max_clients=MAX_CLIENTS)
+                components.append(Component(f"websocket-{target}", work))
+            stop, stopped = map(stack.enter_context, socket.socketpair())
+            serve = race(supervise(*components), wait_until_readable(stopped))
+            thread = threading.Thread(target=asyncio.run, args=(serve,), name="websocket", daemon=True)
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(stop.shutdown, socket.SHUT_WR)
+            yield
+
+    async def _forward(self, target: str, client: socket.socket) -> None:
+        with ExitStack() as stack:
+            try:
+                websocket = await self._open(target, stack)
+            except ConnectionError as error:
+                self._report([Problem(reason=REASON, message=str(error))])
+            else:
+                self._report([])
+                await websocket.carry(client)
+                return
+        # `failover.probe` sends nothing, and would take a closed connection for the broker's response.
+        with suppress(TimeoutError):
+            async with time_limit(2 * PROBE_TIMEOUT_SECONDS):
+                if not await asyncio.get_running_loop().sock_recv(client, 1):
+                    await asyncio.Future()
+
+    async def _open(self, target: str, stack: ExitStack) -> WebSocket:
+        """Open a WebSocket that `stack` closes. Raise ConnectionError with a message for the user."""
+        host = self._url.hostname or ""
+        port = self._url.port or 443
+        try:
+            proxy = ProxySettings.from_environment(self._environment).proxy_for(host, port, secure=True)
+        except ValueError as error:
+            raise ConnectionError(str(error)) from None
+        try:
+            async with time_limit(CONNECT_TIMEOUT_SECONDS):
+                if proxy:
+                    connection = await proxy.tunnel(host, port, context=self._context)
+                else:
+                    streams = await asyncio.open_connection(host, port, ssl=self._context)
+                    connection = ClientConnection(*streams)
+                stack.callback(abort, connection.writer.transport)
+                return await self._upgrade(connection, target)
+        except OSError as error:
+            route = f"through the proxy {proxy.host} port {proxy.port}" if proxy else "without a proxy"
+            cause = str(error) or "no response"
+            raise ConnectionError(f"Cannot connect to {self._url.geturl()} {route}: {cause}") from error
+
+    async def _upgrade(self, connection: ClientConnection, target: str) -> WebSocket:
+        async def write(data: bytes) -> None:
+            connection.writer.write(data)
+            await connection.writer.drain()
+
+        websocket = WebSocket(ConnectionType.CLIENT, read=connection.reader.read, write=write)
+        await websocket.send(Request(self._url.netloc, f"{self._url.path.rstrip('/')}/{target}"))
+        match await websocket.receive():
+            case RejectConnection(status_code=HTTPStatus.PRECONDITION_REQUIRED):
+                raise ConnectionError("the reverse proxy must add the client's address to X-Forwarded-For")
+            case RejectConnection(status_code=status):
+                raise ConnectionError(
+                    f"the reverse proxy responded with HTTP {status} instead of a WebSocket"
+                )
+        return websocket

@@ -1,0 +1,72 @@
+"""Tests what the WebSocket relay lets a client reach, claim and consume."""
+
+from ipaddress import ip_address, ip_network
+
+import pytest
+from wsproto.events import Pong, TextMessage
+
+from edgekube.protocol import websocket as framing
+from edgekube.server.app import websocket_relay
+from tests.support.websockets import echo_relay, echoes
+
+
+@pytest.mark.parametrize(
+    ("header", "client"),
+    [
+        ("192.168.1.7, 203.0.113.1", "203.0.113.1"),
+        ("192.168.1.7,203.0.113.1, 10.0.0.2", "203.0.113.1"),
+        ("10.0.0.2, ::ffff:203.0.113.1", "203.0.113.1"),
+        ("192.168.1.7, unknown", ""),
+    ],
+)
+def test_forged_entries_of_x_forwarded_for_are_ignored(header, client):
+    assert websocket_relay.client_address(header, ["10.0.0.0/24"]) == client
+
+
+async def test_relay_requires_a_known_target_a_known_proxy_and_a_client_address():
+    async with echo_relay() as relay:
+        assert (await relay.open("203.0.113.1", target="/127.0.0.1:22"))[1].status_code == 404
+        assert (await relay.open(""))[1].status_code == 428
+        with pytest.raises(ConnectionError):
+            await relay.open("203.0.113.1", proxy="127.0.0.2")
+        with pytest.raises(ConnectionError):
+            await relay.open("203.0.113.1", target=f"/{'x' * 100_000}/broker")
+        assert not relay.sources
+        assert await echoes((await relay.open("203.0.113.1", target="/prefix/broker"))[0])
+
+
+async def test_each_client_network_has_its_own_source_address():
+    clients = ["2001:db8::1", "2001:db8::2", "192.168.1.7", "127.0.0.1"]
+    async with echo_relay() as relay:
+        for client in clients:
+            assert await echoes((await relay.open(client, target="/api"))[0])
+        assert [relay.clients[each] for each in relay.sources] == clients
+    addresses = [ip_address(address) for address, _ in relay.sources]
+    assert addresses[0] == addresses[1]
+    assert len(set(addresses)) == 3
+    assert all(each in ip_network("127.128.0.0/9") for each in addresses)
+    assert not relay.clients
+
+
+async def test_flood_from_many_addresses_is_bounded_and_displaces_no_node(monkeypatch):
+    monkeypatch.setattr(websocket_relay, "MAX_PENDING", 4)
+    async with echo_relay() as relay:
+        node, _ = await relay.open("203.0.113.1")
+        for _ in range(10):
+            assert await echoes(node)
+        reconnecting, _ = await relay.open("203.0.113.1")
+        flood = [(await relay.open(f"198.51.100.{number}"))[0] for number in range(12)]
+        assert sum([await echoes(each) for each in flood]) == 3
+        assert await echoes(node)
+        assert await echoes(reconnecting)
+
+
+async def test_idle_connection_has_heartbeats_and_passes_on_the_end_of_the_stream(monkeypatch):
+    monkeypatch.setattr(framing, "HEARTBEAT_SECONDS", 0.01)
+    async with echo_relay() as relay:
+        websocket, _ = await relay.open("203.0.113.1")
+        assert await websocket.receive() == Pong()
+        await websocket.send(TextMessage("end"))
+        while (event := await websocket.receive()) == Pong():
+            pass
+        assert isinstance(event, TextMessage)
