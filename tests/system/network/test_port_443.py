@@ -8,6 +8,7 @@ import contextlib
 import os
 import shlex
 import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -31,6 +32,18 @@ kind: NetworkPolicy
 metadata: {name: deny}
 spec: {podSelector: {}, policyTypes: [Egress]}
 """
+FLOOD = """
+import select, socket, sys, wsproto, wsproto.events
+sockets = []
+for number in range(600):
+    headers = [("X-Forwarded-For", f"2001:db8:{number}::1")]
+    request = wsproto.events.Request("example.com", "/broker", extra_headers=headers)
+    sockets.append(socket.create_connection((sys.argv[1], 6480), 10))
+    sockets[-1].send(wsproto.WSConnection(wsproto.ConnectionType.CLIENT).send(request))
+    assert b" 101 " in sockets[-1].recv(4096)
+print(len(sockets) - len(select.select(sockets, [], [], 0)[0]))
+"""
+"""Opens WebSockets to the broker for many clients, and prints how many of them stay open."""
 NOTES = f"""
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -171,6 +184,15 @@ def test_network_policy_covers_the_forwarded_api_port(cluster):
     eventually(connects, "the policy is gone")
 
 
+def test_flood_without_certificates_is_bounded_and_disconnects_no_node(cluster):
+    lab = cluster.lab
+    before = [agent_log(cluster, node).count("Disconnected") for node in lab.names]
+    for server in lab.servers:
+        result = lab.run(lab.clients[0], [sys.executable, "-c", FLOOD, lab.address(server)], timeout=120)
+        assert 0 < int(result.stdout or 0) <= 256, result.stderr
+    assert [agent_log(cluster, node).count("Disconnected") for node in lab.names] == before
+
+
 def test_pushed_image_and_its_update_pass_a_staged_rollout(cluster, tmp_path):
     shops = Shops(cluster, tmp_path, 8100)
     shops.set_policy(soakSeconds=1)
@@ -213,7 +235,14 @@ def test_nodes_follow_a_ca_rotation(cluster):
         }
 
     before = authorities()
-    command = [*PROGRAM, "admin", "certificate", "rotate-ca", "--overlap=0"]
+    command = [
+        *PROGRAM,
+        "admin",
+        "certificate",
+        "rotate-ca",
+        "--overlap=0",
+        "--server=https://127.0.0.1:6443",
+    ]
     result = cluster.lab.run("server1", [*command, f"--data-dir={cluster.paths.root.parent}"], timeout=300)
     assert result.returncode == 0, result.stderr
     cluster.lab.wait_ready(cluster.lab.names)

@@ -104,7 +104,7 @@ async def test_refused_impersonation_is_logged(http, events):
 
 
 async def test_relayed_client_is_logged_with_its_real_address_instead_of_a_forged_one(api, http, events):
-    api.http.relayed_clients.update({("127.0.0.1", port): "203.0.113.1" for port in range(1 << 16)})
+    api.server.http.relayed_clients.update({("127.0.0.1", port): "203.0.113.1" for port in range(1 << 16)})
     forged = {"X-Forwarded-For": "192.0.2.1", "X-Real-Ip": "192.0.2.2"}
     await send(http, "GET", MAPS, headers=AS_ADMIN | forged)
     assert events[-1]["sourceIPs"] == ["203.0.113.1", "127.0.0.1"]
