@@ -26,6 +26,8 @@ SUBCOMMANDS = (
         "node.try_boot",
         needs=LINUX,
     ),
+    Command("upgrade", "install a new version or security updates on all nodes, in waves", "node.upgrade"),
+    Command("config", "change the settings or a network profile of nodes, in waves", "node.config"),
     Command("reboot", "reboot a node", "node.reboot", aliases=("restart",)),
     Command("ssh", "log in to a node through its connection to the server", "node.ssh", API),
     Command("ssh-config", "print the settings for ssh, scp and rsync", "node.ssh", API),

@@ -5,7 +5,10 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
+from edgekube.api.edge.host_changes import is_carrier
+from edgekube.api.edge.pod_rollouts import SWITCHED, TRIAL
 from edgekube.api.edge.problems import CLUSTER
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import Key
@@ -37,6 +40,12 @@ BOARDS_PER_SECOND = 50
 
 In a large fleet, these updates are delayed to keep to it.
 """
+
+
+def _changes_host(pod: core_v1.Pod) -> bool:
+    """Return whether a pod is changing its machine, which restarts the agent or reboots."""
+    switched = find_condition(pod.status.conditions, SWITCHED)
+    return is_carrier(pod.metadata) and switched is not None and switched.reason == TRIAL
 
 
 def _zone_of(node: core_v1.Node) -> Iterable[str]:
@@ -153,7 +162,9 @@ class BoardController:
             self.boards.set(board)
 
     def _remaining_reboot_seconds(self, node: core_v1.Node) -> float:
-        if not is_reboot_requested(node) or status_of(node)[0] == "Ready":
+        status = status_of(node)[0]
+        is_changing = status != "Ready" and any(map(_changes_host, self._pods_on.of(node.metadata.name)))
+        if not (is_reboot_requested(node) or is_changing) or status == "Ready":
             self._reboot_deadlines.pop(node.metadata.name, None)
             return 0.0
         now = asyncio.get_running_loop().time()

@@ -40,6 +40,8 @@ def unready_cause(status: core_v1.PodStatus | None) -> str:
         ended = container.state.terminated or (container.last_state and container.last_state.terminated)
         if waiting and waiting.message and waiting.reason != "CrashLoopBackOff":
             return f"Container {container.name} cannot start: {waiting.message}"[:MAX_CAUSE_LENGTH]
+        if ended and ended.exit_code and ended.message.strip():
+            return f"Container {container.name} failed: {' '.join(ended.message.split())}"[:MAX_CAUSE_LENGTH]
         if ended and (ended.exit_code or not container.state.running):
             return f"Container {container.name} exited with code {ended.exit_code} ({ended.reason})."
         if container.state.running:

@@ -15,6 +15,7 @@ Before that, `contents` makes the ConfigMaps and Secrets of a workload with a po
 new pod inherits from a deleted one. `history` and `outcome` report the decisions.
 
 `images` fixes the image digests of each revision, and `download_pods` prepares the node to which a pod moves.
+`host_changes` has the additional rules for the DaemonSet that changes the machines themselves.
 
 Read `edgekube.api.edge.pod_rollouts` first for the contract with the nodes, and then `plan`.
 """

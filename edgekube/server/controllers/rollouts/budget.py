@@ -10,6 +10,7 @@ from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITT
 from edgekube.api.edge.staged_rollouts import NODE_LOST, writes_to_claim
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
+from edgekube.server.controllers.rollouts.host_changes import remaining_restart_seconds
 from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member, Obstacle
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.summary import Halt
@@ -46,7 +47,9 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
         return _unfinished_soak(observed, members)
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
-        if doubt.reason != UNHEALTHY and not is_expected:
+        if doubt.reason != UNHEALTHY and not (
+            is_expected or remaining_restart_seconds(observed, members[name])
+        ):
             message = (
                 f"No further node is updated, because the revision may have harmed node {name}. "
                 f"{doubt.message} {_remedy(observed, members[name])}"

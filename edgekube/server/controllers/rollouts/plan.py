@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.host_changes import is_carrier
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
@@ -28,7 +29,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts import budget, downgrades, start, summary
+from edgekube.server.controllers.rollouts import budget, downgrades, host_changes, start, summary
 from edgekube.server.controllers.rollouts.members import (
     REBOOTING,
     SUSPENDED,
@@ -55,7 +56,7 @@ from edgekube.server.controllers.rollouts.steps import (
     cannot_start,
     decide,
 )
-from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
+from edgekube.server.controllers.rollouts.waves import Candidate
 from edgekube.server.controllers.rollouts.workload import (
     Replica,
     Workload,
@@ -68,6 +69,7 @@ STALL_SECONDS = 120.0
 _NO_CAPACITY = Decision(
     "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
 )
+_OTHER_SERVER = Decision("Waiting", "OtherServer", "Another server is being changed, or it is offline.")
 _ORDERED = Decision(
     "Waiting",
     "OrderedReady",
@@ -108,7 +110,7 @@ def plan(observed: ObservedRollout) -> Plan:
     status = _end_early(observed, members, status=status, failure=failure)
     halt = _halt(observed, catch_up_failure=failure if status.phase == "Complete" else "")
     hold = budget.hold(observed, members)
-    waves = _waves(observed, status)
+    waves = host_changes.with_server_waves(observed, _waves(observed, status), members=members, status=status)
     finished = {wave.name for wave in status.waves if wave.phase == "Complete"}
     unfinished = (index for index, wave in enumerate(waves) if wave.name not in finished)
     current = len(waves) if status.phase == "Complete" else next(unfinished, len(waves) - 1)
@@ -116,7 +118,9 @@ def plan(observed: ObservedRollout) -> Plan:
     early = {
         name for name, member in members.items() if member.before.wave in later and _has_guest(member, status)
     }
-    assigned = assign_waves(waves, _candidates(observed, members, early=early), current=current)
+    assigned = host_changes.assign_with_servers(
+        waves, _candidates(observed, members, early=early), current=current
+    )
     opened = {wave.name for wave in waves[: current + 1]}
     usable = {name for name, member in members.items() if member.outage is None}
     busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
@@ -183,7 +187,7 @@ def plan(observed: ObservedRollout) -> Plan:
         lost=budget.excess_losses(members, hold),
         pings=frozenset(pings),
         witnesses=_witnesses(observed, members),
-        requeue_after=_next_deadline(observed, replicas, nodes=nodes),
+        requeue_after=_next_deadline(observed, replicas, nodes=nodes, members=members),
     )
 
 
@@ -364,7 +368,8 @@ def _evidence(
 def _waves(observed: ObservedRollout, status: StagedRolloutStatus) -> list[Wave]:
     if observed.policy is None:
         # Keep the finished waves, so that the rollout continues where it was when the policy returns.
-        named = tuple(Wave(name=wave.name, nodes=0) for wave in status.waves if wave.name != LAST_WAVE)
+        names = (wave.name for wave in status.waves if not wave.name.startswith(host_changes.SERVER_WAVE))
+        named = tuple(Wave(name=name, nodes=0) for name in names if name != LAST_WAVE)
         return [*named, Wave(name=LAST_WAVE)]
     if observed.is_promoted:
         return [Wave(name=LAST_WAVE)]
@@ -469,10 +474,12 @@ def _goal(
     is_recovery = member.must_go_back or is_withdrawn or is_down
     is_going_back = is_recovery and revision == fallback
     is_idle = bool(member.replicas) and all(observed.is_out_of_service(each.pod) for each in member.replicas)
+    # A broken carrier does not mean that the node's apps are down, so the window still protects them.
+    is_urgent = is_going_back if is_carrier(observed.workload.owner.metadata) else is_recovery or is_idle
     return Goal(
         revision=revision,
         id=attempt_id(status, revision),
-        window=None if is_recovery or is_idle or observed.is_promoted else observed.rules.maintenance_window,
+        window=None if is_urgent or observed.is_promoted else observed.rules.maintenance_window,
         is_recovery=is_recovery,
         is_untested=revision != fallback,
         may_start=member.outage is None
@@ -507,6 +514,12 @@ def _decisions(
         index for index, each in enumerate(replicas) if not observed.health[each.pod.metadata.uid].is_online
     )
     lowest_offline = max(offline, default=0) if _is_ordered(workload) else 0
+    servers = {name for name in goals if host_changes.is_server(observed, name)}
+    busy_servers = {
+        each.node
+        for each in replicas
+        if each.node in servers and (each.is_on_trial or not observed.health[each.pod.metadata.uid].is_online)
+    }
     decisions = {}
     for index, replica in enumerate(replicas):
         if replica.node not in goals or replica.pod.metadata.uid in kept:
@@ -515,6 +528,10 @@ def _decisions(
         decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
+        if decision.action in REPLACEMENTS and replica.node in servers:
+            if busy_servers:
+                decision = _OTHER_SERVER
+            busy_servers.add(replica.node)
         works = observed.is_ready(pod) or (observed.is_starting(pod) and not goals[replica.node].is_recovery)
         if decision.action in REPLACEMENTS and works:
             if (
@@ -588,10 +605,15 @@ def _unplaced_steps(replicas: Sequence[Replica], status: StagedRolloutStatus) ->
 
 
 def _next_deadline(
-    observed: ObservedRollout, replicas: Sequence[Replica], *, nodes: Sequence[NodeProgress]
+    observed: ObservedRollout,
+    replicas: Sequence[Replica],
+    *,
+    nodes: Sequence[NodeProgress],
+    members: Mapping[str, Member],
 ) -> float | None:
     """Return the seconds after which the plan changes even if no object does."""
     remaining = [time - observed.now for replica in replicas for time in observed.deadlines(replica.pod)]
+    remaining += [host_changes.remaining_restart_seconds(observed, member) for member in members.values()]
     if active_nodes(nodes):
         remaining.append(_stall_seconds(observed) - observed.idle_seconds)
     return min((seconds for seconds in remaining if seconds > 0), default=None)

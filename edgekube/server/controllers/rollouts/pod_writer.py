@@ -8,6 +8,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.host_changes import is_carrier
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
@@ -124,7 +125,8 @@ class StepWriter:
             id=goal.id,
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
-            checks_connection=goal.is_untested,
+            # A machine checks the connection in its own trial, which stopping the carrier would not end.
+            checks_connection=goal.is_untested and not is_carrier(pod.metadata),
             overlap=self._workload.surges and may_overlap,
         )
         annotations = {

@@ -7,6 +7,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from edgekube.api.edge import host_changes
 from edgekube.api.edge.pod_config import ConfigObject, PodConfig, config_of, merged, with_config
 from edgekube.api.edge.stamp import (
     STAMP_ANNOTATION,
@@ -58,6 +59,15 @@ def history_of(revisions: Sequence[apps_v1.ControllerRevision], pods: Sequence[c
     )
 
 
+def _without_host_changes(template: core_v1.PodTemplateSpec) -> core_v1.PodTemplateSpec:
+    """Return a template without its list of host changes, which applies per node as overrides do."""
+    meta = template.metadata
+    if meta is None or host_changes.request_of(meta) is None:
+        return template
+    annotations = {key: text for key, text in meta.annotations.items() if key != host_changes.ANNOTATION}
+    return replace(template, metadata=replace(meta, annotations=annotations))
+
+
 class RevisionContents:
     """The contents of a workload's revisions during one reconcile.
 
@@ -96,6 +106,8 @@ class RevisionContents:
         """Give a new pod the contents of its revision. Every pod of a staged workload passes through here."""
         # The stamp lists the overrides of all nodes, so it grows with the fleet.
         annotations = {key: text for key, text in pod.metadata.annotations.items() if key != STAMP_ANNOTATION}
+        if request := host_changes.request_of(pod.metadata):
+            annotations[host_changes.ANNOTATION] = request.for_node(target_node(pod)).encode()
         pod = replace(pod, metadata=replace(pod.metadata, annotations=annotations))
         return with_config(pod, self._config(self._history.revision_of(pod), target_node(pod)))
 
@@ -107,13 +119,18 @@ class RevisionContents:
             if not {first, second} <= workload.revisions.keys():
                 return False
             entries = self.of(first).items() ^ self.of(second).items()
-            templates = (stamped(self._template(each), {}) for each in (first, second))
+            templates = (_without_host_changes(stamped(self._template(each), {})) for each in (first, second))
             return is_same_template(*templates) and all(is_config(entry) for entry, value in entries if value)
+
+        @cache
+        def request_of(revision: str) -> host_changes.Request:
+            return host_changes.request_of(self._template(revision).metadata) or host_changes.Request()
 
         @cache
         def is_same_on(node: str, first: str, second: str) -> bool:
             return first == second or (
                 differ_only_in_config(first, second)
+                and request_of(first).for_node(node) == request_of(second).for_node(node)
                 and not any(self._changed(first, self._config(first, node), new=self._config(second, node)))
             )
 

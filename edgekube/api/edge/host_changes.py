@@ -1,0 +1,70 @@
+"""Describes the changes that the cluster makes to its machines, such as an upgrade of edgekube.
+
+One DaemonSet, the *carrier*, lists all changes so far in an annotation of its pod template. A new change is
+therefore an ordinary staged rollout. Each pod applies the changes that its machine lacks, and then becomes
+ready. See `edgekube.install.host_changes`. The functions in this module do no I/O.
+"""
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.types import meta_v1
+
+NAMESPACE = "kube-system"
+NAME = "host-changes"
+"""The name of the carrier and of its RolloutPolicy."""
+ANNOTATION = "edgekube.io/host-changes"
+"""The annotation that holds a `Request` as JSON."""
+PACKAGE = "package"
+SETTINGS = "settings"
+NETWORK = "network"
+UPDATES = "updates"
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One change to a machine."""
+
+    id: str
+    kind: str
+    seconds: int = 300
+    """The time in which the machine must become healthy."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that get the change. The default is all nodes."""
+    name: str = ""
+    """The version of a package, or the file name of a network profile."""
+    settings: Mapping[str, tuple[str, ...]] = {}
+    """The values of each setting, as on a command line. A setting without values is removed."""
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """All changes that a revision of the carrier contains, oldest first."""
+
+    series: str = ""
+    """A random ID of the carrier. If it is deleted and created again, its empty list must undo nothing."""
+    changes: tuple[Change, ...] = ()
+
+    def for_node(self, node: str) -> "Request":
+        """Return the part of the request that one node receives."""
+        own = (replace(each, nodes=()) for each in self.changes if not each.nodes or node in each.nodes)
+        return replace(self, changes=tuple(own))
+
+    def encode(self) -> str:
+        """Return the value of the annotation."""
+        return msgspec.json.encode(self).decode()
+
+
+def request_of(meta: meta_v1.ObjectMeta | None) -> Request | None:
+    """Return the request of a pod or a pod template, or None if it is absent or malformed."""
+    if meta is None or ANNOTATION not in meta.annotations:
+        return None
+    try:
+        return msgspec.json.decode(meta.annotations[ANNOTATION], type=Request)
+    except (msgspec.DecodeError, RecursionError):
+        return None
+
+
+def is_carrier(meta: meta_v1.ObjectMeta) -> bool:
+    """Return whether the metadata belongs to the carrier or to one of its pods."""
+    return meta.namespace == NAMESPACE and (meta.name == NAME or ANNOTATION in meta.annotations)

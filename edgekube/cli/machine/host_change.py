@@ -1,0 +1,144 @@
+"""Take one step toward the state that the cluster requests for this machine.
+
+`install/host_changes/carrier.sh` runs this module with its pod's UID and its container's root directory as
+arguments, and with the request on standard input. The exit codes are those of `edgekube upgrade`.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from importlib import resources
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
+from edgekube.cli.machine.service_flags import settings_from_pairs
+from edgekube.cli.machine.upgrade import IN_PROGRESS, save_snapshot
+from edgekube.host.service import upgrade_status
+from edgekube.install import service_settings, settings
+from edgekube.install.host_changes import plan
+from edgekube.install.host_changes.manifests import PACKAGE_FOLDER, PROFILE_FOLDER
+from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Undo
+from edgekube.install.steps import ProvisionError, content_of
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.version import package_version
+
+JOURNAL = upgrade_status.FOLDER / "host-changes.json"
+UNDO_SECONDS = 300
+
+
+def take_step(request: Request, *, pod: str, container: Path) -> int:
+    """Record the result of the last step, start the next one, and return the exit code."""
+    if upgrade_status.is_in_progress():
+        print("Another change is in progress.")
+        return IN_PROGRESS
+    journal = plan.with_result(_load(), request, status=upgrade_status.load())
+    _save(journal)
+    step = plan.plan(journal, request, pod=pod)
+    if step is None or isinstance(step, Fail):
+        print(step.reason if step else "The machine has all requested changes.")
+        return 1 if step else 0
+    if isinstance(step, Undo):
+        change_id = step.change_id
+        entry = replace(journal.entries[change_id], state="undoing", pod=pod)
+    else:
+        change_id = step.change.id
+        entry = Entry(state="started", pod=pod, is_reversible=step.is_new and step.change.kind != UPDATES)
+    journal = journal.with_entry(change_id, entry)
+    _save(journal)
+    try:
+        # The folder is in memory, because a profile contains a password.
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+            if arguments := _arguments(step, container, folder=Path(folder)):
+                _start(arguments, plan.run_id(change_id, entry))
+            else:
+                print(f"This machine does not need change {change_id}.")
+                _save(journal.with_entry(change_id, Entry(state="applied")))
+    except (EdgekubeError, OSError) as error:
+        _save(plan.with_outcome(journal, change_id, failure=str(error)))
+    return IN_PROGRESS
+
+
+def _arguments(step: Apply | Undo, container: Path, *, folder: Path) -> list[object]:
+    """Prepare a step's files. Return the arguments of `upgrade.sh`, or [] if nothing must change."""
+    if isinstance(step, Undo):
+        return ["start-undo", step.change_id, UNDO_SECONDS]
+    change = step.change
+    if change.kind == PACKAGE:
+        package = _needed_package(step, container / PACKAGE_FOLDER)
+        return ["start", package, change.seconds] if package else []
+    if change.kind == SETTINGS:
+        current = settings.load()
+        changed = _changed_settings(current, change)
+        (folder / "config.yaml").write_bytes(changed.encode())
+        return ["start-settings", folder / "config.yaml", change.seconds] if changed != current else []
+    if change.kind == NETWORK:
+        profile = shutil.copy(container / PROFILE_FOLDER / change.id, folder / Path(change.name).name)
+        return ["start-network", profile, change.seconds]
+    if change.kind == UPDATES:
+        return ["start-updates", change.seconds]
+    raise ProvisionError(f"This version of edgekube cannot apply a change of the kind {change.kind}.")
+
+
+def _needed_package(step: Apply, folder: Path) -> Path | None:
+    """Return the package to install, or None if the machine already has that version or a newer one."""
+    installed = package_version()
+    version = step.change.name
+    comparison = ("dpkg", "--compare-versions", installed, "ge", version)
+    if subprocess.run(comparison, check=False).returncode == 0:  # noqa: S603 - no shell
+        if step.is_new and installed != version:
+            raise ProvisionError(f"The machine has version {installed}, and is not downgraded to {version}.")
+        return None
+    # The signature covers the file's name, so an old package cannot pass as this version.
+    package = next((each for each in folder.glob("*.deb") if f"_{version}_" in each.name), None)
+    if package is None:
+        raise ProvisionError("The upgrade has no package for this machine's architecture.")
+    return package
+
+
+def _changed_settings(current: settings.Settings, change: Change) -> settings.Settings:
+    """Return the machine's settings after a change, or raise ProvisionError if they are invalid."""
+    pairs = [f"{key}={value}" for key, values in change.settings.items() for value in values]
+    values = dict.fromkeys(change.settings) | settings_from_pairs(pairs)
+    if settings.SERVER in current.services:
+        # The agent of a server always connects locally, and this key would make the server join another.
+        values.pop("server", None)
+    changed = service_settings.with_changes(current, values)
+    service_settings.checked_arguments(changed, has_token=settings.TOKEN_FILE.exists())
+    return changed
+
+
+def _start(arguments: list[object], run_id: str) -> None:
+    """Start `upgrade.sh`, on a server after a snapshot. Raise ProvisionError if it refuses the change."""
+    if arguments[0] != "start-undo":
+        save_snapshot()
+    with resources.as_file(resources.files("edgekube.install") / "upgrade.sh") as script:
+        command = ["sh", str(script), *map(str, arguments)]
+        env = os.environ | {"EDGEKUBE_CHANGE_ID": run_id, "EDGEKUBE_REQUIRE_SIGNATURE": "1"}
+        result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)  # noqa: S603 - our script
+    if result.returncode:
+        reason = result.stderr.strip().rpartition("\n")[2].removeprefix("error: ")
+        raise ProvisionError(f"The machine refused the change: {reason}")
+    print(f"Started change {run_id}.")
+
+
+def _load() -> Journal:
+    """Return the journal. If it is damaged, the machine catches up like a new one."""
+    try:
+        return msgspec.json.decode(content_of(JOURNAL) or b"{}", type=Journal)
+    except (msgspec.DecodeError, UnicodeError):
+        return Journal()
+
+
+def _save(journal: Journal) -> None:
+    write_changed(JOURNAL, msgspec.json.encode(journal))
+
+
+if __name__ == "__main__":
+    given = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
+    sys.exit(take_step(given, pod=sys.argv[1], container=Path(sys.argv[2])))

@@ -1,0 +1,193 @@
+"""Add a change to the carrier, the DaemonSet that `edgekube.install.host_changes` describes."""
+
+import argparse
+import base64
+import math
+import secrets
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.host_changes import ANNOTATION, NAME, NAMESPACE, UPDATES, Change, Request
+from edgekube.api.errors import AlreadyExists
+from edgekube.cli.names import Name, node_name, select
+from edgekube.cli.parsing import UsageError, add_duration, deadline_after
+from edgekube.cli.progress import Progress, poll
+from edgekube.cli.rollout import workloads
+from edgekube.cli.session import Session
+from edgekube.install.host_changes import manifests
+
+CARRIER = Name("daemonset", NAMESPACE, NAME)
+SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
+SELECTOR = f"{manifests.LABEL}={NAME}"
+START_SECONDS = 180.0
+COPY_SECONDS = 600.0
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options that all changes have."""
+    parser.add_argument(
+        "--node",
+        action="append",
+        default=[],
+        type=node_name,
+        help="change only this node. You can repeat this option (default: all nodes)",
+    )
+    add_duration(parser, "--timeout", default="5m", text="how long each machine may take to become healthy")
+
+
+def new_change(session: Session, options: argparse.Namespace, *, kind: str) -> Change:
+    """Return a change with the common options. Raise UsageError unless the user is an administrator."""
+    if options.timeout <= 0:
+        raise UsageError("--timeout must be longer than 0s")
+    # The server enforces the permissions in kube-system. This check only explains them before any write.
+    review = {"spec": {"resourceAttributes": {"verb": "*", "group": "*", "resource": "*"}}}
+    result = session.client.send("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
+    if not result["status"].get("allowed"):
+        raise UsageError("only an administrator of the whole cluster can change its machines")
+    known = included_nodes(session)
+    nodes = tuple(sorted({select("node", name, known) for name in options.node}))
+    return Change(id=secrets.token_hex(5), kind=kind, seconds=math.ceil(options.timeout), nodes=nodes)
+
+
+def included_nodes(session: Session) -> dict[str, Any]:
+    """Return the Nodes that take part in changes, by name."""
+    items = session.get("/api/v1/nodes", labelSelector=f"!{manifests.EXCLUSION_LABEL}")["items"]
+    return {each["metadata"]["name"]: each for each in items}
+
+
+def submit(
+    session: Session,
+    change: Change,
+    *,
+    summary: str,
+    packages: Mapping[str, Path] | None = None,
+    profile: bytes = b"",
+) -> None:
+    """Start the rollout of a change.
+
+    The new revision extends the stable one, so it leaves out a change that was rolled back.
+
+    Args:
+        summary: The text for `edgekube rollout history`.
+        packages: The package for each Kubernetes architecture, if the change is an upgrade.
+        profile: The content of a network profile.
+    """
+    _create_carrier(session)
+    generation, stable = _stable_template(session)
+    request = msgspec.json.decode(stable["metadata"]["annotations"][ANNOTATION], type=Request)
+    _await_pods(session, change, must_be_ready=not request.changes)
+    image = (
+        _push(session, change.id, packages=packages) if packages else stable["spec"]["containers"][0]["image"]
+    )
+    # Security updates are frequent and are never undone, so the list keeps only the last ones.
+    kept = (
+        each for each in request.changes if not (each.kind == change.kind == UPDATES and not change.nodes)
+    )
+    request = replace(request, changes=(*kept, change))
+    review = session.client.send("POST", "/apis/authentication.k8s.io/v1/selfsubjectreviews", {})
+    values = {
+        f"/spec/template/metadata/annotations/{ANNOTATION.replace('/', '~1')}": request.encode(),
+        "/spec/template/spec/containers/0/image": image,
+        f"/metadata/annotations/{workloads.CHANGE_CAUSE.replace('/', '~1')}": (
+            f"{summary}, by {review['status']['userInfo']['username']}"
+        ),
+    }
+    patch = [
+        {"op": "test", "path": "/metadata/generation", "value": generation},
+        *({"op": "add", "path": path, "value": value} for path, value in values.items()),
+    ]
+    session.client.send(
+        "PATCH", workloads.path_of(CARRIER), patch, content_type="application/json-patch+json"
+    )
+    _store_profiles(session, request, profile=profile)
+    print(f"The change has begun. To follow it, run: edgekube rollout status {CARRIER}")
+
+
+def _create_carrier(session: Session) -> None:
+    """Create the objects that are missing. A new DaemonSet has no waves, so it starts without a change."""
+    objects = {
+        "/apis/scheduling.k8s.io/v1/priorityclasses": manifests.priority_class(),
+        f"/apis/edgekube.io/v1/namespaces/{NAMESPACE}/rolloutpolicies": manifests.policy(),
+    }
+    daemon_sets = workloads.path_of(CARRIER._replace(name=""))
+    if NAME not in session.names(daemon_sets):
+        series = secrets.token_hex(5)
+        objects[daemon_sets] = manifests.daemon_set(
+            Request(series=series), _push(session, series, packages={})
+        )
+    for path, body in objects.items():
+        with suppress(AlreadyExists):
+            session.client.send("POST", path, body)
+
+
+def _stable_template(session: Session) -> tuple[int | None, dict[str, Any]]:
+    """Return the carrier's generation and its stable pod template. Raise UsageError during a rollout."""
+    target = workloads.read(session, CARRIER)
+    if target.rollout is None:
+        raise UsageError(f"{CARRIER} names no RolloutPolicy, so it would change all nodes at once")
+    status = target.rollout.status
+    if status.phase not in {"Complete", "RolledBack"}:
+        raise UsageError(
+            f"the previous change has not finished. {status.message}\n"
+            f"Wait for it, or run: edgekube rollout abort {CARRIER}"
+        )
+    templates = {each.hash: each.template for each in workloads.revisions_of(session, target)}
+    return target.workload.metadata.generation, templates[status.stable_revision]
+
+
+def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> None:
+    """Wait until each online node of a change has a carrier, because its first pod would skip the trial."""
+    condition = "Ready" if must_be_ready else "PodScheduled"
+    lacking: list[str] = []
+    with Progress("Preparing the nodes"):
+        for _ in poll(START_SECONDS, interval=2.0):
+            pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
+            prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
+            online = {name for name, each in included_nodes(session).items() if _has_condition(each, "Ready")}
+            lacking = sorted(online.intersection(change.nodes or online) - prepared)
+            if prepared and not lacking:
+                return
+    raise UsageError(
+        f"nothing was changed, because the pod of {CARRIER} does not run on {', '.join(lacking) or 'any node'}. "
+        "A node needs the Debian package and room for one more pod. For the cause, run: edgekube status\n"
+        f"To leave a node out, run: kubectl label node NODE {manifests.EXCLUSION_LABEL}=true"
+    )
+
+
+def _has_condition(item: Mapping[str, Any], name: str) -> bool:
+    conditions = item.get("status", {}).get("conditions", ())
+    return any((each["type"], each["status"]) == (name, "True") for each in conditions)
+
+
+def _push(session: Session, tag: str, *, packages: Mapping[str, Path]) -> str:
+    """Push an image for the carrier, and return its name."""
+    from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
+    from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
+
+    image = f"localhost/{NAME}:{tag}"
+    with tempfile.TemporaryDirectory(prefix="edgekube-") as name, Progress("Uploading"):
+        archives = manifests.write_images(Path(name), image, packages=packages)
+        layout = build_layout(archives, Path(name), image=image)
+        result = push_layout(session.client, layout, namespace=NAMESPACE, image=image)
+        wait_for_copies(session.client, result.pushed, deadline=deadline_after(COPY_SECONDS))
+    return image
+
+
+def _store_profiles(session: Session, request: Request, *, profile: bytes) -> None:
+    """Store the profile of the last change for its nodes, and delete those of withdrawn changes."""
+    change = request.changes[-1]
+    for node in change.nodes if profile else ():
+        secret = manifests.profile_secret(node) | {"data": {change.id: base64.b64encode(profile).decode()}}
+        try:
+            session.client.send("POST", SECRETS, secret)
+        except AlreadyExists:
+            session.patch(f"{SECRETS}/{secret['metadata']['name']}", secret)
+    for secret in session.get(SECRETS, labelSelector=SELECTOR)["items"]:
+        if withdrawn := secret.get("data", {}).keys() - {each.id for each in request.changes}:
+            session.patch(f"{SECRETS}/{secret['metadata']['name']}", {"data": dict.fromkeys(withdrawn)})

@@ -1,0 +1,134 @@
+"""Decides the next step that brings a machine to the state that the cluster requests.
+
+The functions in this module do no I/O.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
+from edgekube.host.service.upgrade_status import SUCCEEDED, UpgradeStatus
+
+UNDO_PREFIX = "undo-"
+
+
+class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The result of one change on this machine."""
+
+    state: Literal["started", "applied", "failed", "undoing", "stuck"]
+    """A change is stuck if it is applied, and the attempt to undo it has failed."""
+    pod: str = ""
+    """The UID of the pod that made the last attempt. Only another pod tries again."""
+    reason: str = ""
+    is_reversible: bool = False
+    """Whether the change must be undone if a request no longer contains it."""
+
+
+class Journal(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes that this machine has attempted, by ID and oldest first."""
+
+    series: str = ""
+    entries: Mapping[str, Entry] = {}
+    inherited: tuple[str, ...] = ()
+    """The changes that are older than the machine's first pod, for example because it joined later."""
+
+    def with_entry(self, change_id: str, entry: Entry | None) -> "Journal":
+        """Return the journal with a new last entry for a change, or without the change."""
+        others = {key: each for key, each in self.entries.items() if key != change_id}
+        return replace(self, entries=others | ({change_id: entry} if entry else {}))
+
+
+class Apply(NamedTuple):
+    """Start a change. It is new if the machine gets it in its own rollout, and does not only catch up."""
+
+    change: Change
+    is_new: bool
+
+
+class Undo(NamedTuple):
+    """Go back from a change that was withdrawn."""
+
+    change_id: str
+
+
+class Fail(NamedTuple):
+    """Report that the machine cannot reach the requested state."""
+
+    reason: str
+
+
+def run_id(change_id: str, entry: Entry) -> str:
+    """Return the ID that `upgrade.sh` records for an entry."""
+    return UNDO_PREFIX + change_id if entry.state == "undoing" else change_id
+
+
+def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | None) -> Journal:
+    """Return the journal with the result of the machine's last change, which must have ended."""
+    if journal.series != request.series:
+        return Journal(series=request.series, inherited=tuple(each.id for each in request.changes))
+    for change_id, entry in journal.entries.items():
+        if status is not None and status.change_id == run_id(change_id, entry):
+            failure = "" if status.state == SUCCEEDED else status.reason or status.describe()
+            journal = with_outcome(journal, change_id, failure=failure)
+        elif entry.state in {"started", "undoing"}:
+            journal = with_outcome(journal, change_id, failure="The machine has no record of the result.")
+    return journal
+
+
+def with_outcome(journal: Journal, change_id: str, *, failure: str) -> Journal:
+    """Return the journal after an attempt to apply or undo a change. `failure` is "" after a success."""
+    entry = journal.entries[change_id]
+    if entry.state == "undoing":
+        stuck = replace(entry, state="stuck", reason=f"A withdrawn change could not be undone. {failure}")
+        return journal.with_entry(change_id, stuck if failure else None)
+    if failure and entry.state != "failed":
+        return journal.with_entry(change_id, replace(entry, state="failed", reason=failure))
+    if entry.state == "started":
+        return journal.with_entry(change_id, replace(entry, state="applied"))
+    return journal
+
+
+def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail | None:
+    """Return the next step for the pod with the UID `pod`, or None if the machine has the requested state."""
+    requested = {each.id for each in request.changes}
+    present = {key: each for key, each in journal.entries.items() if each.state in {"applied", "stuck"}}
+    missing = [
+        each
+        for each in _effective(request.changes)
+        # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
+        if each.id not in present and not (each.kind == UPDATES and each.id in journal.inherited)
+    ]
+    last = next(reversed(present), None)
+    if last is not None and last not in requested and present[last].is_reversible:
+        if present[last].state == "applied" or present[last].pod != pod:
+            return Undo(last)
+        # A later change may be the owner's repair, so it is not held up.
+        if not missing:
+            return Fail(present[last].reason)
+    if not missing:
+        return None
+    change = missing[0]
+    entry = journal.entries.get(change.id)
+    if entry is not None and entry.pod == pod:
+        return Fail(entry.reason)
+    return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
+
+
+def _effective(changes: Sequence[Change]) -> list[Change]:
+    """Return the changes to apply. The package comes first, because a setting may need the new version."""
+    return sorted(_without_replaced(changes), key=lambda each: each.kind != PACKAGE)
+
+
+def _without_replaced(changes: Sequence[Change]) -> Iterator[Change]:
+    """Leave out what later changes replace. An old server address or Wi-Fi key would fail its trial."""
+    for index, change in enumerate(changes):
+        later = [each for each in changes[index + 1 :] if each.kind == change.kind]
+        if change.kind == SETTINGS:
+            replaced = {key for each in later for key in each.settings}
+            if kept := {key: value for key, value in change.settings.items() if key not in replaced}:
+                yield replace(change, settings=kept)
+        elif not any(change.kind != NETWORK or each.name == change.name for each in later):
+            yield change

@@ -1,0 +1,80 @@
+"""Adds the rules for changes to the machines themselves to a staged rollout.
+
+They apply only to the carrier that `edgekube.api.edge.host_changes` describes. The functions in this module
+do no I/O.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from edgekube.api.edge.host_changes import PACKAGE, Request, is_carrier, request_of
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus, Wave
+from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.rollouts.members import LOST, Member
+from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
+from edgekube.server.controllers.rollouts.workload import Workload
+
+RESTART_SECONDS = 600.0
+"""The time for which a node may be offline during its trial, for a reboot or for its own rollback."""
+SERVER_WAVE = "server/"
+"""The prefix of the wave of one server. The name of a policy's wave cannot contain a slash."""
+
+
+def is_server(observed: ObservedRollout, node: str) -> bool:
+    """Return whether updating a node's pod restarts a server."""
+    return (
+        is_carrier(observed.workload.owner.metadata)
+        and node in observed.nodes
+        and not observed.nodes[node].metadata.labels.keys().isdisjoint(CONTROL_PLANE_LABELS)
+    )
+
+
+def with_server_waves(
+    observed: ObservedRollout,
+    waves: Sequence[Wave],
+    *,
+    members: Mapping[str, Member],
+    status: StagedRolloutStatus,
+) -> list[Wave]:
+    """Give each server a wave of its own, so that the servers keep their quorum.
+
+    The servers get a new version first, because an agent must not be newer than its server. They get any
+    other change last, because a failure costs the most there.
+    """
+    affected = [name for name, member in members.items() if not (member.pin or member.is_unaffected)]
+    servers = [Wave(name=SERVER_WAVE + name) for name in affected if is_server(observed, name)]
+    if not servers:
+        return list(waves)
+    if len(servers) == len(affected):
+        return servers
+    workload = observed.workload
+    is_upgrade = _packages(workload, status.revision) - _packages(workload, status.previous_revision)
+    return [*servers, *waves] if is_upgrade else [*waves, *servers]
+
+
+def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: int) -> dict[str, str]:
+    """Assign each server to its own wave, if it has one, and the other nodes as `assign_waves` does."""
+    names = {wave.name for wave in waves}
+    servers = {node.name: SERVER_WAVE + node.name for node in nodes if SERVER_WAVE + node.name in names}
+    shared = [wave for wave in waves if not wave.name.startswith(SERVER_WAVE)]
+    others = [node for node in nodes if node.name not in servers]
+    return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
+
+
+def remaining_restart_seconds(observed: ObservedRollout, member: Member) -> float:
+    """Return for how much longer a change to its machine explains why a node is offline, or else 0."""
+    if member.doubt != LOST or not is_carrier(observed.workload.owner.metadata):
+        return 0.0
+    ready = find_condition(member.node.status.conditions, "Ready")
+    if not (ready and ready.last_transition_time and any(each.is_on_trial for each in member.replicas)):
+        return 0.0
+    # The node's clock may be ahead, which must not extend the time.
+    elapsed = abs(parse_time(observed.timestamp) - parse_time(ready.last_transition_time))
+    return max(0.0, RESTART_SECONDS - elapsed)
+
+
+def _packages(workload: Workload, revision: str) -> set[str]:
+    request = request_of(workload.template_of(revision).metadata) if revision in workload.revisions else None
+    return {each.id for each in (request or Request()).changes if each.kind == PACKAGE}
