@@ -70,7 +70,7 @@ def _arguments(step: Apply | Undo, container: Path, *, folder: Path) -> list[obj
         return ["start-undo", step.change_id, UNDO_SECONDS]
     change = step.change
     if change.kind == PACKAGE:
-        package = _needed_package(step, container / PACKAGE_FOLDER)
+        package = _prepare_upgrade(step, container / PACKAGE_FOLDER)
         return ["start", package, change.seconds] if package else []
     if change.kind == SETTINGS:
         current = settings.load()
@@ -85,8 +85,8 @@ def _arguments(step: Apply | Undo, container: Path, *, folder: Path) -> list[obj
     raise ProvisionError(f"This version of edgekube cannot apply a change of the kind {change.kind}.")
 
 
-def _needed_package(step: Apply, folder: Path) -> Path | None:
-    """Return the package to install, or None if the machine already has that version or a newer one."""
+def _prepare_upgrade(step: Apply, folder: Path) -> Path | None:
+    """Return the package to install, on a server after a snapshot, or None if the version is not newer."""
     installed = package_version()
     version = step.change.name
     comparison = ("dpkg", "--compare-versions", installed, "ge", version)
@@ -98,6 +98,7 @@ def _needed_package(step: Apply, folder: Path) -> Path | None:
     package = next((each for each in folder.glob("*.deb") if f"_{version}_" in each.name), None)
     if package is None:
         raise ProvisionError("The upgrade has no package for this machine's architecture.")
+    save_snapshot()
     return package
 
 
@@ -114,9 +115,7 @@ def _changed_settings(current: settings.Settings, change: Change) -> settings.Se
 
 
 def _start(arguments: list[object], run_id: str) -> None:
-    """Start `upgrade.sh`, on a server after a snapshot. Raise ProvisionError if it refuses the change."""
-    if arguments[0] != "start-undo":
-        save_snapshot()
+    """Start `upgrade.sh`. Raise ProvisionError if it refuses the change."""
     with resources.as_file(resources.files("edgekube.install") / "upgrade.sh") as script:
         command = ["sh", str(script), *map(str, arguments)]
         env = os.environ | {"EDGEKUBE_CHANGE_ID": run_id, "EDGEKUBE_REQUIRE_SIGNATURE": "1"}

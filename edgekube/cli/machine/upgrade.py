@@ -107,7 +107,7 @@ def run(options: argparse.Namespace) -> int:
         )
     # The script refuses a second upgrade, which must not replace the snapshot of the first one.
     if not options.no_snapshot and not upgrade_status.is_in_progress():
-        _save_snapshot()
+        save_snapshot()
     with resources.as_file(resources.files("edgekube.install") / "upgrade.sh") as script:
         arguments = [str(options.source.absolute()), str(math.ceil(options.timeout))]
         command = ["sh", str(script), "start", *arguments, *(["--offline"] if options.offline else [])]
@@ -117,7 +117,7 @@ def run(options: argparse.Namespace) -> int:
     return _follow(FOLLOW_SECONDS + options.timeout)
 
 
-def _save_snapshot() -> None:
+def save_snapshot() -> None:
     """Save a snapshot in the server's data directory, if this machine is a server."""
     installed = settings.in_effect()
     if SERVER not in installed.services:

@@ -154,7 +154,8 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
             if prepared and not lacking:
                 return
     raise UsageError(
-        f"nothing was changed, because the pod of {CARRIER} does not run on {', '.join(lacking) or 'any node'}. "
+        f"nothing was changed, because the pod of {CARRIER} does not run on "
+        f"{', '.join(lacking) or 'any node'}. "
         "A node needs the Debian package and room for one more pod. For the cause, run: edgekube status\n"
         f"To leave a node out, run: kubectl label node NODE {manifests.EXCLUSION_LABEL}=true"
     )

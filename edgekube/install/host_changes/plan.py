@@ -12,8 +12,6 @@ from msgspec.structs import replace
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.host.service.upgrade_status import SUCCEEDED, UpgradeStatus
 
-UNDO_PREFIX = "undo-"
-
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The result of one change on this machine."""
@@ -62,7 +60,7 @@ class Fail(NamedTuple):
 
 def run_id(change_id: str, entry: Entry) -> str:
     """Return the ID that `upgrade.sh` records for an entry."""
-    return UNDO_PREFIX + change_id if entry.state == "undoing" else change_id
+    return f"undo-{change_id}" if entry.state == "undoing" else change_id
 
 
 def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | None) -> Journal:
@@ -73,9 +71,20 @@ def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | N
         if status is not None and status.change_id == run_id(change_id, entry):
             failure = "" if status.state == SUCCEEDED else status.reason or status.describe()
             journal = with_outcome(journal, change_id, failure=failure)
+            if failure and entry.state == "applied":
+                return _without_restorable(journal, request)
         elif entry.state in {"started", "undoing"}:
             journal = with_outcome(journal, change_id, failure="The machine has no record of the result.")
     return journal
+
+
+def _without_restorable(journal: Journal, request: Request) -> Journal:
+    """Make the next pod check the version and the settings, because a boot can roll back several changes."""
+    restorable = {each.id for each in request.changes if each.kind in {PACKAGE, SETTINGS}}
+    kept = {
+        key: each for key, each in journal.entries.items() if key not in restorable or each.state == "failed"
+    }
+    return replace(journal, entries=kept)
 
 
 def with_outcome(journal: Journal, change_id: str, *, failure: str) -> Journal:
@@ -110,10 +119,10 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
             return Fail(present[last].reason)
     if not missing:
         return None
+    for change in missing:
+        if (entry := journal.entries.get(change.id)) and entry.pod == pod:
+            return Fail(entry.reason)
     change = missing[0]
-    entry = journal.entries.get(change.id)
-    if entry is not None and entry.pod == pod:
-        return Fail(entry.reason)
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
 
 
