@@ -16,8 +16,8 @@ from edgekube.install.settings import AGENT, without_secrets
 from edgekube.lib.filesystem.files import read_user_text
 
 PROFILE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*\.nmconnection")
-LOCAL_KEYS = frozenset({*fixed_settings.KEYS, "token-file", "insecure-join", "runtime"})
-"""The settings on which a node's identity, its data or the carrier's own container depends."""
+LOCAL_KEYS = frozenset({*fixed_settings.KEYS, "token-file", "insecure-join", "network", "runtime"})
+"""The settings on which a node's identity, its data, other nodes or the carrier's own container depend."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:

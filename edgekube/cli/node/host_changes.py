@@ -146,7 +146,7 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
     condition = "Ready" if must_be_ready else "PodScheduled"
     lacking: list[str] = []
     with Progress("Preparing the nodes"):
-        for _ in poll(START_SECONDS, interval=2.0):
+        for _ in poll(START_SECONDS, interval=workloads.POLL_SECONDS):
             pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
             prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
             online = {name for name, each in included_nodes(session).items() if _has_condition(each, "Ready")}

@@ -110,6 +110,8 @@ async def test_edgekube_cli_client_commands_work_on_simulated_macos_and_windows(
         ["rollout", "list"],
         ["image", "list", "-o", "json"],
         ["help", "node", "reboot"],
+        ["help", "node", "upgrade"],
+        ["help", "node", "config"],
         ["version"],
         ["delete", "-f", str(manifest), "--wait=false"],
         ["up"],
@@ -123,6 +125,8 @@ async def test_edgekube_cli_client_commands_work_on_simulated_macos_and_windows(
         "deployment/default/web",
         '"items": []',
         "Reboot a node",
+        "--security",
+        "--network-profile",
         "Server Version:",
         'configmap "settings" deleted',
     )

@@ -270,3 +270,19 @@ async def test_requested_reboot_is_expected_for_two_minutes(fleet):
     for expected in (["Stopped", "Rebooting"], ["Stopped", "Stopped"]):
         await asyncio.sleep(60)
         assert [each.reason for each in fleet.monitor.update().shown] == expected
+
+
+@pytest.mark.parametrize(("namespace", "reason"), [("kube-system", "Rebooting"), ("default", "Stopped")])
+async def test_restart_during_a_host_change_is_expected_for_two_minutes(fleet, namespace, reason):
+    await fleet.add("pi")
+    await fleet.client.post(SERVICE_ACCOUNTS, Key(namespace, ""), "", {"metadata": {"name": "default"}})
+    meta = {"name": "carrier", "annotations": {"edgekube.io/host-changes": "{}"}}
+    spec = {"nodeName": "pi", "containers": [{"name": "c", "image": "x"}]}
+    await fleet.client.post(PODS, Key(namespace, ""), "", {"metadata": meta, "spec": spec})
+    trial = {"conditions": [{"type": "edgekube.io/Switched", "status": "False", "reason": "Trial"}]}
+    await fleet.client.patch(PODS, Key(namespace, "carrier"), {"status": trial}, subresource="status")
+    stopped = {"conditions": [{"type": "Ready", "status": "False", "reason": "KubeletStopped"}]}
+    await fleet.client.patch(NODES, PI, {"status": stopped}, subresource="status")
+    for expected in (reason, "Stopped"):
+        await asyncio.sleep(60)
+        assert [each.reason for each in (await fleet.client.get(BOARDS, PI)).problems] == [expected]

@@ -7,7 +7,7 @@ import pytest
 from edgekube.agent.kubelet.common.container_labels import ATTEMPT, CONTAINER_NAME, IMAGE
 from edgekube.agent.kubelet.rollouts.plan import SwitchRecord, Trial
 from edgekube.agent.kubelet.rollouts.switch import activity_of, first_in_place_record, has_started
-from edgekube.agent.kubelet.rollouts.trial import TrialMeter
+from edgekube.agent.kubelet.rollouts.trial import TrialMeter, unready_cause
 from edgekube.host.runtime.base import ContainerInfo, ContainerPhase
 from tests.support.pods import build_pod
 from tests.support.tables import cases
@@ -98,3 +98,10 @@ def test_successor_has_started_once_it_has_a_container():
         False,
         True,
     ]
+
+
+def test_termination_message_explains_a_failed_trial():
+    state = {"terminated": {"exitCode": 1, "message": "The key\nis wrong.\n"}}
+    failed = {"name": "main", "image": "", "imageID": "", "ready": False, "restartCount": 3, "state": state}
+    pod = build_pod("app", status={"containerStatuses": [failed]})
+    assert unready_cause(pod.status) == "Container main failed: The key is wrong."

@@ -1,0 +1,96 @@
+"""Tests which changes a machine applies, retries and undoes."""
+
+import pytest
+
+from edgekube.api.edge.host_changes import Change, Request
+from edgekube.host.service.upgrade_status import UpgradeStatus
+from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Undo, plan, with_result
+
+PACKAGE = Change(id="package", kind="package", name="2")
+SETTING = Change(id="setting", kind="settings", settings={"server": ("old",), "verbose": ()})
+UPDATES = Change(id="updates", kind="updates")
+
+
+def request(*changes):
+    return Request(series="first", changes=changes)
+
+
+def journal(**states):
+    entries = {key: Entry(state=state, pod="pod", is_reversible=True) for key, state in states.items()}
+    return Journal(series="first", entries=entries)
+
+
+def status(change_id, state):
+    return UpgradeStatus(change_id=change_id, state=state, old_version="1", new_version="2", reason="Why.")
+
+
+def steps(known, wanted):
+    """Return the steps of a machine on which every change succeeds."""
+    found = []
+    while step := plan(known, wanted, pod="next"):
+        found.append(step)
+        known = known.with_entry(step.change.id, Entry(state="applied"))
+    return found
+
+
+def test_machine_catches_up_without_what_later_changes_have_replaced():
+    wanted = request(
+        PACKAGE,
+        SETTING,
+        Change(id="old-key", kind="network", name="wifi"),
+        Change(id="cable", kind="network", name="cable"),
+        Change(id="new-key", kind="network", name="wifi"),
+        Change(id="newer", kind="package", name="3"),
+        Change(id="moved", kind="settings", settings={"server": ("new",)}),
+    )
+    found = steps(journal(), wanted)
+    assert [each.change.id for each in found] == ["newer", "setting", "cable", "new-key", "moved"]
+    assert found[1].change.settings == {"verbose": ()}
+    assert [each.change.id for each in found if each.is_new] == ["moved"]
+
+
+@pytest.mark.parametrize("state", ["started", "applied"], ids=["in the trial", "at a later boot"])
+def test_failed_change_is_retried_only_by_another_pod(state):
+    wanted = request(PACKAGE)
+    known = with_result(journal(package=state), wanted, status=status("package", "rolled-back"))
+    assert plan(known, wanted, pod="pod") == Fail("Why.")
+    assert plan(known, wanted, pod="next") == Apply(PACKAGE, is_new=True)
+    assert plan(known, request(), pod="previous") is None
+
+
+@pytest.mark.parametrize("change_id", ["package", "other"])
+def test_only_the_success_of_the_same_change_counts(change_id):
+    known = with_result(journal(package="started"), request(PACKAGE), status=status(change_id, "succeeded"))
+    assert (plan(known, request(PACKAGE), pod="pod") is None) is (change_id == "package")
+
+
+def test_earlier_changes_are_checked_again_after_a_rollback_at_boot():
+    wanted = request(PACKAGE, SETTING)
+    known = journal(package="applied", setting="applied")
+    known = with_result(known, wanted, status=status("setting", "rolled-back"))
+    assert plan(known, wanted, pod="pod") == Fail("Why.")
+    assert [each.change for each in steps(known, wanted)] == [PACKAGE, SETTING]
+
+
+def test_withdrawn_change_is_undone_before_the_next_one():
+    wanted = request(SETTING)
+    assert plan(journal(package="applied"), wanted, pod="next") == Undo("package")
+    known = with_result(journal(package="undoing"), wanted, status=status("undo-package", "succeeded"))
+    assert plan(known, wanted, pod="next") == Apply(SETTING, is_new=True)
+
+
+def test_failed_undo_is_reported_but_does_not_prevent_a_repair():
+    known = with_result(journal(package="undoing"), request(), status=status("undo-package", "rolled-back"))
+    assert plan(known, request(), pod="pod") == Fail("A withdrawn change could not be undone. Why.")
+    assert plan(known, request(SETTING), pod="pod") == Apply(SETTING, is_new=True)
+
+
+def test_new_carrier_undoes_nothing():
+    wanted = Request(series="second")
+    assert plan(with_result(journal(package="applied"), wanted, status=None), wanted, pod="next") is None
+
+
+def test_first_pod_of_a_node_installs_no_security_updates():
+    wanted = request(UPDATES, PACKAGE)
+    assert steps(with_result(Journal(), wanted, status=None), wanted) == [Apply(PACKAGE, is_new=False)]
+    assert [each.change for each in steps(journal(), wanted)] == [PACKAGE, UPDATES]

@@ -1,0 +1,97 @@
+"""Tests the rules of a rollout that changes the machines. Node a is a server."""
+
+import dataclasses
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
+from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.controllers.rollouts.plan import plan
+from tests.support.rollout_states import (
+    OFFLINE,
+    TIME,
+    WINDOW,
+    actions,
+    announced,
+    observe,
+    owner,
+    pod,
+    successor,
+)
+
+SERVER = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
+
+
+def observed(pods, kind="settings", *, namespace="kube-system", **state):
+    def template_of(revision):
+        request = Request(changes=(Change(id="1", kind=kind),) if revision == "new" else ())
+        metadata = meta_v1.ObjectMeta(annotations={ANNOTATION: request.encode()})
+        return core_v1.PodTemplateSpec(metadata=metadata, spec=pod("a", revision).spec)
+
+    daemons = owner("DaemonSet")
+    defaults = {
+        "owner": replace(
+            daemons, metadata=replace(daemons.metadata, namespace=namespace, name="host-changes")
+        ),
+        "daemon_nodes": frozenset(each.spec.node_name for each in pods),
+        "nodes": {"a": SERVER},
+        "policy": {"waves": (Wave(name="canary", nodes=1),)},
+    }
+    return observe(pods, template_of=template_of, max_unavailable=3, **defaults | state)
+
+
+@pytest.mark.parametrize(
+    ("kind", "waves", "first"),
+    [
+        ("package", ["server/a", "server/b", "canary", "rest"], "a"),
+        ("settings", ["canary", "rest", "server/a", "server/b"], "c"),
+        ("updates", ["canary", "rest", "server/a", "server/b"], "c"),
+    ],
+)
+def test_servers_get_a_package_first_and_other_changes_last(kind, waves, first):
+    result = plan(observed([pod(name) for name in "abc"], kind, nodes={"a": SERVER, "b": SERVER}))
+    assert [wave.name for wave in result.status.waves] == waves
+    assert actions(result) == {first: "DOWNLOAD"}
+
+
+def test_only_server_is_its_own_canary():
+    assert actions(plan(observed([pod("a")]))) == {"a": "DOWNLOAD"}
+
+
+def test_no_node_is_upgraded_before_an_offline_server():
+    result = plan(observed([pod("a"), pod("b")], "package", nodes={"a": SERVER | OFFLINE}))
+    assert (actions(result), result.status.phase) == ({}, "Blocked")
+
+
+@pytest.mark.parametrize(("other", "expected"), [({}, {"a": "SWITCH"}), (OFFLINE, {})])
+def test_server_waits_while_another_one_is_offline(other, expected):
+    nodes = {"a": SERVER, "b": SERVER | other}
+    assert actions(plan(observed([announced("a"), pod("b")], "package", nodes=nodes))) == expected
+
+
+@pytest.mark.parametrize(("namespace", "count"), [("kube-system", 1), ("default", 2)])
+def test_servers_go_back_one_at_a_time(namespace, count):
+    pods = [announced(name, update_id="old-0", revision="new") for name in "ab"]
+    state = {"nodes": {"a": SERVER, "b": SERVER}, "spec": {"aborted_revision": "new"}}
+    assert list(actions(plan(observed(pods, namespace=namespace, **state))).values()) == ["SWITCH"] * count
+
+
+@pytest.mark.parametrize(("namespace", "window"), [("kube-system", WINDOW), ("default", None)])
+def test_broken_carrier_waits_for_the_maintenance_window(namespace, window):
+    state = {"policy": {"maintenance_window": WINDOW}, "age": 100}
+    (step,) = plan(observed([pod("b", ready=False)], namespace=namespace, **state)).steps
+    assert step.goal.window == window
+
+
+@pytest.mark.parametrize(("seconds", "reason"), [(599, "WaitingForNodes"), (600, "NodeLost")])
+def test_node_that_restarts_in_its_trial_holds_the_rollout_and_is_lost_only_later(seconds, reason):
+    state = observed([pod("b"), successor("b"), announced("c")], nodes={"b": OFFLINE}, policy={})
+    node = state.nodes["b"]
+    ready = replace(node.status.conditions[0], last_transition_time=format_time(parse_time(TIME) - seconds))
+    nodes = {**state.nodes, "b": replace(node, status=replace(node.status, conditions=(ready,)))}
+    result = plan(dataclasses.replace(state, nodes=nodes))
+    assert (result.status.reason, actions(result)) == (reason, {})
+    assert (result.requeue_after == 1) is (seconds == 599)
