@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.cli.machine.service_flags import settings_from_pairs
-from edgekube.cli.machine.upgrade import IN_PROGRESS, save_snapshot
+from edgekube.cli.machine.trial import IN_PROGRESS
+from edgekube.cli.machine.upgrade import save_snapshot
 from edgekube.host.service import upgrade_status
 from edgekube.install import service_settings, settings
 from edgekube.install.host_changes import plan

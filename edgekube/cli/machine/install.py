@@ -4,12 +4,12 @@ import argparse
 import contextlib
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from edgekube.cli.hints import sudo_command_line
-from edgekube.cli.machine import apply_steps, service_flags
+from edgekube.cli.machine import apply_steps, service_flags, trial
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_json_output
 from edgekube.cli.parsing import UsageError, add_dry_run, add_duration, add_root, describe
@@ -19,10 +19,10 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.options import UpOptions
 from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
 from edgekube.install import installed_trust, service_settings, settings, systemd, units
-from edgekube.install.install import plan_install
+from edgekube.install.install import DesiredInstallation, plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
-from edgekube.install.steps import ProvisionError
+from edgekube.install.steps import ProvisionError, Step
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.problems import Problem
 
@@ -77,7 +77,8 @@ def add_apply_options(parser: argparse.ArgumentParser, *, wait_seconds: float) -
         parser,
         "--wait",
         default=wait_seconds,
-        text="how long to wait until the API server is ready and the node has joined, or 0 not to wait",
+        text="how long to wait until the API server is ready and the node has joined, or 0 not to wait. "
+        "A trial of changed settings always waits, and uses this time limit unless it is 0",
     )
     add_root(parser)
     add_dry_run(parser)
@@ -141,13 +142,28 @@ def apply_settings(base: Settings, changes: Mapping[str, Any], options: argparse
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
     started = live and not options.dry_run and not options.no_start
-    with explaining_undo(base, changes if installation.is_installed() else {}):
-        apply_steps.apply_steps(steps, options)
-        if started and options.wait:
-            _wait(new_settings, options.wait)
+    if not (started and _apply_on_trial(desired_services, steps, options=options)):
+        with explaining_undo(base, changes if installation.is_installed() else {}):
+            apply_steps.apply_steps(steps, options)
+            if started and options.wait:
+                _wait(new_settings, options.wait)
     apply_steps.print_result(steps, options, problems=problems)
     if started and steps and not options.output:
         print(f"To check the edgekube services, run: {sudo_command_line('status')}")
+
+
+def _apply_on_trial(
+    desired: DesiredInstallation, steps: Sequence[Step], *, options: argparse.Namespace
+) -> bool:
+    """Reach the result of `steps` through a trial. Return False if this change can have no trial."""
+    if not trial.try_settings(desired.settings, seconds=options.wait or trial.DEFAULT_TIMEOUT_SECONDS):
+        return False
+    # The trial has applied everything except the join token, which a healthy machine does not need.
+    for step in plan_install(desired, installation.observe(), root=installation.ROOT):
+        step.apply()
+    if not options.output:
+        print("\n".join(step.summary for step in steps))
+    return True
 
 
 @contextlib.contextmanager
