@@ -39,6 +39,10 @@ while :; do
         while [ "$(state)" = "$seen" ]; do pause 10; done
         ;;
     "$IN_PROGRESS") echo "$output"; pause 3 ;;
-    *) fail "${output:-The change could not be started. Read the log of this pod.}" ;;
+    *)
+        # Without a reason, the step did not run, as during a shutdown. That is no verdict on the change.
+        [ -n "$output" ] || exit 2
+        fail "$output"
+        ;;
     esac
 done

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.host_changes import is_carrier
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import (
@@ -177,6 +178,8 @@ def _long_outage(workload: ObservedWorkload) -> Problem | None:
     pod = next(iter(workload.reachable_pods), None)
     if not (since and pod and _is_down(workload)) or workload.now - since < MAX_UNREPORTED_SECONDS:
         return None
+    if is_carrier(pod.metadata):
+        return None  # The pod serves nothing, and its rollout limits the time for a change.
     return Problem(
         reason="PodNotReady",
         message=f"No pod has become ready, and pod {pod.metadata.name} is still starting.",

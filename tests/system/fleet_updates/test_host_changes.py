@@ -4,18 +4,19 @@ The tests run in order. The last node is offline until the test in which it catc
 """
 
 import json
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from edgekube.host.service import upgrade_status
 from edgekube.install import signatures
 from edgekube.lab import demo
 from tests.support.machines.bundles import changed_package, checksum, current_package
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.laptop import Laptop, invocation, version_of
-from tests.support.machines.nspawn import Lan, Machine
+from tests.support.machines.nspawn import BOOT_ID, SITE_ADDRESS, SITE_ROUTER, Lan, Machine
 from tests.support.waiting import eventually
+from tests.system.fleet_updates.host_inputs import NEEDS_FILE_IN_RUN, NO_CONTAINERS, profile, publish
 from tools.release.repository import local_key
 
 pytestmark = pytest.mark.timeout(1800)
@@ -27,6 +28,7 @@ SECOND = Machine(LAN, "shop2")
 LATE = Machine(LAN, "shop3")
 ONLINE = (SERVER, CANARY, SECOND)
 CARRIER = "daemonset/kube-system/host-changes"
+SECURITY = "Debian-Security"
 AUDIT_LOG = "/var/lib/edgekube/server/logs/audit.log"
 
 
@@ -63,7 +65,7 @@ class Fleet:
         return package
 
     def change(self, *words):
-        self.edgekube("node", *words, "--timeout=45s")
+        self.edgekube("node", *words, "--timeout=30s")
         self.reasons.clear()
         self.wait(lambda status: status["phase"] == "Progressing")
 
@@ -113,7 +115,9 @@ def fleet(tmp_path_factory):
     with LAN, local_key(tmp_path_factory.mktemp("key")) as key, ThreadPoolExecutor() as pool:
         run("gpg", "--output", home / "key", "--export", key)
         for site, machine in enumerate((*ONLINE, LATE)):
-            LAN.create(machine.name, Image("trixie", RUNTIME), host=10 + site, site=site)
+            packages = (*RUNTIME, "curl", "network-manager") if machine == CANARY else RUNTIME
+            LAN.create(machine.name, Image("trixie", packages), host=10 + site, site=site)
+            run("chroot", machine.path("/"), "systemctl", "disable", "docker-registry", "mosquitto")
             machine.put(package, "/srv/edgekube.deb")
             machine.put(home / "key", "/var/lib/edgekube-upgrade/keyring.gpg")
         list(pool.map(install, LAN.machines))
@@ -139,8 +143,8 @@ def settings_of(machine):
     return machine.path("/etc/edgekube/config.yaml").read_text()
 
 
-def status_of(machine):
-    return upgrade_status.load(machine.path(str(upgrade_status.FILE)))
+def is_patched(machine):
+    return machine.attempt("dpkg-query -W patched").stdout.split() == ["patched", "2"]
 
 
 def waves_of(status):
@@ -165,11 +169,31 @@ def test_upgrade_reaches_the_server_first_and_restarts_no_app(fleet, tmp_path):
     assert CANARY.run("pgrep -f '^sleep 99999'") == process
 
 
+def test_security_update_waits_for_the_window_and_its_reboot_loses_no_node(fleet):
+    for machine in LAN.machines:
+        run(
+            "chroot", machine.path("/"), "dpkg", "--install", publish(machine, "patched", "1", label=SECURITY)
+        )
+        publish(machine, "patched", "2", label=SECURITY, postinst="touch /run/reboot-required")
+    boots = {machine.run(f"cat {BOOT_ID}") for machine in ONLINE}
+    hour = (time.gmtime().tm_hour + 12) % 24
+    fleet.set_policy(maintenanceWindow={"hours": f"{hour:02}:00-{hour:02}:30"})
+    fleet.change("upgrade", "--security")
+    fleet.wait_for_node(CANARY, reason="OutsideWindow")
+    assert not is_patched(CANARY)
+    fleet.set_policy()
+    fleet.finish("Complete")
+    assert all(map(is_patched, ONLINE))
+    assert boots.isdisjoint(machine.run(f"cat {BOOT_ID}") for machine in ONLINE)
+    assert "NodeLost" not in fleet.reasons
+
+
 def test_offline_node_catches_up_with_all_changes(fleet):
     LATE.start()
     fleet.wait_for_node(LATE, state="Updated")
     assert version_of(LATE) == version_of(SERVER)
-    assert "max-pods: 41" in settings_of(LATE)
+    assert settings_of(LATE) == settings_of(SECOND)
+    assert is_patched(LATE) == is_patched(SERVER)
     LATE.power_off()
 
 
@@ -195,7 +219,7 @@ def test_wrong_server_address_stays_on_the_canary_also_with_a_power_cut(fleet):
     assert (settings_of(CANARY), invocation(SECOND, "agent")) == before
 
     fleet.edgekube("rollout", "resume", CARRIER)
-    eventually(lambda: "10.60.0.99" in settings_of(CANARY), "the canary tries again", 180)
+    eventually(lambda: "10.60.0.99" in settings_of(CANARY), "the canary tries again", 180, interval=0.05)
     CANARY.power_off()
     CANARY.start()
     assert "lost power" in fleet.finish("RolledBack")["message"]
@@ -212,3 +236,40 @@ def test_abort_undoes_a_change_that_has_passed_its_trial(fleet):
     fleet.wait_for_node(CANARY, state="Pending")
     assert settings_of(CANARY) == before
     fleet.set_policy()
+
+
+def test_network_profile_is_kept_only_if_it_works(fleet, tmp_path):
+    file = tmp_path / "lan.nmconnection"
+    other = invocation(SECOND, "agent")
+    for address, phase in ((f"{SITE_ADDRESS}/24,{SITE_ROUTER}", "Complete"), ("10.61.0.11/24", "RolledBack")):
+        file.write_text(profile(address))
+        fleet.change("config", "--network-profile", file, "--node", CANARY.name)
+        status = fleet.finish(phase)
+        assert SITE_ADDRESS in CANARY.run(f"cat /etc/NetworkManager/system-connections/{file.name}")
+    assert "did not become healthy" in status["message"]
+    assert invocation(SECOND, "agent") == other
+
+
+def test_package_that_cannot_create_containers_stays_on_the_first_machine(fleet, tmp_path):
+    before = (version_of(SERVER), invocation(CANARY, "agent"))
+    additions = {"host/runtime/podman/containers.py": NO_CONTAINERS}
+    fleet.change("upgrade", fleet.signed(changed_package(tmp_path, "101", additions=additions)))
+    assert "cannot run a new container" in fleet.finish("RolledBack")["message"]
+    assert (version_of(SERVER), invocation(CANARY, "agent")) == before
+
+
+def test_package_that_fails_when_the_canary_boots_is_also_undone_on_the_server(fleet, tmp_path):
+    version = version_of(SERVER)
+    for machine in ONLINE:
+        machine.run("touch /run/warm")
+    additions = {"agent/app/main.py": NEEDS_FILE_IN_RUN}
+    fleet.change("upgrade", fleet.signed(changed_package(tmp_path, "102", additions=additions)))
+    fleet.wait_for_node(CANARY, state="Switching")
+    fleet.set_policy(soakSeconds=900)
+    fleet.wait_for_node(CANARY, reason="Soaking")
+    CANARY.power_off()
+    CANARY.start()
+    assert "Node shop1 failed" in fleet.finish("RolledBack")["message"]
+    assert "after a boot" in fleet.output("rollout", "status", CARRIER)
+    fleet.wait_for_node(SERVER, state="Pending")
+    assert [version_of(machine) for machine in ONLINE] == [version] * 3

@@ -1,18 +1,18 @@
 """Tests changes on trial on booted machines: a server without an agent, and a node with NetworkManager."""
 
 import json
-from email.utils import formatdate
 
 import pytest
 
 from edgekube.host.service import upgrade_status
 from edgekube.lab import demo
-from tests.support.machines.bundles import changed_package, checksum, current_package
+from tests.support.machines.bundles import changed_package, current_package
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.laptop import version_of
 from tests.support.machines.nspawn import BOOT_ID, LAPTOP, NETWORK, Lan, Machine
 from tests.support.pods import pod_manifest
 from tests.support.upgrade_root import BOOT_CHECK_LINK, SCRIPT
+from tests.system.fleet_updates.host_inputs import NEEDS_FILE_IN_RUN, NO_CONTAINERS, profile, publish
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -22,19 +22,6 @@ NODE = Machine(LAN, "shop")
 SECONDS = 15
 PROFILE = "/etc/NetworkManager/system-connections/lan.nmconnection"
 POD_PROCESS = "pgrep -f '^sleep 99999'"
-NO_CONTAINERS = """
-async def _create(*_):
-    raise InvalidContainerSpec("injected")
-PodmanContainers._create = _create
-"""
-NEEDS_FILE_IN_RUN = "import os\nif not os.path.exists('/run/warm'):\n    raise SystemExit(1)\n"
-
-
-def profile(address):
-    return (
-        "[connection]\nid=lan\ntype=ethernet\ninterface-name=eth0\n"
-        f"[ipv4]\nmethod=manual\naddress1={address}\n[ipv6]\nmethod=disabled\n"
-    )
 
 
 @pytest.fixture(scope="module")
@@ -97,29 +84,6 @@ def cut_power():
 def upgrade_to(package):
     NODE.put(package, "/srv/new.deb")
     NODE.attempt(f"edgekube upgrade /srv/new.deb --timeout {SECONDS}s")
-
-
-def publish(name, version, *, label, postinst=""):
-    """Add a package to a repository on the node that looks like one of Debian's, and return its path."""
-    folder = NODE.path(f"/srv/{label}")
-    control = folder / name / "DEBIAN"
-    control.mkdir(parents=True, exist_ok=True)
-    (control / "control").write_text(
-        f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: tests\nDescription: a test\n"
-    )
-    (control / "postinst").write_text(f"#!/bin/sh\n{postinst}\n")
-    (control / "postinst").chmod(0o755)
-    run("dpkg-deb", "--build", control.parent, folder / f"{name}.deb")
-    index = folder / "Packages"
-    index.write_text(run("dpkg-scanpackages", ".", cwd=folder))
-    codename = "trixie-security" if label == "Debian-Security" else "trixie"
-    (folder / "Release").write_text(
-        f"Origin: Debian\nLabel: {label}\nSuite: stable\nCodename: {codename}\n"
-        f"Date: {formatdate(usegmt=True)}\n"
-        f"SHA256:\n {checksum(index)} {index.stat().st_size} Packages\n"
-    )
-    NODE.path(f"/etc/apt/sources.list.d/{label}.list").write_text(f"deb [trusted=yes] copy:/srv/{label} ./\n")
-    return f"/srv/{label}/{name}.deb"
 
 
 def start_updates():
@@ -238,9 +202,9 @@ def test_apt_without_a_working_security_mirror_is_a_failure():
 def test_apt_installs_only_security_updates_and_reboots():
     version = version_of(NODE)
     for name, label in (("patched", "Debian-Security"), ("feature", "Debian")):
-        NODE.run(f"dpkg --install {publish(name, '1', label=label)}")
-        publish(name, "2", label=label, postinst="/etc/kernel/postinst.d/unattended-upgrades")
-    publish("edgekube", "99", label="Debian-Security")
+        NODE.run(f"dpkg --install {publish(NODE, name, '1', label=label)}")
+        publish(NODE, name, "2", label=label, postinst="/etc/kernel/postinst.d/unattended-upgrades")
+    publish(NODE, "edgekube", "99", label="Debian-Security")
     boot = NODE.run(f"cat {BOOT_ID}")
     start_updates()
     assert_result("succeeded")
@@ -252,8 +216,10 @@ def test_apt_installs_only_security_updates_and_reboots():
 
 
 def test_apt_is_repaired_after_a_power_cut():
-    NODE.run(f"dpkg --install {publish('slow', '1', label='Debian-Security')}; touch /run/warm")
-    publish("slow", "2", label="Debian-Security", postinst="sync -f /; test ! -e /run/warm || sleep 777")
+    NODE.run(f"dpkg --install {publish(NODE, 'slow', '1', label='Debian-Security')}; touch /run/warm")
+    publish(
+        NODE, "slow", "2", label="Debian-Security", postinst="sync -f /; test ! -e /run/warm || sleep 777"
+    )
     start_updates()
     NODE.wait_until("pgrep -f '^sleep 777'")
     cut_power()

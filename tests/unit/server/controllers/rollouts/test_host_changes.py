@@ -95,3 +95,21 @@ def test_node_that_restarts_in_its_trial_holds_the_rollout_and_is_lost_only_late
     result = plan(dataclasses.replace(state, nodes=nodes))
     assert (result.status.reason, actions(result)) == (reason, {})
     assert (result.requeue_after == 1) is (seconds == 599)
+
+
+@pytest.mark.parametrize(("code", "phase"), [(1, "RolledBack"), (137, "Progressing")])
+def test_rollback_at_a_later_boot_fails_the_node_with_the_reason_of_its_machine(code, phase):
+    state = {"terminated": {"exitCode": code, "message": "The boot failed."}}
+    container = {
+        "name": "main",
+        "image": "",
+        "imageID": "",
+        "ready": False,
+        "restartCount": 1,
+        "state": state,
+    }
+    failed = pod("b", "new", ready=False, status={"containerStatuses": [container]})
+    metadata = replace(failed.metadata, namespace="kube-system", annotations={ANNOTATION: "{}"})
+    status = plan(observed([replace(failed, metadata=metadata), pod("c")])).status
+    assert status.phase == phase
+    assert ("The boot failed." in status.message) is (code == 1)
