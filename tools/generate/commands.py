@@ -35,7 +35,7 @@ GUIDES = {
     "token": ("Add a board", "../../how-to/add-a-board.md"),
     "uninstall": ("Uninstall edgekube", "../../how-to/uninstall.md"),
     "up": ("Run a local cluster", "../../how-to/local-cluster.md"),
-    "upgrade": ("Upgrade and roll back", "../../how-to/upgrade.md"),
+    "upgrade": ("Upgrade and reconfigure the fleet", "../../how-to/upgrade.md"),
     "user": ("Give a colleague access", "../../how-to/give-access.md"),
 }
 """The title and the path of the page that shows each command in use."""

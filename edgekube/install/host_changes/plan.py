@@ -102,7 +102,6 @@ def with_outcome(journal: Journal, change_id: str, *, failure: str) -> Journal:
 
 def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail | None:
     """Return the next step for the pod with the UID `pod`, or None if the machine has the requested state."""
-    requested = {each.id for each in request.changes}
     present = {key: each for key, each in journal.entries.items() if each.state in {"applied", "stuck"}}
     missing = [
         each
@@ -110,20 +109,28 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
         # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
         if each.id not in present and not (each.kind == UPDATES and each.id in journal.inherited)
     ]
-    last = next(reversed(present), None)
-    if last is not None and last not in requested and present[last].is_reversible:
-        if present[last].state == "applied" or present[last].pod != pod:
-            return Undo(last)
-        # A later change may be the owner's repair, so it is not held up.
-        if not missing:
-            return Fail(present[last].reason)
-    if not missing:
-        return None
+    reversal = _reversal(present, request, pod=pod)
+    # A later change may be the owner's repair, so a failed undo does not hold it up.
+    if isinstance(reversal, Undo) or not missing:
+        return reversal
     for change in missing:
         if (entry := journal.entries.get(change.id)) and entry.pod == pod:
             return Fail(entry.reason)
     change = missing[0]
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
+
+
+def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Undo | Fail | None:
+    """Return the step for the newest withdrawn change. A stuck one counts until another is applied."""
+    requested = {each.id for each in request.changes}
+    for age, (change_id, entry) in enumerate(reversed(list(present.items()))):
+        if change_id in requested or not entry.is_reversible:
+            continue
+        if entry.state == "applied":
+            return Undo(change_id)
+        if age == 0:
+            return Fail(entry.reason) if entry.pod == pod else Undo(change_id)
+    return None
 
 
 def _effective(changes: Sequence[Change]) -> list[Change]:

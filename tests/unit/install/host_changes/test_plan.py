@@ -79,6 +79,11 @@ def test_withdrawn_change_is_undone_before_the_next_one():
     assert plan(known, wanted, pod="next") == Apply(SETTING, is_new=True)
 
 
+def test_withdrawn_package_is_not_hidden_by_a_setting_with_which_the_machine_caught_up():
+    known = journal(package="applied", setting="applied")
+    assert plan(known, request(SETTING), pod="next") == Undo("package")
+
+
 def test_failed_undo_is_reported_but_does_not_prevent_a_repair():
     known = with_result(journal(package="undoing"), request(), status=status("undo-package", "rolled-back"))
     assert plan(known, request(), pod="pod") == Fail("A withdrawn change could not be undone. Why.")
