@@ -460,14 +460,14 @@ def _creation_problem(workload: ObservedWorkload) -> Problem | None:
 def _node_problem(workload: ObservedWorkload) -> Problem | None:
     """Return a workload problem if its pods are not ready because their nodes are NotReady.
 
-    Static pods are ignored.
+    Static pods are ignored, and so are the carriers of host changes, which reboot their nodes.
     """
     ready, desired = workload.counts()
     nodes = {
         node.metadata.name: node
         for pod in workload.pods
         if not _has_ended(pod)
-        and not is_mirror_pod(pod)
+        and not (is_mirror_pod(pod) or is_carrier(pod.metadata))
         and (node := workload.node_of(pod))
         and outage_of(node)
     }
