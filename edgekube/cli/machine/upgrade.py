@@ -101,11 +101,11 @@ def run(options: argparse.Namespace) -> int:
         )
     # The script refuses a second upgrade, which must not replace the snapshot of the first one.
     if not options.no_snapshot and not upgrade_status.is_in_progress():
-        _save_snapshot()
+        save_snapshot()
     return trial.run("start", options.source, seconds=options.timeout, is_offline=options.offline)
 
 
-def _save_snapshot() -> None:
+def save_snapshot() -> None:
     """Save a snapshot in the server's data directory, if this machine is a server."""
     installed = settings.in_effect()
     if SERVER not in installed.services:
