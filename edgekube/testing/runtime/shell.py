@@ -51,7 +51,7 @@ async def run(process: FakeProcess, programs: Mapping[str, Builtin]) -> int:
 
 async def _command(process: FakeProcess, argv: Sequence[str], programs: Mapping[str, Builtin]) -> int:
     name = argv[0].rpartition("/")[2] if argv else ""
-    if name == "sh":
+    if name == "sh" and name not in programs:
         return await _script(process, argv[2], programs) if "-c" in argv[1:2] else 0
     words = [word for word in argv[1:] if word != ">&2"]
     channel = STDERR if ">&2" in argv else STDOUT

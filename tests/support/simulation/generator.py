@@ -9,7 +9,9 @@ from random import Random
 
 from tests.support.simulation.actions import ACTIONS
 from tests.support.simulation.faults import FAULTS
-from tests.support.simulation.scenario import AppSpec, Policy, Scenario, Step, Storage
+from tests.support.simulation.host_changes.examples import APP
+from tests.support.simulation.host_changes.steps import HOST_STEPS
+from tests.support.simulation.scenario import AppSpec, HostPolicy, Policy, Scenario, Step, Storage
 from tests.support.simulation.versions import Behavior, Effect
 from tests.support.simulation.volumes.steps import LATE_APP, MAIN_APP, VOLUME_STEPS
 
@@ -45,14 +47,51 @@ EFFECTS = (
 
 FIRST_VOLUME_SEED = 1001
 """From this seed on, every second one has local-path volumes."""
+FIRST_HOST_SEED = 10**9
+"""From this seed on, every eighth one has host changes."""
 
 
 def has_volumes(seed):
     return seed >= FIRST_VOLUME_SEED and seed % 2 == 1
 
 
+def has_host_changes(seed):
+    return seed >= FIRST_HOST_SEED and seed % 8 == 0
+
+
 def generate(seed):
+    if has_host_changes(seed):
+        return _host_scenario(Random(seed), seed)
     return (_volume_scenario if has_volumes(seed) else _fleet_scenario)(Random(seed), seed)
+
+
+def _host_scenario(random, seed):
+    """Return a fleet whose machines change, while its app does not."""
+    nodes = tuple(f"n{number}" for number in range(random.choice((2, 3, 4, 4, 4, 5))))
+    changes = _choose(random, {name: kind for name, kind in HOST_STEPS.items() if kind.is_release}, 3)
+    others = _choose(random, {name: kind for name, kind in HOST_STEPS.items() if not kind.is_release}, 2)
+    others += _choose(random, FAULTS, 2)
+    steps = (
+        replace(
+            each,
+            at=2 * each.at,
+            kind=random.choice(changes if each.index == 0 or random.random() < 0.25 else others),
+            behavior=random.choice((each.behavior, each.behavior, Behavior())),
+        )
+        for each in _steps(random, [APP], nodes)
+    )
+    closed_seconds = random.choice(((0, 0), (0, 0), (0, 180), (120, 600), (360, 840)))
+    return Scenario(
+        seed=seed,
+        nodes=nodes,
+        has_internet=True,
+        detection_seconds=random.choice((0, 0, 40)),
+        pull_seconds=random.choice((1, 1, 8)),
+        startup_seconds=0,
+        apps=(APP,),
+        steps=tuple(steps),
+        host_policy=HostPolicy(soak=random.choice((30, 50)), closed_seconds=closed_seconds),
+    )
 
 
 def _volume_scenario(random, seed):

@@ -33,6 +33,8 @@ class When(Enum):
     """The invariant also receives a new part of the version that the server reports as stable."""
     DISKS_READ = auto()
     """The invariant also receives a claim, and the result of its `stored_on` for each node."""
+    HOSTS_READ = auto()
+    """The invariant receives the `Fleet` instead of an app."""
 
 
 class Invariant(NamedTuple):

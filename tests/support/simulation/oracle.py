@@ -55,6 +55,10 @@ class Oracle(logging.Handler):
                 self._call(When.CONTAINER_STARTED, app, run)
             self._checked_runs[app.name] = len(app.runs)
             self._call(When.PERIODICALLY, app)
+        if fleet := self._world.fleet:
+            if fleet.phase:
+                self._record_rollout(fleet)
+            self._call(When.HOSTS_READ, fleet)
         if now() - self._disks_read_at >= DISK_CHECK_SECONDS:
             self._check_disks()
         for claim in self._world.claims.values() if server.is_up else ():
@@ -80,12 +84,16 @@ class Oracle(logging.Handler):
                 for message in each.check(self._world, app, *arguments):
                     self.fail(each.check.__name__, f"{app.name}: {message}")
 
-    def _follow_rollout(self, app):
+    def _record_rollout(self, app):
         status = app.rollout.status
         self._record_claim(f"rollout of {app.name}", f"{status.phase} {status.revision} {status.message}")
         if self._is_verbose:
             states = (f"{node.name}={node.state}({node.reason})" for node in status.nodes)
             self._record_claim(f"nodes of {app.name}", " ".join(states))
+
+    def _follow_rollout(self, app):
+        self._record_rollout(app)
+        status = app.rollout.status
         if status.phase == "Complete":
             app.complete_at = now()
         # Directly after a release, the status still describes the previous one.

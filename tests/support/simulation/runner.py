@@ -2,7 +2,7 @@
 
 1. The apps are installed.
 2. The steps are performed, until the last fault has ended.
-3. Each app must recover by itself, or the list of problems must name it.
+3. Each app must recover by itself, or the list of problems must name it. So must each machine.
 4. The owner releases a good version. It must reach every node, and the list of problems must become empty.
 5. Each volume must have recent copies and a recent backup.
 """
@@ -14,6 +14,7 @@ import os
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from edgekube.agent.kubelet.eviction import image_garbage_collection
 from edgekube.api.errors import NotFound
@@ -25,6 +26,8 @@ from tests.support.simulation import evidence, manifests
 from tests.support.simulation.actions import ACTIONS, set_replicas, set_window
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import FAULTS
+from tests.support.simulation.host_changes import recovery
+from tests.support.simulation.host_changes.steps import HOST_STEPS
 from tests.support.simulation.invariants import CHECK_SECONDS
 from tests.support.simulation.oracle import Oracle
 from tests.support.simulation.scenario import NotApplicable
@@ -33,6 +36,7 @@ from tests.support.simulation.volumes.invariants import missing_protection
 from tests.support.simulation.volumes.steps import VOLUME_STEPS
 from tests.support.simulation.world import World
 
+STEP_GROUPS = {"action": ACTIONS, "fault": FAULTS, "volume step": VOLUME_STEPS, "host step": HOST_STEPS}
 RESUME_SECONDS = 1500
 """The bound for recovery. It covers all soaks, and several of the five-minute delays of Kubernetes."""
 
@@ -69,6 +73,7 @@ async def simulate(scenario, folder, *, records, is_verbose=False):
         for phase in (
             _wait_for_apps,
             _perform_steps,
+            _wait_for_hosts,
             _wait_for_recovery,
             _release_good_versions,
             _wait_for_protection,
@@ -105,14 +110,23 @@ async def _perform_steps(world, oracle):
     async def perform(step):
         await asyncio.sleep(step.at)
         oracle.check()
+        if world.fleet and step.kind in FAULTS:
+            world.fleet.disturb()
+        group = next(name for name, kinds in STEP_GROUPS.items() if step.kind in kinds)
         try:
-            await (ACTIONS | FAULTS | VOLUME_STEPS)[step.kind].perform(world, step)
+            await STEP_GROUPS[group][step.kind].perform(world, step)
         except NotApplicable:
             return
-        group = "action" if step.kind in ACTIONS else "fault" if step.kind in FAULTS else "volume step"
         world.counts[group, step.kind] += 1
 
     await asyncio.gather(*map(perform, world.scenario.steps))
+
+
+async def _wait_for_hosts(world, oracle):
+    if world.fleet and world.fleet.submitted_at:
+        failure = await recovery.find_failure(world, partial(_eventually, oracle))
+        if failure and not oracle.violations:
+            oracle.fail("host_changes_resume", failure)
 
 
 async def _wait_for_recovery(world, oracle):

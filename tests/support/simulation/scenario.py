@@ -86,6 +86,15 @@ class Step:
 
 
 @dataclass(frozen=True, kw_only=True)
+class HostPolicy:
+    """The owner's additions to the default RolloutPolicy for host changes."""
+
+    soak: int
+    closed_seconds: tuple[int, int]
+    """The start and the end of the period outside the maintenance window. Both are whole minutes."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Scenario:
     seed: int
     name: str = ""
@@ -99,6 +108,7 @@ class Scenario:
     """The time for which a container seems to work before it fails "at once"."""
     apps: tuple[AppSpec, ...]
     steps: tuple[Step, ...]
+    host_policy: HostPolicy | None = None
     has_backups: bool = False
     patience_seconds: int = 30
     """The time for which the owner waits before following the remedy for a volume."""

@@ -17,7 +17,14 @@ from multiprocessing.connection import wait
 from pathlib import Path
 
 from tests.support.simulation import determinism
-from tests.support.simulation.generator import FIRST_VOLUME_SEED, generate, has_volumes
+from tests.support.simulation.generator import (
+    FIRST_HOST_SEED,
+    FIRST_VOLUME_SEED,
+    generate,
+    has_host_changes,
+    has_volumes,
+)
+from tests.support.simulation.host_changes.examples import HOST_EXAMPLES
 from tests.support.simulation.runner import Result, simulate
 from tests.support.simulation.server import initial_records
 from tests.support.simulation.volumes.examples import EXAMPLES
@@ -100,7 +107,7 @@ def _print_run(scenario, history):
         f"{len(scenario.nodes)} nodes {'with' if scenario.has_internet else 'without'} Internet access. "
         f"A broken connection is noticed after {scenario.detection_seconds} s."
     )
-    print(*scenario.apps, sep="\n")
+    print(*filter(None, (*scenario.apps, scenario.host_policy)), sep="\n")
     for at, text in history:
         print(f"{at:7.1f}  {text}")
 
@@ -116,7 +123,8 @@ def _print_shrunk(simulator, scenario, name):
 
 
 def _scenario(text):
-    return replace(EXAMPLES[text], name=text) if text in EXAMPLES else generate(int(text))
+    examples = EXAMPLES | HOST_EXAMPLES
+    return replace(examples[text], name=text) if text in examples else generate(int(text))
 
 
 def _replay(options):
@@ -139,6 +147,8 @@ def _replay(options):
 def _search(options):
     simulator = Simulator(jobs=options.jobs)
     candidates = (each for each in itertools.count(options.first) if has_volumes(each) or not options.volumes)
+    if options.hosts:
+        candidates = filter(has_host_changes, itertools.count(max(options.first, FIRST_HOST_SEED)))
     seeds = list(itertools.islice(candidates, options.count))
     counts = Counter()
     failures = {}
@@ -174,6 +184,7 @@ def main():
     search.add_argument("count", type=int)
     search.add_argument("--jobs", type=int, default=1, help="The number of parallel runs.")
     search.add_argument("--volumes", action="store_true", help="Skip the seeds without volumes.")
+    search.add_argument("--hosts", action="store_true", help="Skip the seeds without host changes.")
     search.add_argument("--shrink", action="store_true", help="Shrink one failure of each invariant.")
     search.add_argument("--verbose", action="store_true", help="Print the fingerprint of each run.")
     search.set_defaults(command=_search)

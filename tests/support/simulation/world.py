@@ -13,6 +13,8 @@ from edgekube.api.kinds.core_v1 import NODES
 from tests.support.simulation.apps import App
 from tests.support.simulation.determinism import now
 from tests.support.simulation.disks import PageCache
+from tests.support.simulation.host_changes.fleet import Fleet
+from tests.support.simulation.host_changes.machine import Machine
 from tests.support.simulation.images import Registry
 from tests.support.simulation.manifests import ZONE, site_of
 from tests.support.simulation.nodes import Node
@@ -39,6 +41,7 @@ class World:
         self.apps = {spec.name: App(spec, self.server, self.registry) for spec in scenario.apps}
         self.claims = {claim.name: claim for app in self.apps.values() for claim in app.ledger.claims}
         self.nodes = {}
+        self.fleet = None
         self.page_cache = PageCache()
         self.tasks = []
         self.history = []
@@ -49,7 +52,7 @@ class World:
     async def start(self):
         await self.server.boot()
         new_node = partial(
-            Node,
+            partial(Machine, start_task=self.start_task) if self.scenario.host_policy else Node,
             apps=self.apps,
             registry=self.registry,
             record=self.record,
@@ -62,6 +65,8 @@ class World:
             labels = {ZONE: "home" if self.claims else site_of(node.name)}
             metadata = {"labels": labels, "annotations": {KEY_ANNOTATION: node.public_key}}
             await self.server.client.patch(NODES, node.key, {"metadata": metadata})
+        if self.scenario.host_policy:
+            self.fleet = Fleet(self)
         if self.scenario.has_backups:
             await self.server.backups.configure()
         for app in self.apps.values():
