@@ -11,10 +11,12 @@ from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus, Wave
 from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST, Member
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.steps import cannot_start
 from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
-from edgekube.server.controllers.rollouts.workload import Workload
+from edgekube.server.controllers.rollouts.workload import Replica, Workload
 
 RESTART_SECONDS = 600.0
 """The time for which a node may be offline during its trial, for a reboot or for its own rollback."""
@@ -61,6 +63,19 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     shared = [wave for wave in waves if not wave.name.startswith(SERVER_WAVE)]
     others = [node for node in nodes if node.name not in servers]
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
+
+
+def must_run_first(observed: ObservedRollout, replica: Replica) -> bool:
+    """Return whether a new carrier must start before it is replaced.
+
+    A machine treats the first request that it reads as older than itself, and skips its security updates. A pod
+    that is recreated would also have neither a trial nor a maintenance window.
+    """
+    pod = replica.pod
+    if not is_carrier(observed.workload.owner.metadata) or replica.trial or observed.is_ready(pod):
+        return False
+    has_failed = observed.health[pod.metadata.uid].restarts or observed.is_down(pod) or cannot_start(pod)
+    return is_pull_delayed(pod) or not has_failed
 
 
 def remaining_restart_seconds(observed: ObservedRollout, member: Member) -> float:

@@ -70,6 +70,7 @@ _NO_CAPACITY = Decision(
     "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
 )
 _OTHER_SERVER = Decision("Waiting", "OtherServer", "Another server is being changed, or it is offline.")
+_STARTING = Decision("Waiting", "PodNotRunning", "The node's present pod must start first.")
 _ORDERED = Decision(
     "Waiting",
     "OrderedReady",
@@ -528,6 +529,13 @@ def _decisions(
         decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
+        is_update = (
+            decision.action in {Action.DOWNLOAD, *REPLACEMENTS} and not goals[replica.node].is_recovery
+        )
+        if (is_update or decision.action is Action.RECREATE) and host_changes.must_run_first(
+            observed, replica
+        ):
+            decision = _STARTING
         if decision.action in REPLACEMENTS and replica.node in servers:
             if busy_servers:
                 decision = _OTHER_SERVER

@@ -9,6 +9,7 @@ from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.controllers.rollouts import host_changes
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import (
     OFFLINE,
@@ -113,3 +114,18 @@ def test_rollback_at_a_later_boot_fails_the_node_with_the_reason_of_its_machine(
     status = plan(observed([replace(failed, metadata=metadata), pod("c")])).status
     assert status.phase == phase
     assert ("The boot failed." in status.message) is (code == 1)
+
+
+@pytest.mark.parametrize(
+    ("state", "age", "expected"),
+    [
+        ({"ready": False}, 1, {}),
+        ({"ready": False}, 10_000, {"b": "DOWNLOAD"}),
+        ({"ready": False, "restarts": 1}, 1, {"b": "DOWNLOAD"}),
+        ({"waiting": "ImagePullBackOff"}, 10_000, {}),
+        ({"waiting": "CreateContainerConfigError"}, 1, {"b": "RECREATE"}),
+    ],
+)
+def test_first_pod_of_a_node_is_not_replaced_before_it_has_run(state, age, expected, monkeypatch):
+    monkeypatch.setattr(host_changes, "is_pull_delayed", lambda _: "ImagePullBackOff" in state.values())
+    assert actions(plan(observed([pod("b", **state)], age=age))) == expected
