@@ -466,6 +466,10 @@ def _goal(
         goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
         rejects_pods = member.outage is not None and member.outage.reason == UNSCHEDULABLE
         must_wait = is_halted or goes_back_first or ((is_held or rejects_pods) and not member.replicas)
+        # A pod without a predecessor would change its machine at once, even outside the window.
+        must_wait |= is_carrier(observed.workload.owner.metadata) and not (
+            member.replicas or was_due(member.before)
+        )
         revision = status.revision if is_open and (member.has_started or not must_wait) else fallback
     is_down = any(
         replica.revision != revision and observed.is_down(replica.pod) for replica in member.replicas

@@ -129,3 +129,11 @@ def test_rollback_at_a_later_boot_fails_the_node_with_the_reason_of_its_machine(
 def test_first_pod_of_a_node_is_not_replaced_before_it_has_run(state, age, expected, monkeypatch):
     monkeypatch.setattr(host_changes, "is_pull_delayed", lambda _: "ImagePullBackOff" in state.values())
     assert actions(plan(observed([pod("b", **state)], age=age))) == expected
+
+
+@pytest.mark.parametrize(("namespace", "revision"), [("kube-system", "old"), ("default", "new")])
+def test_node_without_a_carrier_gets_no_change_without_a_trial(namespace, revision):
+    state = observed(
+        [pod("b")], namespace=namespace, daemon_nodes=frozenset("bc"), nodes={"c": {}}, policy={}
+    )
+    assert plan(state).revisions == {"b": "new", "c": revision}
