@@ -49,7 +49,12 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
         entry = replace(journal.entries[change_id], state="undoing", pod=pod)
     else:
         change_id = step.change.id
-        entry = Entry(state="started", pod=pod, is_reversible=step.is_new and step.change.kind != UPDATES)
+        entry = Entry(
+            state="started",
+            pod=pod,
+            is_reversible=step.is_new and step.change.kind != UPDATES,
+            keys=tuple(step.change.settings),
+        )
     journal = journal.with_entry(change_id, entry)
     _save(journal)
     try:
@@ -59,7 +64,7 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
                 _start(arguments, plan.run_id(change_id, entry))
             else:
                 print(f"This machine does not need change {change_id}.")
-                _save(journal.with_entry(change_id, Entry(state="applied")))
+                _save(journal.with_entry(change_id, Entry(state="applied", keys=entry.keys)))
     except (EdgekubeError, OSError) as error:
         _save(plan.with_outcome(journal, change_id, failure=str(error)))
     return IN_PROGRESS

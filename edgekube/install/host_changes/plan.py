@@ -23,6 +23,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str = ""
     is_reversible: bool = False
     """Whether the change must be undone if a request no longer contains it."""
+    keys: tuple[str, ...] = ()
+    """The settings of the attempt. A machine that catches up leaves out those that later changes replace."""
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,7 +109,8 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
         each
         for each in _effective(request.changes)
         # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
-        if each.id not in present and not (each.kind == UPDATES and each.id in journal.inherited)
+        if not _is_complete(present.get(each.id), each)
+        and not (each.kind == UPDATES and each.id in journal.inherited)
     ]
     reversal = _reversal(present, request, pod=pod)
     # A later change may be the owner's repair, so a failed undo does not hold it up.
@@ -118,6 +121,11 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
             return Fail(entry.reason)
     change = missing[0]
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
+
+
+def _is_complete(entry: Entry | None, change: Change) -> bool:
+    """Return whether an applied entry covers a change, which grows if a later one is withdrawn."""
+    return entry is not None and (not entry.keys or change.settings.keys() <= set(entry.keys))
 
 
 def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Undo | Fail | None:

@@ -99,3 +99,10 @@ def test_first_pod_of_a_node_installs_no_security_updates():
     wanted = request(UPDATES, PACKAGE)
     assert steps(with_result(Journal(), wanted, status=None), wanted) == [Apply(PACKAGE, is_new=False)]
     assert [each.change for each in steps(journal(), wanted)] == [PACKAGE, UPDATES]
+
+
+def test_setting_that_a_withdrawn_change_had_replaced_is_applied():
+    known = journal().with_entry("setting", Entry(state="applied", keys=("verbose",)))
+    moved = Change(id="moved", kind="settings", settings={"server": ("new",)})
+    assert plan(known, request(SETTING, moved), pod="next").change == moved
+    assert plan(known, request(SETTING), pod="next").change == SETTING
