@@ -107,7 +107,7 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
     present = {key: each for key, each in journal.entries.items() if each.state in {"applied", "stuck"}}
     missing = [
         each
-        for each in _effective(request.changes)
+        for each in _effective(request.changes, present)
         # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
         if not _is_complete(present.get(each.id), each)
         and not (each.kind == UPDATES and each.id in journal.inherited)
@@ -141,8 +141,14 @@ def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Un
     return None
 
 
-def _effective(changes: Sequence[Change]) -> list[Change]:
-    """Return the changes to apply. The package comes first, because a setting may need the new version."""
+def _effective(changes: Sequence[Change], present: Mapping[str, Entry]) -> list[Change]:
+    """Return the changes to apply, oldest first, because a machine can undo only its last change.
+
+    If the machine has missed a version, the package comes first, because a setting may need that version.
+    """
+    replaced = [each.id for each in changes if each.kind == PACKAGE][:-1]
+    if not replaced or replaced[-1] in present:
+        return list(_without_replaced(changes))
     return sorted(_without_replaced(changes), key=lambda each: each.kind != PACKAGE)
 
 

@@ -98,7 +98,7 @@ def test_new_carrier_undoes_nothing():
 def test_first_pod_of_a_node_installs_no_security_updates():
     wanted = request(UPDATES, PACKAGE)
     assert steps(with_result(Journal(), wanted, status=None), wanted) == [Apply(PACKAGE, is_new=False)]
-    assert [each.change for each in steps(journal(), wanted)] == [PACKAGE, UPDATES]
+    assert [each.change for each in steps(journal(), wanted)] == [UPDATES, PACKAGE]
 
 
 def test_setting_that_a_withdrawn_change_had_replaced_is_applied():
@@ -106,3 +106,7 @@ def test_setting_that_a_withdrawn_change_had_replaced_is_applied():
     moved = Change(id="moved", kind="settings", settings={"server": ("new",)})
     assert plan(known, request(SETTING, moved), pod="next").change == moved
     assert plan(known, request(SETTING), pod="next").change == SETTING
+
+
+def test_new_package_comes_last_so_that_it_can_be_undone():
+    assert [each.change for each in steps(journal(), request(SETTING, PACKAGE))] == [SETTING, PACKAGE]
