@@ -65,11 +65,27 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
 
 
+def catches_up_after_rollback(
+    observed: ObservedRollout, member: Member, *, status: StagedRolloutStatus
+) -> bool:
+    """Return whether a node must get the stable revision, although a later one was rolled back.
+
+    The owner may make no further change for months, and the node may have missed security updates.
+    """
+    return (
+        is_carrier(observed.workload.owner.metadata)
+        and status.phase == "RolledBack"
+        and member.fallback != status.stable_revision
+        and bool(member.replicas)
+        and not (member.pin or member.has_started or member.must_go_back)
+    )
+
+
 def must_run_first(observed: ObservedRollout, replica: Replica) -> bool:
     """Return whether a new carrier must start before it is replaced.
 
-    A machine treats the first request that it reads as older than itself, and skips its security updates. A pod
-    that is recreated would also have neither a trial nor a maintenance window.
+    A machine treats the first request that it reads as older than itself, and skips its security updates.
+    A pod that is recreated would also have neither a trial nor a maintenance window.
     """
     pod = replica.pod
     if not is_carrier(observed.workload.owner.metadata) or replica.trial or observed.is_ready(pod):

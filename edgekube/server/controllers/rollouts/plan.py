@@ -125,6 +125,12 @@ def plan(observed: ObservedRollout) -> Plan:
     opened = {wave.name for wave in waves[: current + 1]}
     usable = {name for name, member in members.items() if member.outage is None}
     busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
+    # The failure budget covers only the current revision, so an open or failed trial holds these nodes.
+    is_catching_up = any(
+        replica.trial and host_changes.catches_up_after_rollback(observed, member, status=status)
+        for member in members.values()
+        for replica in member.replicas
+    )
     goals = {
         name: _goal(
             observed,
@@ -132,7 +138,7 @@ def plan(observed: ObservedRollout) -> Plan:
             status=status,
             is_open=assigned.get(name) in opened,
             is_halted=bool(halt),
-            is_held=bool(hold) or _lacks_capacity(observed.workload, member, busy=busy),
+            is_held=bool(hold) or is_catching_up or _lacks_capacity(observed.workload, member, busy=busy),
         )
         for name, member in members.items()
     }
@@ -457,6 +463,8 @@ def _goal(
     elif member.pin:
         known = (replica.revision for replica in member.replicas if replica.revision in revisions)
         revision = next(known, status.stable_revision)
+    elif host_changes.catches_up_after_rollback(observed, member, status=status):
+        revision = status.stable_revision
     elif status.phase == "RolledBack" or member.failure or member.lacks_images:
         revision = fallback
     elif member.is_carried_over or _is_finishing_catch_up(member, status):

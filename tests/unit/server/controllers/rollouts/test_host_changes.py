@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
-from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
+from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.server.controllers.rollouts import host_changes
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import (
     OFFLINE,
@@ -23,6 +23,7 @@ from tests.support.rollout_states import (
     successor,
 )
 
+DEFERRED = {"type": f"{CONTAINER_CAUSE_PREFIX}main", "status": "True", "reason": "ImagePullDeferred"}
 SERVER = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
 
 
@@ -122,12 +123,11 @@ def test_rollback_at_a_later_boot_fails_the_node_with_the_reason_of_its_machine(
         ({"ready": False}, 1, {}),
         ({"ready": False}, 10_000, {"b": "DOWNLOAD"}),
         ({"ready": False, "restarts": 1}, 1, {"b": "DOWNLOAD"}),
-        ({"waiting": "ImagePullBackOff"}, 10_000, {}),
+        ({"waiting": "ImagePullBackOff", "conditions": [DEFERRED]}, 10_000, {}),
         ({"waiting": "CreateContainerConfigError"}, 1, {"b": "RECREATE"}),
     ],
 )
-def test_first_pod_of_a_node_is_not_replaced_before_it_has_run(state, age, expected, monkeypatch):
-    monkeypatch.setattr(host_changes, "is_pull_delayed", lambda _: "ImagePullBackOff" in state.values())
+def test_first_pod_of_a_node_is_not_replaced_before_it_has_run(state, age, expected):
     assert actions(plan(observed([pod("b", **state)], age=age))) == expected
 
 
@@ -137,3 +137,16 @@ def test_node_without_a_carrier_gets_no_change_without_a_trial(namespace, revisi
         [pod("b")], namespace=namespace, daemon_nodes=frozenset("bc"), nodes={"c": {}}, policy={}
     )
     assert plan(state).revisions == {"b": "new", "c": revision}
+
+
+@pytest.mark.parametrize(("trials", "expected"), [((), "DOWNLOAD"), (("RolledBack",), None)])
+def test_node_catches_up_after_a_rollback_unless_another_has_failed_to(trials, expected):
+    failed = [successor("b", each, revision="old", update_id="old-0") for each in trials]
+    state = observed(
+        [pod("b", "older"), pod("c", "older"), *failed],
+        spec={"aborted_revision": "new"},
+        revisions={"older": 1, "old": 2, "new": 3},
+    )
+    nodes = tuple(NodeProgress(name=name, state="Offline", fallback_revision="older") for name in "bc")
+    rollout = replace(state.rollout, status=replace(plan(state).status, nodes=nodes))
+    assert actions(plan(dataclasses.replace(state, rollout=rollout))).get("c") == expected
