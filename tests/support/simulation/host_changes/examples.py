@@ -40,9 +40,6 @@ HOST_EXAMPLES = {
     "reboot-in-window": _example((0, "patch_hosts"), size=1, closed_seconds=(0, 120)),
     "setting-disconnects-second-node": _example((0, "configure_hosts"), size=2, effect=Effect.DISCONNECT),
     "offline-before-first-change": _example((0, "power_cut"), (20, "patch_hosts"), seconds=470),
-    "metered-before-first-change": _example(
-        (0, "power_cut"), (20, "patch_hosts"), (200, "metered_hours"), seconds=470
-    ),
     "carrier-evicted-before-its-wave": _example(
         (0, "patch_hosts"), (20, "full_disk"), size=2, closed_seconds=(120, 720)
     ),

@@ -67,7 +67,7 @@ async def patch_hosts(world, step):
 
 @HOST_STEPS.add(weight=3, is_release=True)
 async def change_hosts_during_absence(world, step):
-    """Make a node miss a good change, and return for the next one. It may also miss the carrier's creation."""
+    """Make a node miss a good change, and return for the next one. It may have no carrier yet."""
     node = world.nodes[step.node]
     world.fleet.disturb()
     node.is_unplugged = True
