@@ -73,7 +73,7 @@ def all_clear_means_that_hosts_are_current(world, fleet):
     is_clear = fleet.phase and is_idle(fleet) and not world.server.problems()
     is_wrong = is_clear and (fleet.differences() or fleet.phase not in FINAL_PHASES)
     if world.duration(("outdated", len(fleet.attempts)), is_wrong) > REPORT_SECONDS:
-        yield f"The phase is {fleet.phase}, and nothing happens or is reported. {' '.join(fleet.differences())}"
+        yield f"The phase is {fleet.phase}, without any problem. {' '.join(fleet.differences())}"
 
 
 @invariant(When.HOSTS_READ)

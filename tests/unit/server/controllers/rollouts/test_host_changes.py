@@ -5,8 +5,8 @@ import dataclasses
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
+from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
