@@ -22,6 +22,8 @@ STALLED = "Stalled"
 MAX_NAME_LENGTH = 253
 NO_USABLE_NODE = "NoUsableNode"
 """The reason of a blocked rollout whose new revision no node can test."""
+CATCH_UP_FAILED = "CatchUpFailed"
+"""The reason of a rolled-back host change if a node has then failed to get the stable revision."""
 CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", NODE_LOST, "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
 _VOLATILE_FOLDERS = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")

@@ -17,7 +17,13 @@ from edgekube.api.edge.pod_rollouts import (
     update_of,
 )
 from edgekube.api.edge.pushed_images import PushedImage
-from edgekube.api.edge.staged_rollouts import CATCH_UP_OBSTACLES, NO_USABLE_NODE, NODE_LOST, rollout_name
+from edgekube.api.edge.staged_rollouts import (
+    CATCH_UP_FAILED,
+    CATCH_UP_OBSTACLES,
+    NO_USABLE_NODE,
+    NODE_LOST,
+    rollout_name,
+)
 from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_refused, is_rejected
@@ -275,7 +281,11 @@ def _rollout_problem(workload: ObservedWorkload) -> Problem | None:
     if status.reason == NO_USABLE_NODE and is_scaled_to_zero:
         return None  # The waves continue when the owner scales it up.
     is_current = status.workload_generation == workload.owner.metadata.generation
-    is_aborted = status.phase == "RolledBack" and rollout.spec.aborted_revision == status.revision
+    is_aborted = (
+        status.phase == "RolledBack"
+        and rollout.spec.aborted_revision == status.revision
+        and status.reason != CATCH_UP_FAILED
+    )
     is_blocked = status.phase == "Blocked" or (
         status.phase == "Complete" and status.reason in CATCH_UP_OBSTACLES
     )

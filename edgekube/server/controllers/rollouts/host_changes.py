@@ -7,14 +7,15 @@ do no I/O.
 from collections.abc import Mapping, Sequence
 
 from edgekube.api.edge.host_changes import PACKAGE, Request, is_carrier, request_of
+from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus, Wave
 from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST, Member
-from edgekube.server.controllers.rollouts.observed import ObservedRollout
-from edgekube.server.controllers.rollouts.steps import cannot_start
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id
+from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
 from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
 from edgekube.server.controllers.rollouts.workload import Replica, Workload
 
@@ -79,6 +80,21 @@ def catches_up_after_rollback(
         and bool(member.replicas)
         and not (member.pin or member.has_started or member.must_go_back)
     )
+
+
+def failure_after_rollback(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+) -> str:
+    """Return a sentence about a node that has failed to catch up after a rollback, or else ""."""
+    failed = (attempt_id(status, status.stable_revision), ROLLED_BACK)
+    sentences = (
+        f"Node {name} failed to catch up: {node_message(trial.message, trial.id)}"
+        for name, member in members.items()
+        if catches_up_after_rollback(observed, member, status=status)
+        for replica in member.replicas
+        if (trial := replica.trial) and (trial.id, trial.state) == failed
+    )
+    return next(sentences, "")
 
 
 def must_run_first(observed: ObservedRollout, replica: Replica) -> bool:

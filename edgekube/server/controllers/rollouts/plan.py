@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import is_carrier
-from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import CATCH_UP_FAILED, UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
     NodeProgress,
@@ -264,6 +264,11 @@ def _end_early(
     if is_untested and (cause := failure or budget.total_failure(members)):
         # The revision became stable without waves, because no pod was running. It has never worked.
         return summary.rolled_back(replace(status, stable_revision=tested), "TooManyFailures", cause=cause)
+    if status.reason != CATCH_UP_FAILED and (
+        cause := host_changes.failure_after_rollback(observed, members, status=status)
+    ):
+        # An abort alone is not listed as a problem.
+        status = replace(status, reason=CATCH_UP_FAILED, message=f"{status.message} {cause}")
     if not is_in_progress(status):
         return status
     if observed.rollout.spec.aborted_revision == status.revision:

@@ -43,6 +43,14 @@ HOST_EXAMPLES = {
     "carrier-evicted-before-its-wave": _example(
         (0, "patch_hosts"), (20, "full_disk"), size=2, closed_seconds=(120, 720)
     ),
+    "refused-package-after-abort": _example(
+        (0, "power_cut"),
+        (20, "upgrade_hosts"),
+        (30, "configure_hosts"),
+        (340, "abort_host_change"),
+        seconds=420,
+        effect=Effect.MISSING,
+    ),
     "abort-of-package-after-catching-up": _example(
         (0, "change_hosts_during_absence"), (450, "abort_after_success")
     ),

@@ -149,4 +149,6 @@ def test_node_catches_up_after_a_rollback_unless_another_has_failed_to(trials, e
     )
     nodes = tuple(NodeProgress(name=name, state="Offline", fallback_revision="older") for name in "bc")
     rollout = replace(state.rollout, status=replace(plan(state).status, nodes=nodes))
-    assert actions(plan(dataclasses.replace(state, rollout=rollout))).get("c") == expected
+    result = plan(dataclasses.replace(state, rollout=rollout))
+    assert actions(result).get("c") == expected
+    assert result.status.reason == ("CatchUpFailed" if trials else "Aborted")
