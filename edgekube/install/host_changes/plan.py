@@ -23,6 +23,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str = ""
     is_reversible: bool = False
     """Whether the change must be undone if a request no longer contains it."""
+    keys: tuple[str, ...] = ()
+    """The settings of the attempt. A machine that catches up leaves out those that later changes replace."""
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,9 +107,10 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
     present = {key: each for key, each in journal.entries.items() if each.state in {"applied", "stuck"}}
     missing = [
         each
-        for each in _effective(request.changes)
+        for each in _effective(request.changes, present)
         # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
-        if each.id not in present and not (each.kind == UPDATES and each.id in journal.inherited)
+        if not _is_complete(present.get(each.id), each)
+        and not (each.kind == UPDATES and each.id in journal.inherited)
     ]
     reversal = _reversal(present, request, pod=pod)
     # A later change may be the owner's repair, so a failed undo does not hold it up.
@@ -118,6 +121,11 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
             return Fail(entry.reason)
     change = missing[0]
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
+
+
+def _is_complete(entry: Entry | None, change: Change) -> bool:
+    """Return whether an applied entry covers a change, which grows if a later one is withdrawn."""
+    return entry is not None and (not entry.keys or change.settings.keys() <= set(entry.keys))
 
 
 def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Undo | Fail | None:
@@ -133,8 +141,14 @@ def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Un
     return None
 
 
-def _effective(changes: Sequence[Change]) -> list[Change]:
-    """Return the changes to apply. The package comes first, because a setting may need the new version."""
+def _effective(changes: Sequence[Change], present: Mapping[str, Entry]) -> list[Change]:
+    """Return the changes to apply, oldest first, because a machine can undo only its last change.
+
+    If the machine has missed a version, the package comes first, because a setting may need that version.
+    """
+    replaced = [each.id for each in changes if each.kind == PACKAGE][:-1]
+    if not replaced or replaced[-1] in present:
+        return list(_without_replaced(changes))
     return sorted(_without_replaced(changes), key=lambda each: each.kind != PACKAGE)
 
 

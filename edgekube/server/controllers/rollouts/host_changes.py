@@ -7,14 +7,17 @@ do no I/O.
 from collections.abc import Mapping, Sequence
 
 from edgekube.api.edge.host_changes import PACKAGE, Request, is_carrier, request_of
+from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus, Wave
 from edgekube.lib.clock import parse_time
+from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST, Member
-from edgekube.server.controllers.rollouts.observed import ObservedRollout
+from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id
+from edgekube.server.controllers.rollouts.steps import cannot_start, node_message
 from edgekube.server.controllers.rollouts.waves import Candidate, assign_waves
-from edgekube.server.controllers.rollouts.workload import Workload
+from edgekube.server.controllers.rollouts.workload import Replica, Workload
 
 RESTART_SECONDS = 600.0
 """The time for which a node may be offline during its trial, for a reboot or for its own rollback."""
@@ -61,6 +64,50 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     shared = [wave for wave in waves if not wave.name.startswith(SERVER_WAVE)]
     others = [node for node in nodes if node.name not in servers]
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
+
+
+def catches_up_after_rollback(
+    observed: ObservedRollout, member: Member, *, status: StagedRolloutStatus
+) -> bool:
+    """Return whether a node must get the stable revision, although a later one was rolled back.
+
+    The owner may make no further change for months, and the node may have missed security updates.
+    """
+    return (
+        is_carrier(observed.workload.owner.metadata)
+        and status.phase == "RolledBack"
+        and member.fallback != status.stable_revision
+        and bool(member.replicas)
+        and not (member.pin or member.has_started or member.must_go_back)
+    )
+
+
+def failure_after_rollback(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+) -> str:
+    """Return a sentence about a node that has failed to catch up after a rollback, or else ""."""
+    failed = (attempt_id(status, status.stable_revision), ROLLED_BACK)
+    sentences = (
+        f"Node {name} failed to catch up: {node_message(trial.message, trial.id)}"
+        for name, member in members.items()
+        if catches_up_after_rollback(observed, member, status=status)
+        for replica in member.replicas
+        if (trial := replica.trial) and (trial.id, trial.state) == failed
+    )
+    return next(sentences, "")
+
+
+def must_run_first(observed: ObservedRollout, replica: Replica) -> bool:
+    """Return whether a new carrier must start before it is replaced.
+
+    A machine treats the first request that it reads as older than itself, and skips its security updates.
+    A pod that is recreated would also have neither a trial nor a maintenance window.
+    """
+    pod = replica.pod
+    if not is_carrier(observed.workload.owner.metadata) or replica.trial or observed.is_ready(pod):
+        return False
+    has_failed = observed.health[pod.metadata.uid].restarts or observed.is_down(pod) or cannot_start(pod)
+    return is_pull_delayed(pod) or not has_failed
 
 
 def remaining_restart_seconds(observed: ObservedRollout, member: Member) -> float:

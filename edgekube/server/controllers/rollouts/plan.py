@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import is_carrier
-from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import CATCH_UP_FAILED, UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
     NodeProgress,
@@ -70,6 +70,7 @@ _NO_CAPACITY = Decision(
     "Waiting", "MaxUnavailable", "The workload's maxUnavailable allows no further update."
 )
 _OTHER_SERVER = Decision("Waiting", "OtherServer", "Another server is being changed, or it is offline.")
+_STARTING = Decision("Waiting", "PodNotRunning", "The node's present pod must start first.")
 _ORDERED = Decision(
     "Waiting",
     "OrderedReady",
@@ -124,6 +125,12 @@ def plan(observed: ObservedRollout) -> Plan:
     opened = {wave.name for wave in waves[: current + 1]}
     usable = {name for name, member in members.items() if member.outage is None}
     busy = _unavailable(observed, replicas, status=status, usable=usable, owed=owed)
+    # The failure budget covers only the current revision, so an open or failed trial holds these nodes.
+    is_catching_up = any(
+        replica.trial and host_changes.catches_up_after_rollback(observed, member, status=status)
+        for member in members.values()
+        for replica in member.replicas
+    )
     goals = {
         name: _goal(
             observed,
@@ -131,7 +138,7 @@ def plan(observed: ObservedRollout) -> Plan:
             status=status,
             is_open=assigned.get(name) in opened,
             is_halted=bool(halt),
-            is_held=bool(hold) or _lacks_capacity(observed.workload, member, busy=busy),
+            is_held=bool(hold) or is_catching_up or _lacks_capacity(observed.workload, member, busy=busy),
         )
         for name, member in members.items()
     }
@@ -257,6 +264,11 @@ def _end_early(
     if is_untested and (cause := failure or budget.total_failure(members)):
         # The revision became stable without waves, because no pod was running. It has never worked.
         return summary.rolled_back(replace(status, stable_revision=tested), "TooManyFailures", cause=cause)
+    if status.reason != CATCH_UP_FAILED and (
+        cause := host_changes.failure_after_rollback(observed, members, status=status)
+    ):
+        # An abort alone is not listed as a problem.
+        status = replace(status, reason=CATCH_UP_FAILED, message=f"{status.message} {cause}")
     if not is_in_progress(status):
         return status
     if observed.rollout.spec.aborted_revision == status.revision:
@@ -456,6 +468,8 @@ def _goal(
     elif member.pin:
         known = (replica.revision for replica in member.replicas if replica.revision in revisions)
         revision = next(known, status.stable_revision)
+    elif host_changes.catches_up_after_rollback(observed, member, status=status):
+        revision = status.stable_revision
     elif status.phase == "RolledBack" or member.failure or member.lacks_images:
         revision = fallback
     elif member.is_carried_over or _is_finishing_catch_up(member, status):
@@ -465,6 +479,10 @@ def _goal(
         goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
         rejects_pods = member.outage is not None and member.outage.reason == UNSCHEDULABLE
         must_wait = is_halted or goes_back_first or ((is_held or rejects_pods) and not member.replicas)
+        # A pod without a predecessor would change its machine at once, even outside the window.
+        must_wait |= is_carrier(observed.workload.owner.metadata) and not (
+            member.replicas or was_due(member.before)
+        )
         revision = status.revision if is_open and (member.has_started or not must_wait) else fallback
     is_down = any(
         replica.revision != revision and observed.is_down(replica.pod) for replica in member.replicas
@@ -528,6 +546,13 @@ def _decisions(
         decision = decide(workload, replica, goal=goals[replica.node], is_overdue=observed.is_overdue(pod))
         if decision is None:
             continue
+        is_update = (
+            decision.action in {Action.DOWNLOAD, *REPLACEMENTS} and not goals[replica.node].is_recovery
+        )
+        if (is_update or decision.action is Action.RECREATE) and host_changes.must_run_first(
+            observed, replica
+        ):
+            decision = _STARTING
         if decision.action in REPLACEMENTS and replica.node in servers:
             if busy_servers:
                 decision = _OTHER_SERVER
