@@ -13,6 +13,7 @@ from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
 from edgekube.cli.node import host_changes
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.session import Session
+from edgekube.cli.terminal import warn
 from edgekube.install.host_changes.manifests import ARCHITECTURES
 
 PACKAGE_NAME = re.compile(rf"edgekube_(\d[A-Za-z0-9.+~-]*)_({'|'.join(ARCHITECTURES)})\.deb")
@@ -56,6 +57,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
         raise UsageError("specify either packages or --security")
     change = host_changes.new_change(session, options, kind=UPDATES if options.security else PACKAGE)
     if options.security:
+        if not change.nodes and not _includes_all_servers(session):
+            warn("a server has no agent or is left out, so it gets no security updates. Use apt on it.")
         host_changes.submit(session, change, summary="Install security updates")
         return
     if change.nodes:
@@ -88,19 +91,26 @@ def _read_packages(files: Sequence[Path]) -> tuple[str, dict[str, Path]]:
 
 def _check_fleet(session: Session, packages: Mapping[str, Path], *, are_servers_upgraded: bool) -> None:
     """Raise UsageError if the upgrade cannot reach a node or a server."""
-    server_nodes = 0
     for name, node in host_changes.included_nodes(session).items():
         labels = node["metadata"].get("labels", {})
-        server_nodes += any(each in labels for each in CONTROL_PLANE_LABELS)
         if (architecture := labels.get("kubernetes.io/arch")) and architecture not in packages:
             raise UsageError(f"node {name} needs a package for {architecture}. Add it to the command")
+    if not are_servers_upgraded and not _includes_all_servers(session):
+        raise UsageError(
+            "the servers must be upgraded first, but one of them has no agent or is left out. Run "
+            "`sudo edgekube upgrade PACKAGE` on it, and then repeat this command with --servers-upgraded"
+        )
+
+
+def _includes_all_servers(session: Session) -> bool:
+    """Return whether each server has an agent that takes part in changes."""
+    server_nodes = sum(
+        any(each in node["metadata"].get("labels", {}) for each in CONTROL_PLANE_LABELS)
+        for node in host_changes.included_nodes(session).values()
+    )
     slices = session.get(
         "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
         fieldSelector="metadata.name=kubernetes",
     )
     servers = sum(len(each.get("endpoints") or ()) for each in slices["items"])
-    if server_nodes < max(1, servers) and not are_servers_upgraded:
-        raise UsageError(
-            "the servers must be upgraded first, but one of them has no agent or is left out. Run "
-            "`sudo edgekube upgrade PACKAGE` on it, and then repeat this command with --servers-upgraded"
-        )
+    return server_nodes >= max(1, servers)

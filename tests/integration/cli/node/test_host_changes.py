@@ -81,3 +81,11 @@ async def test_unsafe_changes_are_refused_before_any_write(cluster, edgekube, tm
     cluster.config.write_text(json.dumps(cluster.kubeconfig("joe-token")))
     await refused("only an administrator", "upgrade", "--security")
     assert not (await cluster.client.list(DAEMON_SETS)).items
+
+
+@pytest.mark.parametrize("has_agent", [False, True])
+async def test_security_updates_warn_of_a_server_that_they_cannot_reach(cluster, edgekube, capsys, has_agent):
+    labels = {"node-role.kubernetes.io/control-plane": "true"} if has_agent else {}
+    await cluster.client.patch(NODES, Key("", "pi-1"), {"metadata": {"labels": labels}})
+    await edgekube("node", "upgrade", "--security")
+    assert ("gets no security updates" in capsys.readouterr().err) != has_agent
