@@ -63,13 +63,14 @@ class BrokerList:
         self._joined = joined
         if len(self._learned) > 1:
             self._transport.keep_alive_seconds = KEEP_ALIVE_SECONDS
-        self._transport.set_brokers(tuple(dict.fromkeys((*joined, *self._learned))))
+        # With a WebSocket, the reverse proxy chooses the server.
+        learned = () if FORWARDED_BROKER_URL in joined else self._learned
+        self._transport.set_brokers(tuple(dict.fromkeys((*joined, *learned))))
 
     def _slice_changed(
         self, _old: discovery_v1.EndpointSlice | None, new: discovery_v1.EndpointSlice | None
     ) -> None:
-        # With a WebSocket, the reverse proxy chooses the server.
-        if new is not None and key_of(new) == SERVERS_SLICE and FORWARDED_BROKER_URL not in self._joined:
+        if new is not None and key_of(new) == SERVERS_SLICE:
             self._learned = [
                 f"mqtts://{url_host(address)}:{port.port}"
                 for port in new.ports

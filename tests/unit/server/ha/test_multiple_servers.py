@@ -42,3 +42,12 @@ def test_agent_discovers_the_mqtt_brokers_of_servers_that_are_added_to_the_clust
     )
     assert transport._addresses == [("mqtts", "10.0.0.2", 8883), ("mqtts", "10.0.0.3", 8883)]
     assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
+
+
+def test_agent_with_a_websocket_leaves_a_dead_server_in_time_after_servers_were_added():
+    slices = ObjectCache()
+    transport = open_transport(TransportOptions(brokers=(), client_id="n"))
+    BrokerList(["mqtts://127.0.0.1:255"], slices, transport=transport)
+    slices.set(endpoint_slice(SERVERS_SLICE.name, ["10.0.0.3", "10.0.0.2"], ports={"mqtts": 8883}))
+    assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
+    assert transport.hosts() == {"127.0.0.1"}
