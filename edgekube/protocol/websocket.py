@@ -16,7 +16,9 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 from wsproto.utilities import ProtocolError
 
 from edgekube.lib.aio import race
+from edgekube.lib.rate_limit import TokenBucket
 from edgekube.lib.tasks import time_limit
+from edgekube.lib.time_budget import TimeBudget
 
 API = "api"
 BROKER = "broker"
@@ -25,8 +27,10 @@ HEARTBEAT_SECONDS = 20.0
 """The interval at which each end sends a frame, because proxies close idle connections."""
 SILENCE_SECONDS = 45.0
 """The time without a frame after which the other end is offline. TCP keepalive reaches only the proxy."""
-EMPTY_FRAME_PAUSE_SECONDS = 0.05
-"""The pause after a frame without data, so that a flood of them costs no CPU time."""
+BYTES_PER_FRAME = 16
+"""The average amount of data below which frames are a flood. Every encrypted TLS record is larger."""
+SPARE_FRAMES = 100
+"""The number of frames without data that may arrive at once, such as heartbeats after a congestion."""
 
 
 class WebSocket:
@@ -73,14 +77,17 @@ class WebSocket:
             raise ConnectionError("the peer does not use the WebSocket protocol") from error
         return event
 
-    async def carry(self, sock: socket.socket, on_read: Callable[[], None] = lambda: None) -> None:
+    async def carry(
+        self, sock: socket.socket, budget: TimeBudget, *, on_read: Callable[[], None] = lambda: None
+    ) -> None:
         """Copy data to and from a non-blocking socket, until the server's side has no more data.
 
         Args:
+            budget: Is shared by all connections, so that together they cannot block the event loop.
             on_read: Is called whenever data has arrived on `sock`.
         """
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await race(self._copy_to(sock), self._copy_from(sock, on_read), self._send_heartbeats())
+        await race(self._copy_to(sock, budget), self._copy_from(sock, on_read), self._send_heartbeats())
 
     async def _copy_from(self, sock: socket.socket, on_read: Callable[[], None]) -> None:
         while data := await asyncio.get_running_loop().sock_recv(sock, READ_BYTES):
@@ -91,13 +98,15 @@ class WebSocket:
         if self._state.client:
             await asyncio.Future()  # The response may still arrive.
 
-    async def _copy_to(self, sock: socket.socket) -> None:
-        while True:
-            pause = EMPTY_FRAME_PAUSE_SECONDS
+    async def _copy_to(self, sock: socket.socket, budget: TimeBudget) -> None:
+        loop = asyncio.get_running_loop()
+        frames = TokenBucket(rate=1, burst=SPARE_FRAMES)
+        while frames.take(loop.time()):
+            await budget.checkpoint()
             match await self.receive():
                 case BytesMessage(data=data) if data:
-                    await asyncio.get_running_loop().sock_sendall(sock, data)
-                    pause = 0
+                    await loop.sock_sendall(sock, data)
+                    frames.charge(-len(data) / BYTES_PER_FRAME)
                 case TextMessage() if self._state.client:
                     return
                 case TextMessage():
@@ -107,7 +116,7 @@ class WebSocket:
                     self._heartbeat = ping.response()
                 case CloseConnection():
                     raise ConnectionError("the WebSocket was closed")
-            await asyncio.sleep(pause)
+        raise ConnectionError("the peer sent too many frames with almost no data")
 
     async def _send_heartbeats(self) -> NoReturn:
         while True:

@@ -24,21 +24,25 @@ from wsproto.events import RejectConnection, Request
 from edgekube.agent.network.relays.relay import serve_tcp
 from edgekube.api.edge.reserved_ports import FORWARDED_API, FORWARDED_BROKER
 from edgekube.config.listeners import listen_on
+from edgekube.host.network.netlink.socket_owner import peer_user
 from edgekube.host.runtime.registry.http_proxy import ProxySettings
 from edgekube.lib.aio import abort, race, wait_until_readable
 from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnectionLimit
+from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.net.http1 import ClientConnection
 from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
 from edgekube.protocol.websocket import API, BROKER, WebSocket
 
 REASON = "WebSocketFailing"
 CONNECT_TIMEOUT_SECONDS = 15.0
 MAX_CLIENTS = 64
-"""The limit on connections for each listening socket. Pods have their own, so they cannot block the agent."""
+"""The limit on connections for each listening socket. The local users or the pods share it fairly."""
 REPORT_DELAY_SECONDS = 15.0
 
 
@@ -65,6 +69,14 @@ async def keep_forwarding(url: str, *, address_for_pods: str, is_connected: Call
         forwarder.forwarding(address_for_pods, {FORWARDED_API: API}),
     ):
         await keep_reporting(lambda: () if is_connected() else latest, grace_seconds=REPORT_DELAY_SECONDS)
+
+
+def _owner_of(client: socket.socket) -> str:
+    """Identify a local client by its user, because it can choose its address, and a pod by its address."""
+    if (user := peer_user(client)) is not None:
+        return f"user {user}"
+    address: str = client.getpeername()[0]
+    return "" if is_loopback(address) else address
 
 
 class WebSocketForwarder:
@@ -95,8 +107,7 @@ class WebSocketForwarder:
             components = []
             for port, target in targets.items():
                 (listener,) = listen_on((address,), port)
-                forward = partial(self._forward, target)
-                work = partial(serve_tcp, stack.enter_context(listener), forward, max_clients=MAX_CLIENTS)
+                work = partial(self._serve, stack.enter_context(listener), target)
                 components.append(Component(f"websocket-{target}", work))
             stop, stopped = map(stack.enter_context, socket.socketpair())
             serve = race(supervise(*components), wait_until_readable(stopped))
@@ -106,7 +117,19 @@ class WebSocketForwarder:
             stack.callback(stop.shutdown, socket.SHUT_WR)
             yield
 
-    async def _forward(self, target: str, client: socket.socket) -> None:
+    async def _serve(self, listener: socket.socket, target: str) -> None:
+        budget = TimeBudget()
+        handlers = ConnectionHandlers()
+        limit = FairConnectionLimit(MAX_CLIENTS, close=handlers.cancel)
+
+        async def forward(client: socket.socket) -> None:
+            limit.add(_owner_of(client), client, client)
+            await handlers.run(client, self._forward(target, client, budget=budget))
+
+        # The extra connection is the one that displaces another.
+        await serve_tcp(listener, forward, max_clients=MAX_CLIENTS + 1)
+
+    async def _forward(self, target: str, client: socket.socket, *, budget: TimeBudget) -> None:
         with ExitStack() as stack:
             try:
                 websocket = await self._open(target, stack)
@@ -114,7 +137,7 @@ class WebSocketForwarder:
                 self._report([Problem(reason=REASON, message=str(error))])
             else:
                 self._report([])
-                await websocket.carry(client)
+                await websocket.carry(client, budget)
                 return
         # `failover.probe` sends nothing, and would take a closed connection for the broker's response.
         with suppress(TimeoutError):

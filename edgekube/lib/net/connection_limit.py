@@ -1,8 +1,12 @@
 """Limits the number of open connections so that one client cannot lock out the others."""
 
+import asyncio
 import ipaddress
 import socket
-from collections.abc import Container, Hashable
+from collections.abc import Callable, Container, Coroutine, Hashable
+from typing import Any
+
+from edgekube.lib.aio import run_until_event
 
 PREFERRED_CONNECTIONS = 8
 """The number of a preferred owner's connections that are ignored when choosing a connection to close."""
@@ -15,9 +19,18 @@ class FairConnectionLimit:
 
     When a new connection would exceed the limit, the client with the most connections loses its oldest
     connection. A client that leaves many connections open therefore displaces only its own.
+
+    `close` ends a displaced connection. By default, its socket is shut down.
     """
 
-    def __init__(self, limit: int, *, preferred: Container[str] = ()) -> None:
+    def __init__(
+        self,
+        limit: int,
+        *,
+        preferred: Container[str] = (),
+        close: Callable[[socket.socket], None] | None = None,
+    ) -> None:
+        self._close = close or shut_down
         self._limit = limit
         self._preferred = preferred
         self._size = 0
@@ -60,7 +73,7 @@ class FairConnectionLimit:
     def close_all(self, owner: str) -> None:
         """Close all connections of the client that `owner` identifies."""
         for sock in self._by_owner.get(owner, {}).values():
-            shut_down(sock)
+            self._close(sock)
 
     def _forget_closed(self) -> None:
         """Stop tracking the sockets that have been closed.
@@ -80,7 +93,31 @@ class FairConnectionLimit:
         owner = max(self._by_owner, key=self._weight)
         sock = self.pop(owner, next(iter(self._by_owner[owner])))
         if sock is not None:
-            shut_down(sock)
+            self._close(sock)
+
+
+class ConnectionHandlers:
+    """Lets a `FairConnectionLimit` cancel the handler of a displaced connection.
+
+    A relay needs this, because it does not notice that one socket was shut down while it waits for the other.
+    """
+
+    def __init__(self) -> None:
+        self._canceled: dict[socket.socket, asyncio.Event] = {}
+
+    async def run(self, sock: socket.socket, handler: Coroutine[Any, Any, None]) -> None:
+        """Run a connection's handler until it returns or is canceled, and then close the socket."""
+        self._canceled[sock] = asyncio.Event()
+        try:
+            await run_until_event(self._canceled[sock], handler)
+        finally:
+            del self._canceled[sock]
+            sock.close()
+
+    def cancel(self, sock: socket.socket) -> None:
+        """Cancel the handler of a connection, if it is still running."""
+        if canceled := self._canceled.get(sock):
+            canceled.set()
 
 
 def shut_down(sock: socket.socket) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import hmac
 import itertools
 import os
+import re
 import socket
 from collections.abc import Mapping, MutableMapping, Sequence
 from contextlib import ExitStack, suppress
@@ -24,15 +25,16 @@ from wsproto.events import AcceptConnection, RejectConnection, Request
 from edgekube.config.listeners import listen_on
 from edgekube.config.options import ServerOptions
 from edgekube.config.websocket import RELAYED_CIDR
-from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of
+from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnectionLimit, network_of
 from edgekube.lib.net.hosts import local_address
 from edgekube.lib.tasks import TaskGroup, time_limit
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.protocol.websocket import API, BROKER, READ_BYTES, WebSocket
 
 MAX_PENDING = 256
 """The limit on connections that have sent no request yet, or that the broker has not authenticated yet."""
 MAX_ADMITTED = 4096
-"""The limit on all other connections. The API server closes its own unauthenticated connections."""
+"""The limit on each target's other connections. The API server closes its own unauthenticated ones."""
 AUTHENTICATED_READS = 8
 """The number of reads from the broker that prove that it has accepted a client's certificate.
 
@@ -68,6 +70,8 @@ def client_address(forwarded_for: str, proxies: Sequence[str]) -> str:
 
 
 def _plain_address(text: str) -> str:
+    if with_port := re.fullmatch(r"(\[.*\]|[\d.]+):\d+", text):
+        text = with_port[1].strip("[]")
     return str(ip_address(text.removeprefix("::ffff:").partition("%")[0]))
 
 
@@ -96,9 +100,12 @@ class WebSocketRelay:
         self._clients = clients
         self._key = os.urandom(16)
         self._node_networks: dict[str, None] = {}
-        self._pending = FairConnectionLimit(MAX_PENDING, preferred=self._node_networks)
-        self._admitted = FairConnectionLimit(MAX_ADMITTED)
-        self._closing = FairConnectionLimit(MAX_PENDING, preferred=self._node_networks)
+        self._budget = TimeBudget()
+        self._handlers = ConnectionHandlers()
+        limit = partial(FairConnectionLimit, close=self._handlers.cancel)
+        self._pending = limit(MAX_PENDING, preferred=self._node_networks)
+        self._admitted = {each: limit(MAX_ADMITTED, preferred=self._node_networks) for each in targets}
+        self._closing = limit(MAX_PENDING, preferred=self._node_networks)
 
     async def run(self, listeners: Sequence[socket.socket]) -> None:
         """Serve non-blocking listening sockets until canceled, and then close them."""
@@ -115,7 +122,7 @@ class WebSocketRelay:
                 await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                 continue
             if _is_proxy(_plain_address(peer[0]), self._proxies):
-                group.create_task(self._serve(sock))
+                group.create_task(self._handlers.run(sock, self._serve(sock)))
             else:
                 sock.close()
             await asyncio.sleep(0)
@@ -126,7 +133,7 @@ class WebSocketRelay:
             ConnectionType.SERVER, read=partial(loop.sock_recv, sock), write=partial(loop.sock_sendall, sock)
         )
         # Any host can cause an error, so errors must not fill the log.
-        with sock, suppress(OSError):
+        with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._pending.add("", sock, sock)
             async with time_limit(REQUEST_TIMEOUT_SECONDS):
@@ -152,7 +159,7 @@ class WebSocketRelay:
 
         def admit_if_authenticated() -> None:
             if next(reads) == AUTHENTICATED_READS and self._pending.pop(owner, sock):
-                self._admitted.add(owner, sock, sock)
+                self._admitted[target].add(owner, sock, sock)
                 self._node_networks[owner] = self._node_networks.pop(owner, None)
                 if len(self._node_networks) > MAX_ADMITTED:
                     del self._node_networks[next(iter(self._node_networks))]
@@ -164,11 +171,11 @@ class WebSocketRelay:
             async with time_limit(REQUEST_TIMEOUT_SECONDS):
                 await asyncio.get_running_loop().sock_connect(upstream, self._targets[target])
             if target == API and self._pending.pop(owner, sock):
-                self._admitted.add(owner, sock, sock)
+                self._admitted[target].add(owner, sock, sock)
                 self._clients[upstream.getsockname()] = client
                 stack.callback(self._clients.pop, upstream.getsockname())
             await websocket.send(AcceptConnection())
-            await websocket.carry(upstream, admit_if_authenticated)
+            await websocket.carry(upstream, self._budget, on_read=admit_if_authenticated)
 
     async def _linger(self, sock: socket.socket, owner: str) -> None:
         """Wait until the client closes. Its next heartbeat would otherwise reset a slow download's end."""

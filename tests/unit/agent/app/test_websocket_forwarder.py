@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import os
+import socket
 from functools import partial
 
 import pytest
 
+from edgekube.agent.app import websocket_forwarder
 from edgekube.agent.app.websocket_forwarder import WebSocketForwarder
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.protocol.failover import probe
@@ -42,3 +45,34 @@ async def test_failure_is_reported_without_the_password_and_fails_the_probe(pass
     assert expected in problem.message
     assert "hunter2" not in problem.message
     assert "HTTPS_PROXY" in problem.remedy
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a socket for another user")
+async def test_user_with_many_connections_and_addresses_displaces_only_its_own(monkeypatch):
+    monkeypatch.setattr(websocket_forwarder, "MAX_CLIENTS", 4)
+    loop = asyncio.get_running_loop()
+    attempts = asyncio.Queue()
+    port = free_port()
+
+    async def connect(user, address):
+        """Return the forwarder's connection to the proxy for a new local connection."""
+        sock = stack.enter_context(socket.socket())
+        sock.settimeout(0)
+        os.fchown(sock.fileno(), user, -1)
+        sock.bind((address, 0))
+        await loop.sock_connect(sock, ("127.0.0.1", port))
+        reader, writer = await attempts.get()
+        stack.callback(writer.close)
+        await reader.readuntil(b"\r\n\r\n")
+        return reader
+
+    proxy = await asyncio.start_server(lambda *streams: attempts.put_nowait(streams), "127.0.0.1", 0)
+    environment = {"HTTPS_PROXY": f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"}
+    forwarder = WebSocketForwarder("wss://cluster.invalid", environment, report=lambda _problems: None)
+    async with proxy, asyncio.timeout(10), contextlib.AsyncExitStack() as stack:
+        stack.enter_context(forwarder.forwarding("127.0.0.1", {port: "broker"}))
+        before = await connect(0, "127.0.0.1")
+        flood = [await connect(1000, f"127.0.0.{number}") for number in range(1, 11)]
+        after = await connect(0, "127.0.0.1")
+        assert [await each.read() for each in flood[:-2]] == [b""] * 8
+        assert not any(each.at_eof() for each in (before, after, *flood[-2:]))

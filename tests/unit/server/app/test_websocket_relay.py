@@ -1,9 +1,10 @@
 """Tests what the WebSocket relay lets a client reach, claim and consume."""
 
+import asyncio
 from ipaddress import ip_address, ip_network
 
 import pytest
-from wsproto.events import Pong, TextMessage
+from wsproto.events import BytesMessage, Pong, TextMessage
 
 from edgekube.protocol import websocket as framing
 from edgekube.server.app import websocket_relay
@@ -70,3 +71,46 @@ async def test_idle_connection_has_heartbeats_and_passes_on_the_end_of_the_strea
         while (event := await websocket.receive()) == Pong():
             pass
         assert isinstance(event, TextMessage)
+
+
+@pytest.mark.parametrize("frame", [Pong(), BytesMessage(b"x")])
+async def test_flood_of_tiny_frames_ends_the_connection(frame):
+    async with echo_relay() as relay:
+
+        async def receive_echo_after(*frames):
+            websocket, _ = await relay.open("203.0.113.1")
+            for each in (*frames, BytesMessage(b".")):
+                await websocket.send(each)
+            while b"." not in (await websocket.receive()).data:
+                pass
+
+        await receive_echo_after(*[frame, BytesMessage(bytes(100))] * 300)
+        with pytest.raises(ConnectionError):
+            await receive_echo_after(*[frame] * 300)
+
+
+async def test_displaced_client_loses_its_upstream_connection_while_the_relay_is_blocked(monkeypatch):
+    monkeypatch.setattr(websocket_relay, "MAX_ADMITTED", 1)
+    monkeypatch.setattr(framing.WebSocket, "carry", lambda *_args, **_kwargs: asyncio.Future())
+    async with echo_relay() as relay:
+        for number in range(10):
+            await relay.open(f"203.0.113.{number}", target="/api")
+        assert "203.0.113.0" not in relay.clients.values()
+        assert "203.0.113.9" in relay.clients.values()
+
+
+async def test_api_connections_do_not_displace_a_node_from_the_broker(monkeypatch):
+    monkeypatch.setattr(websocket_relay, "MAX_ADMITTED", 4)
+    async with echo_relay() as relay:
+        node, _ = await relay.open("203.0.113.1")
+        for _ in range(10):
+            assert await echoes(node)
+        flood = [(await relay.open(f"198.51.100.{number}", target="/api"))[0] for number in range(12)]
+        assert not await echoes(flood[0])
+        assert await echoes(node)
+
+
+def test_client_address_may_have_a_port():
+    assert websocket_relay.client_address("203.0.113.1:50000", []) == "203.0.113.1"
+    assert websocket_relay.client_address("[2001:db8::1]:50000", []) == "2001:db8::1"
+    assert websocket_relay.client_address("2001:db8::1:80", []) == "2001:db8::1:80"
