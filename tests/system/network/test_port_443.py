@@ -41,6 +41,8 @@ for number in range(600):
     sockets.append(socket.create_connection((sys.argv[1], 6480), 10))
     sockets[-1].send(wsproto.WSConnection(wsproto.ConnectionType.CLIENT).send(request))
     assert b" 101 " in sockets[-1].recv(4096)
+# The relay may respond to the last client just before it closes the connection that this client displaces.
+select.select([sockets[-257]], [], [], 5)
 print(len(sockets) - len(select.select(sockets, [], [], 0)[0]))
 """
 """Opens WebSockets to the broker for many clients, and prints how many of them stay open."""
