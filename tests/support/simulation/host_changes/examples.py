@@ -43,6 +43,9 @@ HOST_EXAMPLES = {
     "carrier-evicted-before-its-wave": _example(
         (0, "patch_hosts"), (20, "full_disk"), size=2, closed_seconds=(120, 720)
     ),
+    "power-returns-outside-window": _example(
+        (0, "patch_hosts"), (4.5, "power_cut"), size=1, seconds=400, closed_seconds=(120, 720)
+    ),
     "refused-package-after-abort": _example(
         (0, "power_cut"),
         (20, "upgrade_hosts"),
