@@ -21,6 +21,7 @@ from hypothesis.internal.conjecture import providers
 from pytest_asyncio import is_async_test
 
 from edgekube.api.schema import Schemas
+from edgekube.apiserver.cache import fanout, watch_cache
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.client.typed import Client
@@ -147,6 +148,8 @@ def deterministic_time_budget() -> Iterator[None]:
     clock = itertools.count(step=time_budget.SLICE_NANOSECONDS // CHECKS_PER_SLICE)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(time_budget, "perf_counter_ns", clock.__next__)
+        # The pause after a delivery to watchers also depends on the measured time.
+        patch.setattr(watch_cache, "WatcherQueue", lambda: fanout.WatcherQueue(lambda: 0.0))
         yield
 
 
