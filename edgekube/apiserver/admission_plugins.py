@@ -12,6 +12,7 @@ from edgekube.apiserver.admission.confined_services import ConfinedServices
 from edgekube.apiserver.admission.console_devices import ConsoleDevices
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
+from edgekube.apiserver.admission.host_changes import HostChangeAccess
 from edgekube.apiserver.admission.image_repositories import ImageRepositories
 from edgekube.apiserver.admission.ingress_hosts import IngressHostRanks
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
@@ -140,6 +141,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             NodeQuota(caches),
             PodUpdateAnnotations(authorization),
             PushedImageNames(storage, authorization),
+            HostChangeAccess(authorization),
             QuarantinedRestrictions(caches),
             ValidatingAdmissionPolicies(scheme, caches, storage, authorization, versions=versions),
             ValidatingWebhooks(*webhook_dependencies, meter=meter, authorization=authorization),

@@ -7,6 +7,7 @@ from typing import Any
 
 DASHBOARD_USER_NAME = "system:edgekube-dashboard"
 """The user with which the server's web dashboard impersonates its signed-in users."""
+CONTROLLER_MANAGER = "system:kube-controller-manager"
 MASTERS = "system:masters"
 AUTHENTICATED = "system:authenticated"
 UNAUTHENTICATED = "system:unauthenticated"

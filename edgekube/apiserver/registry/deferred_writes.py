@@ -7,9 +7,9 @@ updates make up 90% of all bytes written.
 
 from collections.abc import Callable, Mapping
 
+from edgekube.apiserver.base.user import CONTROLLER_MANAGER
 from edgekube.lib.json_types import JsonObject
 
-CONTROLLER_MANAGER = "system:kube-controller-manager"
 MIN_PODS_TO_DEFER = 50
 
 

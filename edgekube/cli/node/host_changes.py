@@ -45,7 +45,7 @@ def new_change(session: Session, options: argparse.Namespace, *, kind: str) -> C
     """Return a change with the common options. Raise UsageError unless the user is an administrator."""
     if options.timeout <= 0:
         raise UsageError("--timeout must be longer than 0s")
-    # The server enforces the permissions in kube-system. This check only explains them before any write.
+    # The server enforces this too, but only after a package has been uploaded.
     review = {"spec": {"resourceAttributes": {"verb": "*", "group": "*", "resource": "*"}}}
     result = session.client.send("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
     if not result["status"].get("allowed"):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from edgekube.api.edge import host_changes
 from edgekube.api.edge.board_annotations import (
     MQTT_COMMAND_ANNOTATIONS,
     MQTT_PENDING_ANNOTATION,
@@ -89,6 +90,9 @@ def check_command(message: Message, topics: DashboardTopics) -> AnyResource:
             Refusal.UNKNOWN_COMMAND,
             "The commands are cordon and reboot for a node, and restart for a workload.",
         )
+    if subject.key == (host_changes.NAMESPACE, host_changes.NAME):
+        # A restart would start the last change again, even if it was rolled back.
+        raise Refused(Refusal.NOT_ALLOWED, "Only an administrator can change the machines.")
     if not topics.allows(subject, command):
         raise Refused(Refusal.NOT_ALLOWED, f"The command is not allowed. Allow it with --allow {command}.")
     if not subject.key.name or (is_for_workload and not subject.key.namespace):

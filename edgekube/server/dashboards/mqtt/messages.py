@@ -237,7 +237,7 @@ class Refusal(StrEnum):
     UNKNOWN_COMMAND = "UnknownCommand"
     """The command does not exist, or not for this kind of object."""
     NOT_ALLOWED = "NotAllowed"
-    """The `--allow` setting does not include the command."""
+    """The `--allow` setting does not include the command, or it would restart `host-changes`."""
     RETAINED = "Retained"
     """The broker delivered the command from its retained messages."""
     INVALID_PAYLOAD = "InvalidPayload"

@@ -87,6 +87,7 @@ async def test_each_refused_command_gets_a_result_with_its_reason(dashboard, fle
         ("node/pi/drain", "NOW", "UnknownCommand"),
         ("node/pi/restart", "NOW", "UnknownCommand"),
         ("node/other/reboot", "NOW", "NotAllowed"),
+        ("daemonset/kube-system.host-changes/restart", "NOW", "NotAllowed"),
         ("node/other/cordon", "true NOW", "NotFound"),
         ("deployment/web/restart", "NOW", "NotFound"),
         ("node/pi/cordon", "", "InvalidPayload"),
