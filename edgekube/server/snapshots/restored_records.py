@@ -1,4 +1,4 @@
-"""Change the records of a snapshot, so that the restored server does not act on an outdated view of volumes.
+"""Change the records of a snapshot, so that the restored server does not act on an outdated view of nodes.
 
 The changes are part of the restored store, so no controller and no node ever receives the unchanged records.
 
@@ -13,8 +13,10 @@ The changes are part of the restored store, so no controller and no node ever re
 | A retained volume | It was restored and used. | Its retention loses its limit. |
 | Backups that are due for pruning | The retention was extended. | Pruning waits for its schedule. |
 | The taint out-of-service | The node runs pods again. | It is removed. |
+| The list of host changes | The machines have received or undone changes. | It is removed. |
 """
 
+import logging
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -23,17 +25,21 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.host_changes import is_carrier
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, VolumeReview
 from edgekube.api.edge.volume_inventories import VolumeInventory, VolumeInventoryStatus, owned_by
 from edgekube.api.helpers.persistent_volumes import Volume, is_bound_to_claim, is_deleted_and_unbound
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.cache.store_keys import path_of, prefix_of
 from edgekube.apiserver.store.base import Record
 from edgekube.server.controllers.volumes.local_volumes.state import primary_name
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T", bound=Object)
 _Change = tuple[AnyResource, Key, Object | None]
@@ -99,6 +105,7 @@ def mark_restored(
         *_node_changes(snapshot, replaced),
         *_volume_changes(snapshot, replaced, lost=lost, former_server=former_server),
         *_inventory_changes(snapshot, replaced, lost=lost),
+        *_carrier_changes(records),
     )
     result = {record.key: record for record in records}
     first_revision = max((record.revision for record in records), default=0) + 1
@@ -122,6 +129,25 @@ def _encoded(resource: AnyResource, obj: Object, *, old: Record | None) -> bytes
     ):
         tree["metadata"]["managedFields"] = managed
     return msgspec.json.encode(tree)
+
+
+def _carrier_changes(records: Sequence[Record]) -> Iterator[_Change]:
+    """Remove the carrier of host changes, so that a restore changes no machine.
+
+    An old list would undo later changes on all machines at once. The snapshot from before an upgrade would
+    also continue that upgrade. The garbage collector deletes the objects that no node receives.
+    """
+    for key, pod in _decoded(records, core.PODS).items():
+        if is_carrier(pod.metadata):
+            yield core.PODS, key, None
+    for key, daemon_set in _decoded(records, DAEMON_SETS).items():
+        if is_carrier(daemon_set.metadata):
+            log.warning(
+                "The machines keep their versions and settings, but the list of their changes and its pins "
+                "are not restored. For offline and new nodes, repeat `edgekube node upgrade` and "
+                "`edgekube node config`."
+            )
+            yield DAEMON_SETS, key, None
 
 
 def _has_out_of_service_taint(node: core_v1.Node | None) -> bool:

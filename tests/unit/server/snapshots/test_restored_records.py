@@ -6,8 +6,10 @@ from unittest.mock import Mock
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.host_changes import Request
 from edgekube.api.edge.volume_inventories import HeldData, VolumeInventory, VolumeInventoryStatus
-from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import key_of
 from edgekube.api.types import meta_v1
@@ -15,13 +17,22 @@ from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.store.base import Record
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
+from edgekube.install.host_changes import manifests
 from edgekube.server.snapshots.restore import Admitted, OpenedSnapshot, restore_snapshot
 from edgekube.server.snapshots.restored_records import mark_restored
 from tests.support.controllers.local_volumes import CLAIM, TIME, WRITTEN_OFF, node, persistent_volume, volume
 
 RESOURCES = {
     each.type: each
-    for each in (NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, LOCAL_VOLUMES, VOLUME_INVENTORIES)
+    for each in (
+        NODES,
+        PERSISTENT_VOLUME_CLAIMS,
+        PERSISTENT_VOLUMES,
+        LOCAL_VOLUMES,
+        VOLUME_INVENTORIES,
+        PODS,
+        DAEMON_SETS,
+    )
 }
 BOUND = (CLAIM, persistent_volume())
 INVENTORY = VolumeInventory(
@@ -67,6 +78,20 @@ def test_orders_and_reports_in_a_snapshot_no_longer_apply():
     assert not found["spec"].keys() & {"request", "handover", "releasedPromises", "transition"}
     assert [each["role"] for each in found["spec"]["placements"]] == ["Primary", "Retired"]
     assert not any("state" in each for each in found["status"]["nodes"])
+
+
+def test_restore_asks_no_machine_for_its_earlier_version_or_settings(caplog):
+    def carrier(namespace):
+        daemon_set = manifests.daemon_set(Request(), "image")
+        pod = daemon_set["spec"]["template"]
+        daemon_set["metadata"]["namespace"] = namespace
+        pod["metadata"] |= {"namespace": namespace, "name": "pod"}
+        return msgspec.convert(daemon_set, DAEMON_SETS.type), msgspec.convert(pod, PODS.type)
+
+    assert len(mark_restored(records(carrier("shop")))) == 2
+    assert not caplog.text
+    assert not mark_restored(records(carrier("kube-system")))
+    assert "repeat `edgekube node upgrade`" in caplog.text
 
 
 def test_deletion_continues_only_if_the_replaced_store_confirms_it():
