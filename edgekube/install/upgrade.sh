@@ -5,7 +5,7 @@
 #   sh upgrade.sh start-settings FILE SECONDS [--offline]  Replace config.yaml with a file that the caller has validated.
 #   sh upgrade.sh start-network FILE SECONDS               Add or replace the NetworkManager keyfile with this base name.
 #   sh upgrade.sh start-updates SECONDS                    Install Debian's security updates, which cannot be undone.
-#   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of the last successful change, if it has this ID.
+#   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of a change, if it is the last success of its kind.
 #
 # SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
 # as the ID of the change. An undo is a change like any other, with its own ID, and it ends with the state `succeeded`.
@@ -37,7 +37,7 @@ FOLDER=/var/lib/edgekube-upgrade
 WORK=$FOLDER/work
 PREVIOUS=$FOLDER/previous.deb
 # These are the restore points of the running change, of the last and the oldest change that have not survived a boot,
-# and of the change that start-undo reverses. They share their files through hard links.
+# and of the last change of each kind, which start-undo reverses. They share their files through hard links.
 BEFORE=$WORK/before
 LAST=$FOLDER/last
 OLDEST=$FOLDER/oldest
@@ -265,7 +265,7 @@ copy_verified() {
     keyring=${EDGEKUBE_KEYRING:-}
     [ -n "$keyring${EDGEKUBE_SKIP_SIGNATURE:-}" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
     mkdir $WORK/new
-    if [ "$source" = $PREVIOUS ] || [ "$source" = $UNDO/package/edgekube.deb ]; then
+    if [ "$source" = $PREVIOUS ] || [ "$source" = $UNDO/package/package/edgekube.deb ]; then
         # This machine has built the package from its own files.
         cp "$source" $WORK/new
         return
@@ -297,17 +297,25 @@ copy_verified() {
     [ $format = bundle ] || rm -f $WORK/new/SHA256SUMS
 }
 
-# Print a checksum of what a return to the given restore point would overwrite.
+# Print a checksum of what start-undo would overwrite with the given restore point.
+result() {
+    case $(field kind "$1/status") in
+    package) installed_version ;;
+    settings) cat $CONFIG ;;
+    network) cat "$(saved_profile "$1")" ;;
+    esac 2>/dev/null | sha256sum
+}
+
+# Print a checksum of what a rollback at boot would overwrite.
 fingerprint() {
     {
         installed_version
         cat $CONFIG $UNITS/edgekube.slice /opt/edgekube/venv/SOURCE_DIGEST || true
-        [ ! -d "$1/profile" ] || cat "$(saved_profile "$1")" || true
     } 2>/dev/null | sha256sum
 }
 
 # Succeed if a restore point exists, and the owner has not changed the machine in another way since then.
-is_current() { [ "$(cat "$1/fingerprint" 2>/dev/null)" = "$(fingerprint "$1")" ]; }
+is_current() { [ "$(cat "$1/fingerprint" 2>/dev/null)" = "$(fingerprint)" ]; }
 
 # Remove directories so that a power cut cannot leave a part of one.
 discard() {
@@ -406,12 +414,15 @@ stage_network() {
 }
 
 stage_undo() {
-    [ -n "$1" ] && [ "$(field id $UNDO/status)" = "$1" ] || fail "$1 is not the last successful change of this machine"
-    is_current $UNDO || fail "this machine was changed after $1, so that change cannot be undone"
-    case $(field kind $UNDO/status) in
-    package) stage_package $UNDO/package/edgekube.deb ;;
-    settings) stage_settings $UNDO/config.yaml ;;
-    network) stage_network $UNDO/profile/* ;;
+    [ -n "$1" ] && point=$(grep -slxF "id=$1" $UNDO/*/status) ||
+        fail "$1 is not the last successful change of its kind on this machine"
+    point=$(dirname "$point")
+    [ "$(cat "$point/result")" = "$(result "$point")" ] ||
+        fail "this machine was changed after $1, so that change cannot be undone"
+    case $(field kind "$point/status") in
+    package) stage_package "$point/package/edgekube.deb" ;;
+    settings) stage_settings "$point/config.yaml" ;;
+    network) stage_network "$point"/profile/* ;;
     esac
 }
 
@@ -588,7 +599,7 @@ roll_back() {
     [ ! -d $BEFORE/package ] || restore_package
     if [ -d $BEFORE/profile ]; then restore_profile; else tar -xPf $BEFORE/settings.tar; fi
     if [ -d $OLDEST ] && [ ! -d $LAST ]; then
-        fingerprint $OLDEST > $OLDEST/fingerprint
+        fingerprint > $OLDEST/fingerprint
         # A further rollback is reported under the same ID. The restored state has not been booted yet.
         sed -i '/^id=/d; /^boot=/d' $OLDEST/status
         grep -e ^id= -e ^boot= $FOLDER/status >> $OLDEST/status
@@ -607,9 +618,11 @@ roll_back() {
 keep_restore_point() {
     [ -d $BEFORE ] || return 0
     cp $FOLDER/status "$0" $BEFORE
-    fingerprint $BEFORE > $BEFORE/fingerprint
-    discard $UNDO
-    cp -al $BEFORE $UNDO
+    fingerprint > $BEFORE/fingerprint
+    result $BEFORE > $BEFORE/result
+    discard "$UNDO/$kind"
+    mkdir -p $UNDO
+    cp -al $BEFORE "$UNDO/$kind"
     # At boot, a wrong profile cannot be distinguished from an outage, and the previous Wi-Fi key may no longer work.
     [ "$kind" != network ] || return 0
     cat > $UNITS/$BOOT_CHECK <<END

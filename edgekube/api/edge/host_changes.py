@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.types import meta_v1
+from edgekube.api.types import core_v1, meta_v1
 
 NAMESPACE = "kube-system"
 NAME = "host-changes"
@@ -68,3 +68,12 @@ def request_of(meta: meta_v1.ObjectMeta | None) -> Request | None:
 def is_carrier(meta: meta_v1.ObjectMeta) -> bool:
     """Return whether the metadata belongs to the carrier or to one of its pods."""
     return meta.namespace == NAMESPACE and (meta.name == NAME or ANNOTATION in meta.annotations)
+
+
+def failure_of(meta: meta_v1.ObjectMeta, status: core_v1.PodStatus | None) -> str:
+    """Return why the machine of a carrier's pod cannot apply its request, or "" for any other pod."""
+    if status is None or not is_carrier(meta):
+        return ""
+    states = (state for each in status.container_statuses for state in (each.state, each.last_state))
+    ends = (state.terminated for state in states if state and state.terminated)
+    return next((each.message.strip() for each in ends if each.exit_code == 1), "")

@@ -13,7 +13,6 @@ from importlib import resources
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.cli.machine.service_flags import settings_from_pairs
@@ -44,18 +43,9 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
     if step is None or isinstance(step, Fail):
         print(step.reason if step else "The machine has all requested changes.")
         return 1 if step else 0
-    if isinstance(step, Undo):
-        change_id = step.change_id
-        entry = replace(journal.entries[change_id], state="undoing", pod=pod)
-    else:
-        change_id = step.change.id
-        entry = Entry(
-            state="started",
-            pod=pod,
-            is_reversible=step.is_new and step.change.kind != UPDATES,
-            keys=tuple(step.change.settings),
-        )
-    journal = journal.with_entry(change_id, entry)
+    journal = plan.with_start(journal, step, pod=pod)
+    change_id = step.change_id if isinstance(step, Undo) else step.change.id
+    entry = journal.entries[change_id]
     _save(journal)
     try:
         # The folder is in memory, because a profile contains a password.

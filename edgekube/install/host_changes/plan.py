@@ -20,6 +20,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A change is stuck if it is applied, and the attempt to undo it has failed."""
     pod: str = ""
     """The UID of the pod that made the last attempt. Only another pod tries again."""
+    interrupted_pod: str = ""
+    """The pod that may try a second time after a power cut. The change itself may reset the board."""
     reason: str = ""
     is_reversible: bool = False
     """Whether the change must be undone if a request no longer contains it."""
@@ -65,6 +67,22 @@ def run_id(change_id: str, entry: Entry) -> str:
     return f"undo-{change_id}" if entry.state == "undoing" else change_id
 
 
+def with_start(journal: Journal, step: Apply | Undo, *, pod: str) -> Journal:
+    """Return the journal that is saved before the pod with the UID `pod` takes a step."""
+    if isinstance(step, Undo):
+        entry = replace(journal.entries[step.change_id], state="undoing", pod=pod)
+        return journal.with_entry(step.change_id, entry)
+    earlier = journal.entries.get(step.change.id)
+    entry = Entry(
+        state="started",
+        pod=pod,
+        interrupted_pod=earlier.interrupted_pod if earlier else "",
+        is_reversible=step.is_new and step.change.kind != UPDATES,
+        keys=tuple(step.change.settings),
+    )
+    return journal.with_entry(step.change.id, entry)
+
+
 def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | None) -> Journal:
     """Return the journal with the result of the machine's last change, which must have ended."""
     if journal.series != request.series:
@@ -72,12 +90,25 @@ def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | N
     for change_id, entry in journal.entries.items():
         if status is not None and status.change_id == run_id(change_id, entry):
             failure = "" if status.state == SUCCEEDED else status.reason or status.describe()
-            journal = with_outcome(journal, change_id, failure=failure)
+            record = _with_interruption if status.was_interrupted else with_outcome
+            journal = record(journal, change_id, failure=failure)
             if failure and entry.state == "applied":
                 return _without_restorable(journal, request)
         elif entry.state in {"started", "undoing"}:
-            journal = with_outcome(journal, change_id, failure="The machine has no record of the result.")
+            journal = _with_interruption(
+                journal, change_id, failure="The machine has no record of the result."
+            )
     return journal
+
+
+def _with_interruption(journal: Journal, change_id: str, *, failure: str) -> Journal:
+    """Record a failure that is no evidence against a change, so that its pod tries once more."""
+    before = journal.entries[change_id]
+    journal = with_outcome(journal, change_id, failure=failure)
+    if before.state not in {"started", "undoing"} or before.interrupted_pod == before.pod:
+        return journal
+    entry = replace(journal.entries[change_id], pod="", interrupted_pod=before.pod)
+    return journal.with_entry(change_id, entry)
 
 
 def _without_restorable(journal: Journal, request: Request) -> Journal:
@@ -142,7 +173,7 @@ def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Un
 
 
 def _effective(changes: Sequence[Change], present: Mapping[str, Entry]) -> list[Change]:
-    """Return the changes to apply, oldest first, because a machine can undo only its last change.
+    """Return the changes to apply, oldest first.
 
     If the machine has missed a version, the package comes first, because a setting may need that version.
     """

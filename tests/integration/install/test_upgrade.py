@@ -273,21 +273,24 @@ def test_version_that_fails_at_boot_is_undone_despite_other_changes_before_that_
 
 
 @pytest.mark.parametrize(
-    "command", [f"echo own: edit > /{CONFIG}", "dpkg --install /mnt/edgekube_2_*.deb"], ids=["edit", "apt"]
+    ("command", "replaced"),
+    [(f"echo own: edit > /{CONFIG}", "a"), ("dpkg --install /mnt/edgekube_2_*.deb", "b")],
+    ids=["edit", "apt"],
 )
-def test_change_by_the_owner_is_never_overwritten(machine, command):
+def test_change_by_the_owner_is_never_overwritten(machine, command, replaced):
     build_package(machine.packages, "2")
+    machine.change(f"start {build_package(machine.packages, '3')} 600", variables="EDGEKUBE_CHANGE_ID=b")
     change_settings(machine, "a")
     machine.run(command)
     expected = machine.path(CONFIG).read_text()
     set_gate(machine, "exit 1")
     machine.boot()
-    assert "was changed after a" in machine.change("start-undo a 600")
+    assert f"was changed after {replaced}" in machine.change(f"start-undo {replaced} 600")
     assert machine.path(CONFIG).read_text() == expected
 
 
 @pytest.mark.extended
-def test_undo_reverses_only_the_last_successful_change(machine):
+def test_undo_reverses_only_the_last_successful_change_of_each_kind(machine):
     change_settings(machine, "a")
     change_settings(machine, "b")
     assert "not the last successful change" in machine.change("start-undo a 600")
@@ -297,7 +300,9 @@ def test_undo_reverses_only_the_last_successful_change(machine):
     machine.change(f"start {build_package(machine.packages, '2')} 600", variables="EDGEKUBE_CHANGE_ID=c")
     machine.boot()
     machine.upgrade(build_package(machine.packages, "3", check=UNHEALTHY))
+    change_settings(machine, "d")
     machine.change("start-undo c 600", variables="EDGEKUBE_REQUIRE_SIGNATURE=1")
+    assert machine.path(CONFIG).read_text() == "key: d"
     assert outcome(machine) == ("succeeded", "2", "1")
 
 

@@ -157,6 +157,7 @@ def test_setting_reaches_the_server_last_and_is_audited(fleet):
     assert all("max-pods: 41" in settings_of(machine) for machine in ONLINE)
     assert "NodeLost" not in fleet.reasons
     assert "Change max-pods, by " in fleet.output("rollout", "history", CARRIER)
+    assert "max-pods" in SERVER.run("journalctl --unit edgekube-server --grep 'host changes: user'")
     assert SERVER.run(f"grep 'daemonsets/host-changes\"' {AUDIT_LOG} | grep '\"patch\"'")
 
 
@@ -215,14 +216,16 @@ def test_package_with_a_wrong_signature_is_refused(fleet, tmp_path):
 def test_wrong_server_address_stays_on_the_canary_also_with_a_power_cut(fleet):
     before = (settings_of(CANARY), invocation(SECOND, "agent"))
     fleet.change("config", "server=https://10.60.0.99:6443")
-    assert "Node shop1 failed" in fleet.finish("RolledBack")["message"]
+    assert "Node shop1 failed: The machine did not become healthy" in fleet.finish("RolledBack")["message"]
     assert (settings_of(CANARY), invocation(SECOND, "agent")) == before
 
     fleet.edgekube("rollout", "resume", CARRIER)
     eventually(lambda: "10.60.0.99" in settings_of(CANARY), "the canary tries again", 180, interval=0.05)
     CANARY.power_off()
     CANARY.start()
-    assert "lost power" in fleet.finish("RolledBack")["message"]
+    # The canary goes back at its boot, and then tries once more.
+    assert "did not become healthy" in fleet.finish("RolledBack")["message"]
+    assert "lost power" in CANARY.run("journalctl --boot --identifier edgekube-upgrade")
     assert (settings_of(CANARY), invocation(SECOND, "agent")) == before
 
 

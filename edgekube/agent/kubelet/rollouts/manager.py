@@ -45,6 +45,7 @@ from edgekube.agent.kubelet.rollouts.plan import (
 from edgekube.agent.kubelet.rollouts.records import SwitchRecords
 from edgekube.agent.kubelet.rollouts.trial import TrialMeter, unready_cause
 from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.host_changes import failure_of
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS, PodImages, format_digests, pod_images_of
 from edgekube.api.edge.pod_config import config_of, with_config
 from edgekube.api.edge.pod_rollouts import (
@@ -441,6 +442,7 @@ class PodRollouts:
             connection = self._connection.observe(now, is_urgent=is_due)
             demands.check_within(TRIAL_CHECK_SECONDS)
         termination = worker.state.termination
+        rejection = termination.message if termination and termination.reason == ROLLED_BACK else ""
         observed = ObservedSwitch(
             boot_id=self._boot_id,
             ready_timeout_seconds=request.ready_timeout_seconds,
@@ -451,7 +453,7 @@ class PodRollouts:
             trial=trial,
             connection=connection,
             stopped_seconds=now - entry.ran_at - grace_of(entry.pod),
-            termination=termination.message if termination and termination.reason == ROLLED_BACK else "",
+            termination=rejection or failure_of(entry.pod.metadata, worker.state.status),
             unready_cause=unready_cause(worker.state.status),
         )
         record = self._records.current[uid] = plan(record, observed)

@@ -103,7 +103,7 @@ class ObservedSwitch:
     stopped_seconds: float = math.inf
     """The time since the new version last ran. It is infinite if that was before the agent started."""
     termination: str = ""
-    """The reason why the node has rejected or evicted the new pod, or ""."""
+    """The reason why the node has rejected or evicted the new pod, or has failed its host change, or ""."""
     unready_cause: str = ""
     """A sentence that explains why the new version is not ready."""
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
-from edgekube.api.edge.host_changes import is_carrier
+from edgekube.api.edge.host_changes import failure_of
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
@@ -401,7 +401,7 @@ def _reported_failure(replica: Replica, rollout_id: str) -> Obstacle | None:
 def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodeProgress) -> Obstacle | None:
     """Return the failure of an updated pod that has passed its trial, or that had none."""
     name = pod.metadata.name
-    if is_carrier(pod.metadata) and observed.is_unready(pod) and (reason := _termination_message(pod)):
+    if (reason := failure_of(pod.metadata, pod.status)) and observed.is_unready(pod):
         # The machine has given its verdict, so a boot is no excuse.
         return Obstacle(pod_rollouts.ROLLED_BACK, node_message(reason))
     if observed.has_crashed(pod) and not before.proven:
@@ -417,13 +417,6 @@ def _pod_failure(observed: ObservedRollout, pod: core_v1.Pod, *, before: NodePro
     if observed.health[pod.metadata.uid].interruptions >= MAX_INTERRUPTIONS:
         return Obstacle("Unstable", f"Pod {name} restarted or lost its readiness {MAX_INTERRUPTIONS} times.")
     return None
-
-
-def _termination_message(pod: core_v1.Pod) -> str:
-    """Return the text with which a container of a pod last exited with the code 1, or else ""."""
-    states = (state for each in pod.status.container_statuses for state in (each.state, each.last_state))
-    ends = (state.terminated for state in states if state and state.terminated)
-    return next((each.message.strip() for each in ends if each.exit_code == 1), "")
 
 
 def _is_offline(node: core_v1.Node, replicas: Sequence[Replica]) -> bool:

@@ -51,10 +51,13 @@ def host_change_waits_for_its_canary(_world, fleet):
 
 @invariant(When.HOSTS_READ)
 def failed_host_change_is_not_repeated(_world, fleet):
+    """Each attempt may be repeated once after a power cut."""
     for machine in fleet.machines:
         for change_id in fleet.submitted_at:
             failures = sum(each.has_failed for each in _trials(machine, change_id))
-            if failures > _attempts(fleet, change_id):
+            interruptions = sum(each.was_interrupted for each in _trials(machine, change_id))
+            attempts = _attempts(fleet, change_id)
+            if failures > attempts + min(interruptions, attempts):
                 yield f"{change_id} has failed {failures} times on {machine.name}."
 
 
@@ -105,7 +108,9 @@ def complete_host_change_has_succeeded(_world, fleet):
 
 @invariant(When.HOSTS_READ)
 def host_rollback_has_a_cause(_world, fleet):
-    has_failed = any(each.has_failed for machine in fleet.machines for each in machine.trials)
+    """A single power cut is no cause."""
+    failures = [each for machine in fleet.machines for each in machine.trials if each.has_failed]
+    has_failed = len(failures) > 1 or any(not each.was_interrupted for each in failures)
     if fleet.phase == "RolledBack" and not has_failed and fleet.aborted_at < 0:
         yield fleet.rollout.status.message
 

@@ -5,7 +5,7 @@ import math
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from edgekube.api.edge.host_changes import UPDATES
+from edgekube.api.edge.host_changes import PACKAGE, SETTINGS, UPDATES
 from edgekube.host.service.upgrade_status import FAILED, REBOOTING, ROLLED_BACK, SUCCEEDED, UpgradeStatus
 from edgekube.install.steps import ProvisionError
 from edgekube.lib.problems import Problem
@@ -38,8 +38,14 @@ class Trial:
     started_at: float
     succeeded_at: float = math.inf
     has_failed: bool = False
+    was_interrupted: bool = False
     has_harmed: bool = False
     """Whether the change's own flaw has taken effect."""
+
+
+def _part(installed, kind):
+    """Return the entries of `Machine.installed` that changes of one kind provide."""
+    return {key: value for key, value in installed.items() if (key == PACKAGE) == (kind == PACKAGE)}
 
 
 class Machine(Node):
@@ -62,7 +68,7 @@ class Machine(Node):
         self.status = None
         self._start_task = start_task
         self._unit = None
-        self._undoable = None
+        self._undoable = {}
         self._unbooted = []
         self._booted_with = set()
 
@@ -82,11 +88,13 @@ class Machine(Node):
         self._launch(run_id, change.kind)
 
     def start_undo(self, change_id, *, run_id):
-        trial, status = self._undoable or (None, None)
-        if trial is None or status.change_id != change_id or trial.after != self.installed:
+        by_id = {status.change_id: (trial, status) for trial, status in self._undoable.values()}
+        trial, status = by_id.get(change_id, (None, None))
+        if trial is None or _part(trial.after, status.kind) != _part(self.installed, status.kind):
             self._record(f"{self.name}: refuses to undo {change_id}")
-            raise ProvisionError(f"{change_id} is not the last successful change of this machine")
-        self._add_trial(change_id, trial.before, is_undo=True)
+            raise ProvisionError(f"{change_id} is not the last successful change of its kind")
+        kept = _part(self.installed, SETTINGS if status.kind == PACKAGE else PACKAGE)
+        self._add_trial(change_id, kept | _part(trial.before, status.kind), is_undo=True)
         self._launch(run_id, status.kind)
 
     def start(self):
@@ -103,6 +111,7 @@ class Machine(Node):
         if self.is_changing and not is_resumed:
             reason = f'The machine lost power or rebooted during the step "{self.state}".'
             self._fail(self.status.reason or reason)
+            self.trials[-1].was_interrupted = self.status.was_interrupted
         self._booted_with = set(self.installed.values())
         self._apply_flaws()
         super().power_on()
@@ -160,8 +169,8 @@ class Machine(Node):
         if self.status.kind == UPDATES:
             self.patched_at = trial.started_at
         else:
-            self._undoable = (trial, self.status)
-            self._unbooted = [*self._unbooted[:1], self._undoable]
+            self._undoable[self.status.kind] = (trial, self.status)
+            self._unbooted = [*self._unbooted[:1], (trial, self.status)]
 
     async def _roll_back(self, reason):
         self._enter("rolling-back", reason)

@@ -4,7 +4,16 @@ import pytest
 
 from edgekube.api.edge.host_changes import Change, Request
 from edgekube.host.service.upgrade_status import UpgradeStatus
-from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Undo, plan, with_result
+from edgekube.install.host_changes.plan import (
+    Apply,
+    Entry,
+    Fail,
+    Journal,
+    Undo,
+    plan,
+    with_result,
+    with_start,
+)
 
 PACKAGE = Change(id="package", kind="package", name="2")
 SETTING = Change(id="setting", kind="settings", settings={"server": ("old",), "verbose": ()})
@@ -20,8 +29,8 @@ def journal(**states):
     return Journal(series="first", entries=entries)
 
 
-def status(change_id, state):
-    return UpgradeStatus(change_id=change_id, state=state, old_version="1", new_version="2", reason="Why.")
+def status(change_id, state, *, reason="Why."):
+    return UpgradeStatus(change_id=change_id, state=state, old_version="1", new_version="2", reason=reason)
 
 
 def steps(known, wanted):
@@ -62,6 +71,20 @@ def test_failed_change_is_retried_only_by_another_pod(state):
 def test_only_the_success_of_the_same_change_counts(change_id):
     known = with_result(journal(package="started"), request(PACKAGE), status=status(change_id, "succeeded"))
     assert (plan(known, request(PACKAGE), pod="pod") is None) is (change_id == "package")
+
+
+@pytest.mark.parametrize("has_status", [True, False], ids=["in the trial", "before the trial"])
+@pytest.mark.parametrize("is_undo", [False, True])
+def test_power_cut_fails_a_step_only_the_second_time(is_undo, has_status):
+    known, wanted = (journal(package="applied"), request()) if is_undo else (journal(), request(PACKAGE))
+    cut = status("undo-package" if is_undo else "package", "rolled-back", reason="The machine lost power.")
+    step = plan(known, wanted, pod="next")
+    for _ in range(2):
+        assert plan(known, wanted, pod="next") == step
+        known = with_start(known, step, pod="next")
+        known = with_result(known, wanted, status=cut if has_status else None)
+        assert with_result(known, wanted, status=cut if has_status else None) == known
+    assert isinstance(plan(known, wanted, pod="next"), Fail)
 
 
 def test_earlier_changes_are_checked_again_after_a_rollback_at_boot():
