@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from edgekube.cli.machine import trial
+from edgekube.cli.machine import install, trial
 from edgekube.cli.machine.trial import is_reversible
 from edgekube.install.settings import Settings
 from edgekube.install.steps import ProvisionError
@@ -31,3 +31,16 @@ def test_healthy_node_changes_settings_on_trial_and_a_broken_one_directly(monkey
         trial.try_settings(changed, seconds=1)
     gate.return_value = False
     assert not trial.try_settings(changed, seconds=1)
+
+
+def test_settings_that_fail_their_trial_are_not_applied_directly(monkeypatch, tmp_path):
+    for name in ("_check_machine", "plan_install", "apply_steps"):
+        monkeypatch.setattr(install, name, Mock())
+    monkeypatch.setattr(install.installation, "ROOT", tmp_path)
+    monkeypatch.setattr(install.installation, "observe", Mock())
+    monkeypatch.setattr(install.preflight, "failures_of", Mock(return_value=[]))
+    monkeypatch.setattr(trial, "try_settings", Mock(side_effect=ProvisionError("not kept")))
+    options = Mock(root=None, dry_run=False, no_start=False, wait=0)
+    with pytest.raises(ProvisionError, match="not kept"):
+        install.apply_settings(Settings("agent", {"insecure-join": True}), {"max-pods": 20}, options)
+    assert not install.apply_steps.mock_calls
