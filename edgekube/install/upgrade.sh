@@ -5,7 +5,7 @@
 #   sh upgrade.sh start-settings FILE SECONDS [--offline]  Replace config.yaml with a file that the caller has validated.
 #   sh upgrade.sh start-network FILE SECONDS               Add or replace the NetworkManager keyfile with this base name.
 #   sh upgrade.sh start-updates SECONDS                    Install Debian's security updates, which cannot be undone.
-#   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of a change, if it is the last success of its kind.
+#   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of the last package or profile, if it has this ID.
 #
 # SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
 # as the ID of the change. An undo is a change like any other, with its own ID, and it ends with the state `succeeded`.
@@ -16,6 +16,9 @@
 #
 # If EDGEKUBE_REQUIRE_LOGIN is not empty, a healthy version is kept only if the caller then logs in again within SECONDS
 # and deletes the file $AWAITING_LOGIN. That proves that SSH through the new agent works.
+#
+# With EDGEKUBE_REQUIRE_CONFIRMATION=1, a healthy change is kept only if the caller then deletes the file $UNCONFIRMED
+# within SECONDS. That proves that the caller still works, so that it can undo this change or make the next one.
 #
 # The command returns as soon as systemd runs the change, so the change survives the end of an SSH session.
 #
@@ -37,11 +40,12 @@ FOLDER=/var/lib/edgekube-upgrade
 WORK=$FOLDER/work
 PREVIOUS=$FOLDER/previous.deb
 # These are the restore points of the running change, of the last and the oldest change that have not survived a boot,
-# and of the last change of each kind, which start-undo reverses. They share their files through hard links.
+# and of the last package and the last profile, which start-undo reverses. They share their files through hard links.
 BEFORE=$WORK/before
 LAST=$FOLDER/last
 OLDEST=$FOLDER/oldest
 UNDO=$FOLDER/undo
+UNCONFIRMED=$WORK/unconfirmed
 CONFIG=/etc/edgekube/config.yaml
 PROFILES=/etc/NetworkManager/system-connections
 TEMPORARY_PROFILES=/run/NetworkManager/system-connections
@@ -301,7 +305,6 @@ copy_verified() {
 result() {
     case $(field kind "$1/status") in
     package) installed_version ;;
-    settings) cat $CONFIG ;;
     network) cat "$(saved_profile "$1")" ;;
     esac 2>/dev/null | sha256sum
 }
@@ -421,7 +424,6 @@ stage_undo() {
         fail "this machine was changed after $1, so that change cannot be undone"
     case $(field kind "$point/status") in
     package) stage_package "$point/package/edgekube.deb" ;;
-    settings) stage_settings "$point/config.yaml" ;;
     network) stage_network "$point"/profile/* ;;
     esac
 }
@@ -477,6 +479,7 @@ launch() {
     [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
     # A running boot check would attribute the effects of this change to the previous one.
     systemctl stop $BOOT_CHECK 2>/dev/null || true
+    [ -z "${EDGEKUBE_REQUIRE_CONFIRMATION:-}" ] || touch $WORK/require-confirmation
     enable_rollback
     record preparing "" || { finish; fail "cannot write to $FOLDER. Check that the disk has free space"; }
     exec 9<&-
@@ -548,11 +551,18 @@ attempt_updates() {
     step "The updates are installed, but the machine did not become healthy" gate $((2 * seconds))
 }
 
+await_confirmation() {
+    touch $UNCONFIRMED
+    timeout "$seconds" sh -c "while [ -e $UNCONFIRMED ]; do sleep 1; done"
+}
+
 attempt() {
     load_change
     "attempt_$kind" "$@"
     [ ! -e $WORK/require-login ] ||
         step "Ansible could not log in through the new version" timeout "$seconds" sh "$0" await_login
+    [ ! -e $WORK/require-confirmation ] ||
+        step "The pod host-changes no longer works, so the cluster could not undo the change" await_confirmation
     sync_system
     record succeeded ""
 }
@@ -619,10 +629,12 @@ keep_restore_point() {
     [ -d $BEFORE ] || return 0
     cp $FOLDER/status "$0" $BEFORE
     fingerprint > $BEFORE/fingerprint
-    result $BEFORE > $BEFORE/result
-    discard "$UNDO/$kind"
-    mkdir -p $UNDO
-    cp -al $BEFORE "$UNDO/$kind"
+    if [ "$kind" != settings ]; then
+        result $BEFORE > $BEFORE/result
+        discard "$UNDO/$kind"
+        mkdir -p $UNDO
+        cp -al $BEFORE "$UNDO/$kind"
+    fi
     # At boot, a wrong profile cannot be distinguished from an outage, and the previous Wi-Fi key may no longer work.
     [ "$kind" != network ] || return 0
     cat > $UNITS/$BOOT_CHECK <<END

@@ -4,6 +4,7 @@
 arguments, and with the request on standard input. The exit codes are those of `edgekube upgrade`.
 """
 
+import dataclasses
 import os
 import shutil
 import subprocess
@@ -11,8 +12,10 @@ import sys
 import tempfile
 from importlib import resources
 from pathlib import Path
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.cli.machine.service_flags import settings_from_pairs
@@ -22,20 +25,22 @@ from edgekube.host.service import upgrade_status
 from edgekube.install import service_settings, settings
 from edgekube.install.host_changes import plan
 from edgekube.install.host_changes.manifests import PACKAGE_FOLDER, PROFILE_FOLDER
-from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Undo
+from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Replaced, Undo
 from edgekube.install.steps import ProvisionError, content_of
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.version import package_version
 
 JOURNAL = upgrade_status.FOLDER / "host-changes.json"
+UNCONFIRMED = upgrade_status.FOLDER / "work/unconfirmed"
 UNDO_SECONDS = 300
 
 
 def take_step(request: Request, *, pod: str, container: Path) -> int:
     """Record the result of the last step, start the next one, and return the exit code."""
     if upgrade_status.is_in_progress():
-        print("Another change is in progress.")
+        _confirm(request, pod=pod)
+        print("A change is in progress.")
         return IN_PROGRESS
     journal = plan.with_result(_load(), request, status=upgrade_status.load())
     _save(journal)
@@ -46,12 +51,16 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
     journal = plan.with_start(journal, step, pod=pod)
     change_id = step.change_id if isinstance(step, Undo) else step.change.id
     entry = journal.entries[change_id]
-    _save(journal)
     try:
+        if isinstance(step, Apply):
+            journal = journal.with_entry(change_id, replace(entry, replaced=_replaced_by(step.change)))
+        _save(journal)
         # The folder is in memory, because a profile contains a password.
         with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
             if arguments := _arguments(step, container, folder=Path(folder)):
                 _start(arguments, plan.run_id(change_id, entry))
+            elif isinstance(step, Undo):
+                _save(journal.with_entry(change_id, None))
             else:
                 print(f"This machine does not need change {change_id}.")
                 _save(journal.with_entry(change_id, Entry(state="applied", keys=entry.keys)))
@@ -63,16 +72,15 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
 def _arguments(step: Apply | Undo, container: Path, *, folder: Path) -> list[object]:
     """Prepare a step's files. Return the arguments of `upgrade.sh`, or [] if nothing must change."""
     if isinstance(step, Undo):
-        return ["start-undo", step.change_id, UNDO_SECONDS]
+        return _undo_arguments(step, folder)
     change = step.change
     if change.kind == PACKAGE:
         package = _prepare_upgrade(step, container / PACKAGE_FOLDER)
         return ["start", package, change.seconds] if package else []
     if change.kind == SETTINGS:
-        current = settings.load()
-        changed = _changed_settings(current, change)
-        (folder / "config.yaml").write_bytes(changed.encode())
-        return ["start-settings", folder / "config.yaml", change.seconds] if changed != current else []
+        pairs = [f"{key}={value}" for key, values in change.settings.items() for value in values]
+        values = dict.fromkeys(change.settings) | settings_from_pairs(pairs)
+        return _settings_arguments(values, folder, seconds=change.seconds)
     if change.kind == NETWORK:
         profile = shutil.copy(container / PROFILE_FOLDER / change.id, folder / Path(change.name).name)
         return ["start-network", profile, change.seconds]
@@ -98,16 +106,32 @@ def _prepare_upgrade(step: Apply, folder: Path) -> Path | None:
     return package
 
 
-def _changed_settings(current: settings.Settings, change: Change) -> settings.Settings:
-    """Return the machine's settings after a change, or raise ProvisionError if they are invalid."""
-    pairs = [f"{key}={value}" for key, values in change.settings.items() for value in values]
-    values = dict.fromkeys(change.settings) | settings_from_pairs(pairs)
+def _undo_arguments(step: Undo, folder: Path) -> list[object]:
+    """Like `_arguments`. The owner may have gone back by hand, or may have changed other settings."""
+    if step.replaced.settings:
+        return _settings_arguments(dict(step.replaced.settings), folder, seconds=UNDO_SECONDS)
+    if step.replaced.version == package_version():
+        return []
+    return ["start-undo", step.change_id, UNDO_SECONDS]
+
+
+def _replaced_by(change: Change) -> Replaced:
+    if change.kind == PACKAGE:
+        return Replaced(version=package_version())
+    values = service_settings.canonical(settings.load().values)
+    return Replaced(settings={key: values.get(key) for key in change.settings})
+
+
+def _settings_arguments(values: dict[str, Any], folder: Path, *, seconds: int) -> list[object]:
+    """Like `_arguments`, for the values of settings. Raise ProvisionError if they are invalid."""
+    current = settings.load()
     if settings.SERVER in current.services:
         # The agent of a server always connects locally, and this key would make the server join another.
         values.pop("server", None)
     changed = service_settings.with_changes(current, values)
     service_settings.checked_arguments(changed, has_token=settings.TOKEN_FILE.exists())
-    return changed
+    (folder / "config.yaml").write_bytes(changed.encode())
+    return ["start-settings", folder / "config.yaml", seconds] if changed != current else []
 
 
 def _start(arguments: list[object], run_id: str) -> None:
@@ -115,11 +139,23 @@ def _start(arguments: list[object], run_id: str) -> None:
     with resources.as_file(resources.files("edgekube.install") / "upgrade.sh") as script:
         command = ["sh", str(script), *map(str, arguments)]
         env = os.environ | {"EDGEKUBE_CHANGE_ID": run_id, "EDGEKUBE_REQUIRE_SIGNATURE": "1"}
+        # An undo must succeed without its pod, and security updates have nothing to go back to.
+        if arguments[0] in {"start", "start-settings", "start-network"} and not run_id.startswith("undo-"):
+            env["EDGEKUBE_REQUIRE_CONFIRMATION"] = "1"
         result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)  # noqa: S603 - our script
     if result.returncode:
         reason = result.stderr.strip().rpartition("\n")[2].removeprefix("error: ")
         raise ProvisionError(f"The machine refused the change: {reason}")
     print(f"Started change {run_id}.")
+
+
+def _confirm(request: Request, *, pod: str) -> None:
+    """Let the machine keep a change, after showing that the changed machine could plan to undo it."""
+    status = upgrade_status.load()
+    if status and UNCONFIRMED.exists():
+        success = dataclasses.replace(status, state=upgrade_status.SUCCEEDED)
+        plan.plan(plan.with_result(_load(), request, status=success), replace(request, changes=()), pod=pod)
+        UNCONFIRMED.unlink(missing_ok=True)
 
 
 def _load() -> Journal:

@@ -25,6 +25,7 @@ from edgekube.install.host_changes import manifests
 CARRIER = Name("daemonset", NAMESPACE, NAME)
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 SELECTOR = f"{manifests.LABEL}={NAME}"
+EXCLUSION_HINT = f"To leave a node out, run: kubectl label node NODE {manifests.EXCLUSION_LABEL}=true"
 START_SECONDS = 180.0
 COPY_SECONDS = 600.0
 
@@ -157,7 +158,7 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
         f"nothing was changed, because the pod of {CARRIER} does not run on "
         f"{', '.join(lacking) or 'any node'}. "
         "A node needs the Debian package and room for one more pod. For the cause, run: edgekube status\n"
-        f"To leave a node out, run: kubectl label node NODE {manifests.EXCLUSION_LABEL}=true"
+        f"{EXCLUSION_HINT}"
     )
 
 

@@ -94,7 +94,10 @@ def _check_fleet(session: Session, packages: Mapping[str, Path], *, are_servers_
     for name, node in host_changes.included_nodes(session).items():
         labels = node["metadata"].get("labels", {})
         if (architecture := labels.get("kubernetes.io/arch")) and architecture not in packages:
-            raise UsageError(f"node {name} needs a package for {architecture}. Add it to the command")
+            raise UsageError(
+                f"node {name} needs a package for {architecture}. Add it to the command.\n"
+                + host_changes.EXCLUSION_HINT
+            )
     if not are_servers_upgraded and not _includes_all_servers(session):
         raise UsageError(
             "the servers must be upgraded first, but one of them has no agent or is left out. Run "

@@ -7,6 +7,7 @@
 set -u
 HOST=/proc/1/root
 STATUS=$HOST/var/lib/edgekube-upgrade/status
+UNCONFIRMED=$HOST/var/lib/edgekube-upgrade/work/unconfirmed
 READY=/dev/shm/ready
 IN_PROGRESS=3
 
@@ -28,7 +29,12 @@ while :; do
     seen=$(state)
     case $seen in
     "" | succeeded | rolled-back | failed) ;;
-    *) pause 3; continue ;;
+    *)
+        # If this step fails, the machine rolls back by itself.
+        [ ! -e $UNCONFIRMED ] || step
+        pause 3
+        continue
+        ;;
     esac
     output=$(step)
     case $? in

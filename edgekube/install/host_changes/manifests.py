@@ -11,8 +11,8 @@ from edgekube.host.runtime.image_archive import ArchiveEntry, write_archive
 
 SCRIPT = "/usr/lib/edgekube/lib/site-packages/edgekube/install/host_changes/carrier.sh"
 LABEL = "app.kubernetes.io/name"
-EXCLUSION_LABEL = "edgekube.io/no-host-changes"
-"""The label of a node that gets no carrier."""
+EXCLUSION_LABEL = "node-restriction.kubernetes.io/no-host-changes"
+"""The label of a node that gets no carrier. A node cannot change labels with this prefix."""
 ARCHITECTURES = {"amd64": "amd64", "arm64": "arm64", "armhf": "arm"}
 """The name of each Debian architecture in Kubernetes."""
 PACKAGE_FOLDER = "package"

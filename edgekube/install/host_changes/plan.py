@@ -4,13 +4,21 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.host.service.upgrade_status import SUCCEEDED, UpgradeStatus
+
+
+class Replaced(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a machine had before a change. `upgrade.sh` keeps the package itself, and network profiles."""
+
+    version: str = ""
+    settings: Mapping[str, Any] = {}
+    """The earlier value of each changed setting, or None if it was not set."""
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -23,6 +31,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     interrupted_pod: str = ""
     """The pod that may try a second time after a power cut. The change itself may reset the board."""
     reason: str = ""
+    replaced: Replaced = Replaced()
     is_reversible: bool = False
     """Whether the change must be undone if a request no longer contains it."""
     keys: tuple[str, ...] = ()
@@ -54,6 +63,7 @@ class Undo(NamedTuple):
     """Go back from a change that was withdrawn."""
 
     change_id: str
+    replaced: Replaced = Replaced()
 
 
 class Fail(NamedTuple):
@@ -166,9 +176,9 @@ def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Un
         if change_id in requested or not entry.is_reversible:
             continue
         if entry.state == "applied":
-            return Undo(change_id)
+            return Undo(change_id, entry.replaced)
         if age == 0:
-            return Fail(entry.reason) if entry.pod == pod else Undo(change_id)
+            return Fail(entry.reason) if entry.pod == pod else Undo(change_id, entry.replaced)
     return None
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from edgekube.cli.machine.host_change import UNCONFIRMED
 from edgekube.host.service import upgrade_status
 from edgekube.install import bundle, signatures
 from tests.support.disks import fill_disk
@@ -273,11 +274,9 @@ def test_version_that_fails_at_boot_is_undone_despite_other_changes_before_that_
 
 
 @pytest.mark.parametrize(
-    ("command", "replaced"),
-    [(f"echo own: edit > /{CONFIG}", "a"), ("dpkg --install /mnt/edgekube_2_*.deb", "b")],
-    ids=["edit", "apt"],
+    "command", [f"echo own: edit > /{CONFIG}", "dpkg --install /mnt/edgekube_2_*.deb"], ids=["edit", "apt"]
 )
-def test_change_by_the_owner_is_never_overwritten(machine, command, replaced):
+def test_change_by_the_owner_is_never_overwritten(machine, command):
     build_package(machine.packages, "2")
     machine.change(f"start {build_package(machine.packages, '3')} 600", variables="EDGEKUBE_CHANGE_ID=b")
     change_settings(machine, "a")
@@ -285,25 +284,36 @@ def test_change_by_the_owner_is_never_overwritten(machine, command, replaced):
     expected = machine.path(CONFIG).read_text()
     set_gate(machine, "exit 1")
     machine.boot()
-    assert f"was changed after {replaced}" in machine.change(f"start-undo {replaced} 600")
+    if command.startswith("dpkg"):
+        assert "was changed after b" in machine.change("start-undo b 600")
     assert machine.path(CONFIG).read_text() == expected
 
 
 @pytest.mark.extended
-def test_undo_reverses_only_the_last_successful_change_of_each_kind(machine):
-    change_settings(machine, "a")
-    change_settings(machine, "b")
-    assert "not the last successful change" in machine.change("start-undo a 600")
-    machine.change("start-undo b 600")
-    assert machine.path(CONFIG).read_text() == "key: a"
-
+def test_undo_reverses_only_the_last_successful_package(machine):
     machine.change(f"start {build_package(machine.packages, '2')} 600", variables="EDGEKUBE_CHANGE_ID=c")
     machine.boot()
     machine.upgrade(build_package(machine.packages, "3", check=UNHEALTHY))
     change_settings(machine, "d")
+    assert "not the last successful change" in machine.change("start-undo a 600")
     machine.change("start-undo c 600", variables="EDGEKUBE_REQUIRE_SIGNATURE=1")
     assert machine.path(CONFIG).read_text() == "key: d"
     assert outcome(machine) == ("succeeded", "2", "1")
+
+
+def test_change_that_needs_a_confirmation_is_rolled_back_without_it(machine):
+    old = machine.path(CONFIG).read_text()
+    (machine.packages / "new.yaml").write_text("key: new")
+    start = f"EDGEKUBE_REQUIRE_CONFIRMATION=1 sh /{SCRIPT} start-settings /mnt/new.yaml"
+    machine.add_program("timeout", 'case $* in *unconfirmed*) exec /usr/bin/timeout 0.1 sh -c "$4"; esac')
+    machine.run(f"{start} 600; sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert "could not undo the change" in machine.status().reason
+    assert machine.path(CONFIG).read_text() == old
+
+    machine.path("usr/local/sbin/timeout").unlink()
+    confirm = f"until rm {UNCONFIRMED} 2>/dev/null; do sleep 0.2; done"
+    machine.run(f"{start} 600; {confirm} & sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
+    assert machine.status().state == "succeeded"
 
 
 def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machine):

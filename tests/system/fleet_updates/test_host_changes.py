@@ -253,11 +253,18 @@ def test_network_profile_is_kept_only_if_it_works(fleet, tmp_path):
     assert invocation(SECOND, "agent") == other
 
 
-def test_package_that_cannot_create_containers_stays_on_the_first_machine(fleet, tmp_path):
+@pytest.mark.parametrize(
+    ("additions", "reason"),
+    [
+        ({"host/runtime/podman/containers.py": NO_CONTAINERS}, "cannot run a new container"),
+        ({"install/host_changes/plan.py": "\nplan = None\n"}, "could not undo the change"),
+    ],
+    ids=["creates no containers", "makes no further change"],
+)
+def test_faulty_package_stays_on_the_first_machine(fleet, tmp_path, additions, reason):
     before = (version_of(SERVER), invocation(CANARY, "agent"))
-    additions = {"host/runtime/podman/containers.py": NO_CONTAINERS}
     fleet.change("upgrade", fleet.signed(changed_package(tmp_path, "101", additions=additions)))
-    assert "cannot run a new container" in fleet.finish("RolledBack")["message"]
+    assert reason in fleet.finish("RolledBack")["message"]
     assert (version_of(SERVER), invocation(CANARY, "agent")) == before
 
 

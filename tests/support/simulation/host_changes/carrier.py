@@ -13,7 +13,7 @@ import msgspec
 from edgekube.api.edge.host_changes import PACKAGE, UPDATES, Request
 from edgekube.cli.machine import host_change
 from edgekube.cli.machine.trial import IN_PROGRESS
-from edgekube.install.host_changes.plan import Journal, Undo
+from edgekube.install.host_changes.plan import Journal, Replaced, Undo
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +69,7 @@ class Carrier:
             host_change,
             upgrade_status=SimpleNamespace(is_in_progress=lambda: False, load=lambda: self._machine.status),
             _load=lambda: self._journal,
+            _replaced_by=lambda _change: Replaced(),
             _save=self._save,
             _arguments=self._arguments,
             _start=self._start,
