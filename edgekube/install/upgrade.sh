@@ -77,6 +77,21 @@ boot_id() { cat /proc/sys/kernel/random/boot_id; }
 sync_system() { sync --file-system /etc /usr /var/lib $FOLDER; }
 installed_version() { dpkg-query -W -f '${Version}' edgekube 2>/dev/null || true; }
 
+# Print a variable of the services. xargs removes the quotes, and unlike the shell, it expands nothing.
+service_variable() { sed -n "s/^\s*$1=//Ip" /etc/default/edgekube 2>/dev/null | tail -n 1 | xargs || true; }
+
+# Give apt the proxy of the services. apt reads only names in lower case, and its own proxy settings take precedence.
+export_proxy() {
+    https_proxy=$(service_variable HTTPS_PROXY)
+    http_proxy=$(service_variable HTTP_PROXY)
+    # Debian's mirrors use plain HTTP, and a node needs only HTTPS_PROXY to join.
+    http_proxy=${http_proxy:-$https_proxy}
+    no_proxy=localhost,127.0.0.1,$(service_variable NO_PROXY)
+    case $https_proxy in "" | *://*) ;; *) https_proxy=http://$https_proxy ;; esac
+    case $http_proxy in "" | *://*) ;; *) http_proxy=http://$http_proxy ;; esac
+    [ -z "$http_proxy" ] || export http_proxy https_proxy no_proxy="${no_proxy%,}"
+}
+
 # Read the description of a change from the status file, or from the given copy of it.
 load_change() {
     id=$(field id "$@")
@@ -767,6 +782,7 @@ start-undo:3)
     ;;
 attempt:* | finish:1 | check_boot:1 | save_package:1 | save_settings:1 | install_package:1 | replace_file:3 | \
     try_profile:1 | keep_profile:1 | download_lists:1 | install_updates:1 | repair_dpkg:1 | await_login:1)
+    export_proxy
     "$@"
     ;;
 *) fail "invalid arguments. For the usage, read the first lines of $0" ;;

@@ -1,11 +1,15 @@
 """Tests changes that the cluster makes to booted machines: a server, and three nodes behind NAT routers.
 
-The tests run in order. The last node is offline until the test in which it catches up.
+The tests run in order. The last node is offline until the test in which it catches up. The router of the
+second node allows only connections to tinyproxy, which runs on the laptop with HAProxy and a Debian mirror.
 """
 
 import json
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -14,7 +18,8 @@ from edgekube.lab import demo
 from tests.support.machines.bundles import changed_package, checksum, current_package
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.laptop import Laptop, invocation, version_of
-from tests.support.machines.nspawn import BOOT_ID, SITE_ADDRESS, SITE_ROUTER, Lan, Machine
+from tests.support.machines.nspawn import BOOT_ID, LAPTOP, SITE_ADDRESS, SITE_ROUTER, Lan, Machine
+from tests.support.site_proxies import PASSWORD, proxy_commands
 from tests.support.waiting import eventually
 from tests.system.fleet_updates.host_inputs import NEEDS_FILE_IN_RUN, NO_CONTAINERS, profile, publish
 from tools.release.repository import local_key
@@ -30,6 +35,12 @@ ONLINE = (SERVER, CANARY, SECOND)
 CARRIER = "daemonset/kube-system/host-changes"
 SECURITY = "Debian-Security"
 AUDIT_LOG = "/var/lib/edgekube/server/logs/audit.log"
+ONLY_THE_PROXY = f"""
+add table inet shop
+add chain inet shop leaving {{ type filter hook forward priority 0; }}
+add rule inet shop leaving ip daddr {LAPTOP} tcp dport 3128 accept
+add rule inet shop leaving oifname wan reject
+"""
 
 
 class Fleet:
@@ -104,7 +115,12 @@ def install(machine):
 
 
 def join(machine):
-    command = f"edgekube install agent --server https://{SERVER.address}:6443 --token-file token --wait 3m"
+    command = "edgekube install agent --token-file token --wait 3m"
+    if machine == SECOND:
+        run("ip", "netns", "exec", machine.router, "nft", "-f", "-", stdin=ONLY_THE_PROXY)
+        command = f"HTTPS_PROXY=http://shop:{PASSWORD}@{LAPTOP}:3128 {command} --server wss://{LAPTOP}"
+    else:
+        command += f" --server https://{SERVER.address}:6443"
     machine.run(f"cat > token && {command} && sync -f /", stdin=SERVER.run("edgekube token add"))
 
 
@@ -112,7 +128,12 @@ def join(machine):
 def fleet(tmp_path_factory):
     home = tmp_path_factory.mktemp("laptop")
     package = current_package()
-    with LAN, local_key(tmp_path_factory.mktemp("key")) as key, ThreadPoolExecutor() as pool:
+    with (
+        LAN,
+        local_key(tmp_path_factory.mktemp("key")) as key,
+        ThreadPoolExecutor() as pool,
+        ExitStack() as stack,
+    ):
         run("gpg", "--output", home / "key", "--export", key)
         for site, machine in enumerate((*ONLINE, LATE)):
             packages = (*RUNTIME, "curl", "network-manager") if machine == CANARY else RUNTIME
@@ -121,7 +142,12 @@ def fleet(tmp_path_factory):
             machine.put(package, "/srv/edgekube.deb")
             machine.put(home / "key", "/var/lib/edgekube-upgrade/keyring.gpg")
         list(pool.map(install, LAN.machines))
-        SERVER.run(f"edgekube install both --disable traefik --audit-log-path {AUDIT_LOG} --wait 3m")
+        relay = f"--websocket-port 6480 --websocket-proxies {LAPTOP}"
+        SERVER.run(f"edgekube install both --disable traefik --audit-log-path {AUDIT_LOG} {relay} --wait 3m")
+        mirror = (sys.executable, "-m", "http.server", "--directory", SECOND.path("/srv"), 80)
+        for command in (*proxy_commands(home, [SERVER.address]), mirror):
+            process = stack.enter_context(subprocess.Popen(LAN.command(command), stdout=subprocess.DEVNULL))
+            stack.callback(process.kill)
         list(pool.map(join, (CANARY, SECOND, LATE)))
         LATE.run("systemctl stop edgekube-agent; sync -f /")
         LATE.power_off()
@@ -176,6 +202,8 @@ def test_security_update_waits_for_the_window_and_its_reboot_loses_no_node(fleet
             "chroot", machine.path("/"), "dpkg", "--install", publish(machine, "patched", "1", label=SECURITY)
         )
         publish(machine, "patched", "2", label=SECURITY, postinst="touch /run/reboot-required")
+    SECOND.run(f"sed -i 's|copy:/srv|http://{LAPTOP}|' /etc/apt/sources.list.d/{SECURITY}.list")
+    assert f"Could not connect to {LAPTOP}:80" in SECOND.attempt("apt-get -oAcquire::Retries=0 update").stderr
     boots = {machine.run(f"cat {BOOT_ID}") for machine in ONLINE}
     hour = (time.gmtime().tm_hour + 12) % 24
     fleet.set_policy(maintenanceWindow={"hours": f"{hour:02}:00-{hour:02}:30"})
@@ -190,11 +218,15 @@ def test_security_update_waits_for_the_window_and_its_reboot_loses_no_node(fleet
 
 
 def test_offline_node_catches_up_with_all_changes(fleet):
+    assert "max-pods" not in settings_of(LATE)
     LATE.start()
+    boot = LATE.run(f"cat {BOOT_ID}")
+    assert not is_patched(LATE)
     fleet.wait_for_node(LATE, state="Updated")
-    assert version_of(LATE) == version_of(SERVER)
-    assert settings_of(LATE) == settings_of(SECOND)
-    assert is_patched(LATE) == is_patched(SERVER)
+    assert version_of(LATE) == "100"
+    assert "max-pods: 41" in settings_of(LATE)
+    assert is_patched(LATE)
+    assert LATE.run(f"cat {BOOT_ID}") != boot
     LATE.power_off()
 
 

@@ -20,9 +20,9 @@ from edgekube.lab.topology import LabOptions
 from tests.support.e2e.harness import LabCluster
 from tests.support.e2e.manifests import IMAGE, node_web
 from tests.support.ports import free_port
+from tests.support.site_proxies import IDLE_SECONDS, PASSWORD, proxy_commands
 from tests.support.waiting import eventually
 from tests.system.fleet_updates.shops import Shops
-from tests.system.network.proxies import IDLE_SECONDS, PASSWORD, proxy_commands
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.machines.bundles import current_package
 from tests.support.machines.images import RUNTIME, Image
 from tests.support.machines.nspawn import LAPTOP, Lan
-from tests.system.network.proxies import PASSWORD, proxy_commands
+from tests.support.site_proxies import PASSWORD, proxy_commands
 
 pytestmark = pytest.mark.timeout(900)
 
