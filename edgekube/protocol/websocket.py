@@ -33,6 +33,10 @@ SPARE_FRAMES = 100
 """The number of frames without data that may arrive at once, such as heartbeats after a congestion."""
 
 
+class NotWebSocket(ConnectionError):
+    """The peer has sent something other than a WebSocket's handshake or frames."""
+
+
 class WebSocket:
     """One end of a WebSocket. It never buffers a whole message. All methods raise OSError on failure.
 
@@ -74,7 +78,7 @@ class WebSocket:
                 self._state.receive_data(data)
                 self._events = self._state.events()
         except (ProtocolError, ValueError) as error:
-            raise ConnectionError("the peer does not use the WebSocket protocol") from error
+            raise NotWebSocket("the peer does not use the WebSocket protocol") from error
         return event
 
     async def carry(

@@ -44,6 +44,11 @@ CONNECT_TIMEOUT_SECONDS = 15.0
 MAX_CLIENTS = 64
 """The limit on connections for each listening socket. The local users or the pods share it fairly."""
 REPORT_DELAY_SECONDS = 15.0
+REMEDIES: Mapping[int, str] = {
+    HTTPStatus.UPGRADE_REQUIRED: "It must use HTTP/1.1, and pass on the headers Upgrade and Connection",
+    HTTPStatus.PRECONDITION_REQUIRED: "It must add the client's address to X-Forwarded-For",
+    HTTPStatus.BAD_GATEWAY: "The server must be running, and websocket-proxies must list the reverse proxy",
+}
 
 
 @contextmanager
@@ -174,11 +179,8 @@ class WebSocketForwarder:
 
         websocket = WebSocket(ConnectionType.CLIENT, read=connection.reader.read, write=write)
         await websocket.send(Request(self._url.netloc, f"{self._url.path.rstrip('/')}/{target}"))
-        match await websocket.receive():
-            case RejectConnection(status_code=HTTPStatus.PRECONDITION_REQUIRED):
-                raise ConnectionError("the reverse proxy must add the client's address to X-Forwarded-For")
-            case RejectConnection(status_code=status):
-                raise ConnectionError(
-                    f"the reverse proxy responded with HTTP {status} instead of a WebSocket"
-                )
+        if isinstance(response := await websocket.receive(), RejectConnection):
+            status = response.status_code
+            remedy = REMEDIES.get(status, "It must forward this URL to a running server's websocket-port")
+            raise ConnectionError(f"the reverse proxy responded with HTTP {status}. {remedy}")
         return websocket

@@ -29,7 +29,7 @@ from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnection
 from edgekube.lib.net.hosts import local_address
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.protocol.websocket import API, BROKER, READ_BYTES, WebSocket
+from edgekube.protocol.websocket import API, BROKER, READ_BYTES, NotWebSocket, WebSocket
 
 MAX_PENDING = 256
 """The limit on connections that have sent no request yet, or that the broker has not authenticated yet."""
@@ -41,8 +41,13 @@ AUTHENTICATED_READS = 8
 Any other client receives only a retry request, the broker's part of the TLS handshake, and an alert.
 """
 REQUEST_TIMEOUT_SECONDS = 10.0
+STALL_SECONDS = 120.0
+"""The time after which the kernel drops a client that reads nothing, and frees the data that waits for it."""
+UPSTREAM_BUFFER_BYTES = 128 << 10
+"""The receive buffer for a target's data. The kernel would let it grow to several megabytes."""
 LINGER_SECONDS = 60.0
 ACCEPT_RETRY_SECONDS = 0.2
+UPGRADE_REQUIRED = b"HTTP/1.1 426 Upgrade Required\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
 
 
 async def serve(options: ServerOptions, clients: MutableMapping[tuple[str, int], str]) -> None:
@@ -135,9 +140,16 @@ class WebSocketRelay:
         # Any host can cause an error, so errors must not fill the log.
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            # Unlike a small send buffer, this does not limit the data in flight to a distant proxy.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_SECONDS * 1000))
             self._pending.add("", sock, sock)
             async with time_limit(REQUEST_TIMEOUT_SECONDS):
-                request = await websocket.receive()
+                try:
+                    request = await websocket.receive()
+                except NotWebSocket:
+                    await loop.sock_sendall(sock, UPGRADE_REQUIRED)
+                    return
             self._pending.pop("", sock)
             assert isinstance(request, Request)
             header = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
@@ -167,6 +179,8 @@ class WebSocketRelay:
         self._pending.add(owner, sock, sock)
         with socket.socket() as upstream, ExitStack() as stack:
             upstream.settimeout(0)
+            upstream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UPSTREAM_BUFFER_BYTES)
+            upstream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
             upstream.bind((self._source_address(owner), 0))
             async with time_limit(REQUEST_TIMEOUT_SECONDS):
                 await asyncio.get_running_loop().sock_connect(upstream, self._targets[target])

@@ -1,6 +1,8 @@
 """Tests what the WebSocket relay lets a client reach, claim and consume."""
 
 import asyncio
+import contextlib
+import socket
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -8,7 +10,7 @@ from wsproto.events import BytesMessage, Pong, TextMessage
 
 from edgekube.protocol import websocket as framing
 from edgekube.server.app import websocket_relay
-from tests.support.websockets import echo_relay, echoes
+from tests.support.websockets import EchoRelay, echo_relay, echoes
 
 
 @pytest.mark.parametrize(
@@ -30,8 +32,8 @@ async def test_relay_requires_a_known_target_a_known_proxy_and_a_client_address(
         assert (await relay.open(""))[1].status_code == 428
         with pytest.raises(ConnectionError):
             await relay.open("203.0.113.1", proxy="127.0.0.2")
-        with pytest.raises(ConnectionError):
-            await relay.open("203.0.113.1", target=f"/{'x' * 100_000}/broker")
+        with contextlib.suppress(ConnectionError):  # The unread rest of the request causes a reset.
+            assert (await relay.open("203.0.113.1", target=f"/{'x' * 100_000}/broker"))[1].status_code == 426
         assert not relay.sources
         assert await echoes((await relay.open("203.0.113.1", target="/prefix/broker"))[0])
 
@@ -114,3 +116,32 @@ def test_client_address_may_have_a_port():
     assert websocket_relay.client_address("203.0.113.1:50000", []) == "203.0.113.1"
     assert websocket_relay.client_address("[2001:db8::1]:50000", []) == "2001:db8::1"
     assert websocket_relay.client_address("2001:db8::1:80", []) == "2001:db8::1:80"
+
+
+async def test_request_without_upgrade_headers_gets_its_own_status():
+    async with echo_relay() as relay:
+        reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
+        with contextlib.closing(writer):
+            writer.write(b"GET /api HTTP/1.0\r\nHost: example.com\r\nConnection: close\r\n\r\n")
+            assert (await reader.read()).startswith(b"HTTP/1.1 426 ")
+
+
+async def test_client_that_does_not_read_holds_little_data_and_is_dropped(monkeypatch):
+    total = asyncio.Future()
+
+    async def send_until_closed(_relay, _reader, writer):
+        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1)
+        sent = 0
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while sent < 64 << 20:
+                writer.write(bytes(1 << 14))
+                await writer.drain()
+                sent += 1 << 14
+        total.set_result(sent)
+
+    monkeypatch.setattr(websocket_relay, "STALL_SECONDS", 0.2)
+    monkeypatch.setattr(EchoRelay, "echo", send_until_closed)
+    async with echo_relay() as relay, asyncio.timeout(20):
+        await relay.open("203.0.113.1", target="/api")
+        # This includes the buffers of the client and of the target.
+        assert 0 < await total < 2 << 20
