@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,6 +11,7 @@ from ipaddress import ip_network
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from edgekube.agent.app.proxy_addresses import ProxyAddresses
 from edgekube.agent.app.sites import AgentParts, SiteRoutes
 from edgekube.agent.kubelet.kubelet import Kubelet
 from edgekube.agent.network.routing.blocking_chains import (
@@ -87,6 +89,7 @@ class NodeNetwork:
         problems: Problems,
     ) -> None:
         self._options = options
+        self._proxies = ProxyAddresses(os.environ)
         self._facts = facts
         self._cache = cache
         self._name = name
@@ -194,7 +197,7 @@ class NodeNetwork:
         This traffic counts against the node's data budget, which limits usage on a metered connection.
         """
         cidrs = tuple(filter(None, (self._facts.cluster_cidr, self._facts.cluster_cidr6)))
-        return await bytes_beyond_lan(interface, pod_cidrs=cidrs)
+        return await bytes_beyond_lan(interface, pod_cidrs=cidrs, proxies=await self._proxies.current())
 
     async def follow_address(self, kubelet: Kubelet, transport: Transport) -> None:
         """Update the kubelet and reconnect whenever the node's IP address changes, until canceled."""
@@ -353,7 +356,9 @@ async def current_node_ips(
     return address, choose_secondary_address(found, address) if facts.dual_stack else ""
 
 
-async def bytes_beyond_lan(interface: str, *, pod_cidrs: Collection[str]) -> Mapping[str, int]:
+async def bytes_beyond_lan(
+    interface: str, *, pod_cidrs: Collection[str], proxies: Collection[tuple[str, int]]
+) -> Mapping[str, int]:
     """Return an interface's byte counters for traffic to and from hosts outside its LAN.
 
     The result is empty if the interface has no LAN or the kernel cannot provide the counters.
@@ -366,7 +371,7 @@ async def bytes_beyond_lan(interface: str, *, pod_cidrs: Collection[str]) -> Map
             for each in addresses
             if not each.is_link_local
         ]
-        return uplink_counter.read(interface, lans, pod_cidrs=pod_cidrs) if lans else {}
+        return uplink_counter.read(interface, lans, pod_cidrs=pod_cidrs, proxies=proxies) if lans else {}
 
     try:
         return await asyncio.to_thread(read)

@@ -178,6 +178,11 @@ def load_port(register: int) -> bytes:
     return expression("payload", dreg=register, base="NFT_PAYLOAD_TRANSPORT_HEADER", offset=2, len=2)
 
 
+def load_source_port(register: int) -> bytes:
+    """Load the source port (`th sport`) into a register."""
+    return expression("payload", dreg=register, base="NFT_PAYLOAD_TRANSPORT_HEADER", offset=0, len=2)
+
+
 def match_vxlan(port: int, vni: int) -> bytes:
     """Match VXLAN packets of one network (`udp dport port @th,96,24 vni`, RFC 7348, section 5)."""
     number = expression("payload", dreg=FIRST, base="NFT_PAYLOAD_TRANSPORT_HEADER", offset=12, len=3)

@@ -11,6 +11,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
+from edgekube.host.network.base import Transport
 from edgekube.host.network.netlink.messages import NetfilterSocket, NetlinkError, attribute_list, attributes
 from edgekube.host.network.nftables import expressions as nft
 from edgekube.host.network.nftables.families import FAMILIES, AddressFamily
@@ -34,7 +35,13 @@ _EXPRESSION_DATA = 2
 _COUNTER_BYTES = 1
 
 
-def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = ()) -> dict[str, int]:
+def read(
+    interface: str,
+    lans: Collection[str],
+    *,
+    pod_cidrs: Collection[str] = (),
+    proxies: Collection[tuple[str, int]] = (),
+) -> dict[str, int]:
     """Return the bytes sent to and received from hosts outside the LAN, by IP family name.
 
     A counter starts at 0 on the first call, when the arguments change, and after another program flushes it.
@@ -43,16 +50,18 @@ def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = 
         interface: The name of the uplink interface.
         lans: The CIDRs of the local networks. Only IP families that appear here are counted.
         pod_cidrs: Additional CIDRs whose traffic is not counted.
+        proxies: The addresses and ports of HTTP proxies, whose traffic is counted even on the LAN.
     """
     counts = {}
     with NetfilterSocket() as netlink:
         for family in (each for each in FAMILIES if any(cidr in each for cidr in lans)):
             local = sorted({cidr for cidr in (*lans, *pod_cidrs, *_NEVER_ROUTED) if cidr in family})
-            comment = f"beyond the LAN {zlib.crc32(repr((interface, local)).encode()):08x}"
+            endpoints = sorted(each for each in proxies if each[0] in family)
+            comment = f"beyond the LAN {zlib.crc32(repr((interface, local, endpoints)).encode()):08x}"
             found = list(_counters(netlink, family, comment=comment))
-            if len(found) != 2:
+            if len(found) != 2 * (1 + len(endpoints)):
                 found = []
-                _table(family, interface, local=local, comment=comment).commit(netlink)
+                _table(family, interface, local=local, proxies=endpoints, comment=comment).commit(netlink)
             counts[family.name] = sum(found)
     return counts
 
@@ -67,7 +76,14 @@ def clear() -> None:
                 change.commit(netlink)
 
 
-def _table(family: AddressFamily, interface: str, *, local: Collection[str], comment: str) -> Transaction:
+def _table(
+    family: AddressFamily,
+    interface: str,
+    *,
+    local: Collection[str],
+    proxies: Collection[tuple[str, int]],
+    comment: str,
+) -> Transaction:
     change = Transaction(TABLE, family=family.number)
     change.recreate_table("edgekube: data budget")
     for chain, hook, match_interface, load_peer in (
@@ -75,6 +91,17 @@ def _table(family: AddressFamily, interface: str, *, local: Collection[str], com
         ("sent", Hook("filter", POSTROUTING, _AFTER_ALL), nft.match_output_interface, family.destination),
     ):
         change.add_chain(chain, hook=hook)
+        load_port = nft.load_port if chain == "sent" else nft.load_source_port
+        for address, port in proxies:
+            change.add_rule(
+                chain,
+                match_interface(interface),
+                load_peer(nft.FIRST) + nft.cmp(nft.address_key(address)),
+                nft.match_protocol(Transport.TCP) + load_port(nft.FIRST) + nft.cmp(port.to_bytes(2)),
+                nft.counter(),
+                nft.accept(),  # The next rule would count a distant proxy again.
+                comment=comment,
+            )
         distant = nft.lookup(ANONYMOUS_SET, set_id=change.anonymous_ranges(local), inverted=True)
         change.add_rule(
             chain, match_interface(interface), load_peer(nft.FIRST), distant, nft.counter(), comment=comment
