@@ -93,6 +93,11 @@ advance_clock() {
 }
 
 install_edgekube() {
+    if [ -s "$here/proxy" ]; then
+        # apt uses both variables, and `edgekube install` saves the second one for the agent.
+        http_proxy=$(cat "$here/proxy")
+        export http_proxy https_proxy="$http_proxy"
+    fi
     # A card without a role gets only the packages. It starts no service and joins no cluster.
     if [ -n "$ROLE" ]; then
         set -- "$ROLE" --no-start ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
@@ -138,7 +143,7 @@ finish() {
     sync
     : > "$here/installed"
     sync
-    for file in "$here/token" "$here/wifi.nmconnection" "$here/wpa_supplicant.conf" \
+    for file in "$here/token" "$here/proxy" "$here/wifi.nmconnection" "$here/wpa_supplicant.conf" \
         "$here/undo-first-boot.json" "$here"/.[!.]*; do
         [ ! -f "$file" ] || shred --iterations=1 --remove=unlink "$file"
     done

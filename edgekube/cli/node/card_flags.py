@@ -11,14 +11,15 @@ from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, argument_type, arguments_of
 from edgekube.cli.progress import Progress
-from edgekube.config.values import node_name
+from edgekube.config.values import agent_server_url, node_name
+from edgekube.config.websocket import is_websocket_url
 from edgekube.install import bundle, signatures
 from edgekube.install.firmware.card import CardSettings
 from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.filesystem.files import read_user_text
 
 PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
-SERVER = re.compile(r"auto|(?:https|wss)://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
+SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -46,8 +47,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--server",
         metavar="URL",
         help=(
-            "the server to join, as https://HOST:6443 (default: the agent searches the LAN for "
-            "the cluster that issued its join token)"
+            "the server to join, as https://HOST:6443 or wss://HOST[/PATH] (default: the agent searches "
+            "the LAN for the cluster that issued its join token)"
+        ),
+    )
+    group.add_argument(
+        "--proxy-file",
+        type=Path,
+        metavar="FILE",
+        help=(
+            "a file with the URL of the HTTP proxy through which the board reaches a wss:// server, as "
+            "http://[USER:PASSWORD@]HOST:PORT (default: none)"
         ),
     )
     group.add_argument(
@@ -140,10 +150,8 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
         OSError: A file cannot be read.
     """
     if options.server and not SERVER.fullmatch(options.server):
-        raise UsageError(
-            f"--server {options.server}: the URL must have the form https://HOST:6443 or wss://HOST"
-        )
-    if re.match(r"https://(127\.|localhost\b|\[::1\])", options.server or ""):
+        _check_websocket_url(options)
+    if re.match(r"\w+://(127\.|localhost\b|\[::1\])", options.server or ""):
         raise UsageError(
             f"--server {options.server}: a loopback address would point to the board itself. Use "
             "the server's network address"
@@ -156,6 +164,7 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
     return CardSettings(
         role=_role(options),
         server=options.server or "",
+        proxy=_proxy(options) if options.proxy_file else "",
         token=_token(options.token_file) if options.token_file else "",
         insecure_join=bool(options.insecure_join),
         ssh_keys=tuple(key for each in options.ssh_key or () for key in _public_keys(each)),
@@ -165,6 +174,34 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
         features=options.features,
         skip=options.skip,
     )
+
+
+def _check_websocket_url(options: argparse.Namespace) -> None:
+    if not is_websocket_url(options.server):
+        raise UsageError(
+            f"--server {options.server}: the URL must have the form https://HOST:6443 or wss://HOST"
+        )
+    if options.role in {"server", "both"}:
+        raise UsageError(f"--role {options.role}: only an agent can join through a wss:// URL")
+    try:
+        agent_server_url(options.server)
+    except ValueError as error:
+        raise UsageError(f"--server {options.server}: {error}") from error
+
+
+def _proxy(options: argparse.Namespace) -> str:
+    from edgekube.host.runtime.registry.http_proxy import ProxySettings  # noqa: PLC0415 - slow to import
+
+    if not is_websocket_url(options.server):
+        raise UsageError("--proxy-file needs --server wss://HOST")
+    url = read_user_text(options.proxy_file).strip()
+    if not re.fullmatch(r"https?://\S+", url):
+        raise UsageError("--proxy-file: the file must contain one URL, such as http://proxy.example.com:3128")
+    try:
+        ProxySettings.from_environment({"HTTPS_PROXY": url})
+    except ValueError as error:
+        raise UsageError(f"--proxy-file: {error}") from error
+    return url
 
 
 def _names(text: str) -> list[str]:

@@ -33,6 +33,7 @@ class CardSettings:
     role: str = ""
     """The role to install. With "", the first boot installs the packages and starts no service."""
     server: str = ""
+    proxy: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     insecure_join: bool = False
     ssh_keys: tuple[str, ...] = ()
@@ -121,6 +122,7 @@ def _flags_left_out(edgekube_dir: Path, settings: CardSettings) -> list[str]:
     lost = {
         "--role": previous.get("ROLE", "agent") != "agent" and settings.role in {"", "agent"},
         "--server": "SERVER" in previous and not settings.server,
+        "--proxy-file": (edgekube_dir / "proxy").exists() and not settings.proxy,
         "--token-file": (edgekube_dir / "token").exists() and not settings.token,
         "--insecure-join": "INSECURE_JOIN" in previous and not settings.role,
         "--ssh-key": "SSH_KEYS" in previous and not settings.ssh_keys,
@@ -162,6 +164,7 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
     wifi = None if _has_cloud_init(boot) else settings.wifi
     secrets = {
         "token": settings.token and f"{settings.token}\n",
+        "proxy": settings.proxy,
         "wifi.nmconnection": wifi.keyfile() if wifi else "",
         "wpa_supplicant.conf": wifi.supplicant_conf() if wifi else "",
     }

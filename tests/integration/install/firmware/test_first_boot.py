@@ -1,4 +1,4 @@
-"""Tests that the last step of first-boot.sh erases the secrets on the boot partition."""
+"""Tests that first-boot.sh uses and then erases the secrets on the boot partition."""
 
 import itertools
 import os
@@ -15,10 +15,12 @@ from tests.support.boards.cards import flash
 
 pytestmark = pytest.mark.attack("stolen board", "reads secrets from the boot partition")
 
-SECRETS = {b"0123456789abcdef", b"f" * 64, b"plain_text_passwd"}
+SECRETS = {b"0123456789abcdef", b"f" * 64, b"plain_text_passwd", b"proxy-secret"}
 SETTINGS = card.CardSettings(
     name="pi-03",
     role="agent",
+    server="wss://example.com/nodes",
+    proxy="http://shop:proxy-secret@proxy:3128",
     token=f"edge1::{'a' * 64}::abcdef.0123456789abcdef",
     wifi=Wifi("home", "DE", "f" * 64),
 )
@@ -41,11 +43,14 @@ def prepared(folder, system):
     return boot
 
 
+def functions_of(boot):
+    script = (boot / "edgekube/first-boot.sh").read_text()
+    return "\n".join(re.findall(r"(?ms)^\w+\(\) \{$.*?^}$", script))
+
+
 def finish(boot, stop_at=0):
     """Run the last step of the script, as a boot would, and return its exit code."""
-    script = (boot / "edgekube/first-boot.sh").read_text()
-    functions = "\n".join(re.findall(r"(?ms)^\w+\(\) \{$.*?^}$", script))
-    command = ["sh", "-euc", f"{functions}\n{HARNESS}\nfinish", "sh", str(stop_at)]
+    command = ["sh", "-euc", f"{functions_of(boot)}\n{HARNESS}\nfinish", "sh", str(stop_at)]
     return subprocess.run(command, cwd=boot, check=False).returncode
 
 
@@ -79,3 +84,12 @@ def test_interrupted_erasure_leaves_valid_cloud_init_files_and_can_be_repeated(t
         assert (exit_code, finish(boot), secrets_in(boot)) == (9, 0, set())
     assert stop_at > 5
     assert yaml.load((boot / "network-config").read_text()) == {"network": {"config": "disabled"}}
+
+
+def test_installation_receives_the_proxy_of_the_card(tmp_path):
+    boot = prepared(tmp_path, "pi-os-12")
+    stand_in = 'edgekube() { echo "$@"; printenv https_proxy; exit; }'
+    script = f"{functions_of(boot)}\n{stand_in}\nhere=$PWD/edgekube; . $here/first-boot.env; install_edgekube"
+    arguments, proxy = subprocess.check_output(["sh", "-euc", script], cwd=boot, text=True).splitlines()
+    assert "--server wss://example.com/nodes" in arguments
+    assert proxy == "http://shop:proxy-secret@proxy:3128"

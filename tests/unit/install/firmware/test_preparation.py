@@ -137,6 +137,22 @@ def test_board_prepare_requires_a_join_token_or_insecure_join(tmp_path, prepare,
     assert prepare(boot, *args.split(), "--insecure-join")["changed"]
 
 
+def test_card_accepts_a_proxy_only_for_an_agent_with_a_websocket_url(tmp_path, prepare, flags):
+    boot = flash(tmp_path / "boot", "pi-os-13")
+    (tmp_path / "proxy").write_text("http://shop:hunter2@proxy:3128\n")
+    proxy = f"--proxy-file={tmp_path}/proxy"
+    server = "--server=wss://example.com/nodes"
+    assert "hunter2" not in str(prepare(boot, *flags, server, proxy))
+    assert (boot / "edgekube/proxy").read_text() == "http://shop:hunter2@proxy:3128"
+    for args, message in (
+        ([proxy], "needs --server wss"),
+        ([server], "was prepared with --proxy-file"),
+        ([server, proxy, "--role=both"], "only an agent"),
+    ):
+        with pytest.raises(EdgekubeError, match=message):
+            prepare(boot, *flags, *args)
+
+
 def board(root, system="pi-os-12", **watchdog):
     flash(root / ("boot" if system == "pc" else "boot/firmware"), system)
     folders = ("etc/systemd/system", "etc/sysctl.d", "etc/default", "etc/NetworkManager/conf.d", "var/lib")
