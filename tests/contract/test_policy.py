@@ -285,6 +285,12 @@ class TestNftables:
         assert kernel.node.ask(Frontend(A, TCP, WEB)) == ["pod-0 10.244.1.1"]
         assert kernel.node.ask(Frontend("10.244.1.1", TCP, 7070), pod=0) == [f"node {A}"]
 
+    async def test_egress_isolation_covers_the_forwarded_api_port(self, kernel):
+        kernel.node.servers.start(kernel.node.namespace, "node", address="10.244.1.1", port=254)
+        await kernel.rules.replace(single_policy(direction=OUT))
+        assert await kernel.reaches(B, "10.244.1.1", port=254)
+        assert not await kernel.reaches(A, "10.244.1.1", port=254, expected=False)
+
     async def test_network_policies_match_service_traffic_by_pod_address(self, kernel):
         service = Frontend("10.96.7.1", TCP, 80)
         await kernel.node.rules.replace({service: ForwardingRule("a/web", kernel.node.backends(0))})
