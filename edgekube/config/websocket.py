@@ -19,6 +19,11 @@ def is_websocket_url(server: object) -> bool:
     return str(server).startswith("wss://")
 
 
+def with_configured_url(message: str, websocket_url: str) -> str:
+    """Return a message with the node's wss:// URL, if it has one, in place of the forwarded port."""
+    return message.replace(FORWARDED_API_URL, websocket_url) if websocket_url else message
+
+
 def last_server(configured: str, saved: str) -> str:
     """Return the saved URL of the API server, unless `--server` has changed to or from a WebSocket."""
     return configured if FORWARDED_API_URL in {configured, saved} else saved

@@ -124,7 +124,7 @@ class MqttTransport:
                     continue
             except (aiomqtt.MqttError, OSError) as error:
                 if str(error) != self.last_error:
-                    log.info("broker %s:%d: %s", address[1], address[2], error)
+                    log.info("broker %s: %s", self._options.shown_as or f"{address[1]}:{address[2]}", error)
                 self.last_error = str(error)
                 is_tls = isinstance(error.__context__ or error, ssl.SSLError)
                 self.last_cause = "Login" if isinstance(error, MqttConnectError) else "Tls" if is_tls else ""

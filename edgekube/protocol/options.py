@@ -39,5 +39,7 @@ class TransportOptions:
     """The MQTT keep-alive interval. The broker closes a connection that is idle for 1.5 intervals."""
     silence_seconds: int = 20
     """The time after which TCP keep-alive closes the connection if the broker's machine does not respond."""
+    shown_as: str = ""
+    """The URL for log messages, if `brokers` has only a local port that is forwarded to it."""
     check_dates: bool = True
     """Whether to check the validity period of the broker's certificate. A board may not know the time yet."""

@@ -136,6 +136,7 @@ async def build_agent(
     service = PodmanService(ServicePaths(paths.podman, options.run_dir), problems=problems)
     servers = ClusterServers(
         urls=partial(_api_servers, last_server(options.server, member.server), transport),
+        shown_as=options.websocket_url,
         authority=paths.api_authority,
         certificate=paths.api_certificate,
         key=paths.key,
@@ -366,6 +367,7 @@ def _transport_options(options: AgentOptions, member: Membership, *, paths: Agen
         key=paths.key,
         will=Message(Topics(facts.cluster).node_will(name), b""),
         check_dates=False,
+        shown_as=options.websocket_url,
     )
     return replace(settings, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else settings
 

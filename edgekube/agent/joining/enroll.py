@@ -17,6 +17,7 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.local_api_credentials import create_credentials
 from edgekube.config.options import AUTO
 from edgekube.config.paths import AgentPaths
+from edgekube.config.websocket import with_configured_url
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.errors import EdgekubeError
 
@@ -65,11 +66,12 @@ def enroll(options: argparse.Namespace) -> bool:
                 # Create these now, while `cryptography` is already loaded.
                 create_credentials(paths.local_credentials)
             return True
+        text = with_configured_url(waiting.text, options.websocket_url)
         if applicant.is_member and not waiting.has_verified_response:
             # Being offline is normal, so it does not justify a write to the SD card.
-            sys.stderr.write(f"join: {'; '.join(waiting.text.splitlines())}\n")
+            sys.stderr.write(f"join: {'; '.join(text.splitlines())}\n")
         else:
-            status.show(waiting.text, waiting.codes)
+            status.show(text, waiting.codes)
         if applicant.is_member and not waiting.codes:
             return False
         time.sleep(next(pause for until, pause in RETRY_SCHEDULE if time.monotonic() - started_at < until))
@@ -91,6 +93,7 @@ def main() -> int:
         default=[],
         help=f"a server URL, or {AUTO} to search the LAN (can be repeated)",
     )
+    parser.add_argument("--websocket-url", default="", help="the URL to show for the forwarded port")
     parser.add_argument("--token-file", type=Path)
     parser.add_argument(
         "--await-token-file",

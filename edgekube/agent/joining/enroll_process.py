@@ -20,7 +20,7 @@ from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.membership import Membership, NotJoined
 from edgekube.config.options import API_PORT, AUTO, AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.config.websocket import last_server
+from edgekube.config.websocket import last_server, with_configured_url
 from edgekube.host.board.facts import serial_number
 from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.aio import race, run_until_event, wait_for_event
@@ -65,7 +65,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
             _erase_unneeded_token(options, paths)
             return member
         servers = _known_servers(options, member)
-    command = _command(paths, options.node_name, servers)
+    command = _command(paths, options.node_name, servers=servers, websocket_url=options.websocket_url)
     if options.token_file is None:
         if not (trust.required_authority(paths) or options.insecure_join):
             raise NotJoined(trust.TOKEN_REQUIRED)
@@ -139,7 +139,7 @@ async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> 
         return
     failure = await asyncio.to_thread(trust.server_mismatch, options.server, paths.api_authority)
     if failure is not None:
-        log.warning("%s: %s", failure.reason, failure.message)
+        log.warning("%s: %s", failure.reason, with_configured_url(failure.message, options.websocket_url))
 
 
 async def stop_when_refused(refused: asyncio.Event, paths: AgentPaths, *, stop: Callable[[], object]) -> None:
@@ -329,7 +329,9 @@ class ServerSearch:
             self._member = membership.load(self._paths.membership)
         membership.save(self._paths.membership, self._member)
         servers = [server] if server else _known_servers(self._options, self._member)
-        command = _command(self._paths, self._member.node_name, servers)
+        command = _command(
+            self._paths, self._member.node_name, servers=servers, websocket_url=self._options.websocket_url
+        )
         try:
             read_checked_mirror(self._paths.key)
         except (FileNotFoundError, DamagedFile):
@@ -368,7 +370,7 @@ def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
     return [url for url in (options.server, last, "" if is_local else AUTO) if url]
 
 
-def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:
+def _command(paths: AgentPaths, name: str, *, servers: list[str], websocket_url: str) -> list[str]:
     return [
         sys.executable,
         "-m",
@@ -378,6 +380,7 @@ def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:
         "--data-dir",
         str(paths.root),
         *(f"--server={server}" for server in servers),
+        f"--websocket-url={websocket_url}",
         *(["--screen"] if _is_service() else []),
     ]
 

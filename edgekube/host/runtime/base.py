@@ -227,6 +227,8 @@ class ClusterServers:
     authority: Path
     certificate: Path
     key: Path
+    shown_as: str = ""
+    """The URL for messages, if `urls` returns only a local port that is forwarded to it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,7 +67,8 @@ def require_no_server(agent: AgentPaths, origin: Origin) -> None:
     for url in (membership.load(agent.membership).server, FORWARDED_API_URL, *holders):
         with suppress(ServerUnavailable, JoinRefused):
             fetch_authority(url, trust.known_authority(agent))
-            raise RestoreError(f"a server of this cluster is running at {url}, so nothing was changed")
+            where = "this node's wss:// URL" if url == FORWARDED_API_URL else url
+            raise RestoreError(f"a server of this cluster is running at {where}, so nothing was changed")
 
 
 def restore_copy(

@@ -158,7 +158,9 @@ def backup_gateway_response(sent):
         return contextlib.nullcontext((response, SimpleNamespace(read_body=read_body)))
 
     gateway._refusal(403, body)
-    return asyncio.run(gateway._open(SimpleNamespace(server="server", request=request), "open-for-backup"))
+    return asyncio.run(
+        gateway._open(SimpleNamespace(server="server", shown_as="", request=request), "open-for-backup")
+    )
 
 
 def patched(kind):

@@ -293,7 +293,9 @@ class RegistryClient:
                 self._require_tls(url)
             route = await self._connect(url, referrer)
             try:
-                reply = await _request(route, url, method=method, headers=headers, body=body)
+                reply = await _request(
+                    route, url, name=self._name_of(url), method=method, headers=headers, body=body
+                )
                 if reply.status not in REDIRECT_STATUSES or "location" not in reply.headers:
                     yield reply
                     return
@@ -307,12 +309,17 @@ class RegistryClient:
             url = next_url
         raise RegistryRefusal(f"cannot download {url}: too many redirections")
 
+    def _name_of(self, url: str) -> str:
+        """Return the host of a URL for messages. The endpoint's own URL may be only a forwarded port."""
+        netloc = urlsplit(url).netloc
+        return self._endpoint.host if self._endpoint.url and netloc == self._netloc else netloc
+
     async def _connect(self, url: str, referrer: Destination | None) -> _Route:
         parts = urlsplit(url)
         secure = parts.scheme == "https"
         host = parts.hostname or ""
         is_registry_host = parts.netloc == self._netloc
-        prefix = f"{parts.netloc}:"
+        prefix = f"{self._name_of(url)}:"
         try:
             async with time_limit(CONNECT_TIMEOUT_SECONDS):
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
@@ -469,6 +476,7 @@ async def _request(
     route: _Route,
     url: str,
     *,
+    name: str,
     method: str,
     headers: Mapping[str, str],
     body: bytes,
@@ -483,7 +491,7 @@ async def _request(
         async with time_limit(STALL_TIMEOUT_SECONDS):
             response = await route.connection.request(method, target, fields, body=body)
     except (OSError, HttpError, TimeoutError) as error:
-        raise RegistryConnectionError(f"{parts.netloc}: {_describe_error(error)}") from error
+        raise RegistryConnectionError(f"{name}: {_describe_error(error)}") from error
     return RegistryResponse(response.status, response.headers, route.connection, url, route.destination)
 
 

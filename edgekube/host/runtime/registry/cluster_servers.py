@@ -30,7 +30,12 @@ def server_clients(servers: ClusterServers, reference: ImageReference) -> list[R
     tls = partial(client_context, servers)
     return [
         RegistryClient(
-            RegistryEndpoint(urlsplit(url).netloc, path, url=f"{url}/apis/edgekube.io/v1", is_listed=True),
+            RegistryEndpoint(
+                urlsplit(servers.shown_as or url).netloc,
+                path,
+                url=f"{url}/apis/edgekube.io/v1",
+                is_listed=True,
+            ),
             None,
             tls=tls,
         )

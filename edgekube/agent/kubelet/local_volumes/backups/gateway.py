@@ -52,6 +52,7 @@ class Gateway:
     server: str
     volume: str
     tls: ssl.SSLContext | None
+    shown_as: str = ""
 
     @contextlib.asynccontextmanager
     async def request(
@@ -88,7 +89,9 @@ class Gateway:
                 abort(client.writer.transport)
         except (OSError, HttpError) as error:
             reason = str(error) or "timed out"
-            raise ServerUnreachable(f"the node's connection to {self.server} failed: {reason}") from error
+            raise ServerUnreachable(
+                f"the node's connection to {self.shown_as or self.server} failed: {reason}"
+            ) from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +114,9 @@ async def open_repository(servers: ClusterServers, volume: str, *, purpose: str)
         BackupError: No server has responded, or one has refused the request.
     """
     tls = await asyncio.to_thread(client_context, servers)
-    *preferred, last = (Gateway(server=url, volume=volume, tls=tls) for url in servers.urls())
+    *preferred, last = (
+        Gateway(server=url, volume=volume, tls=tls, shown_as=servers.shown_as) for url in servers.urls()
+    )
     for gateway in preferred:
         with contextlib.suppress(ServerUnreachable):
             return await _open(gateway, purpose)
@@ -125,7 +130,9 @@ async def _open(gateway: Gateway, purpose: str) -> Repository:
         access = decode_json(body, RepositoryAccess)
         server_time = parsedate_to_datetime(response.headers.get("date", "")).timestamp()
     except (ValueError, OverflowError) as error:
-        raise BackupError(f"{gateway.server} sent an invalid response: {error}") from error
+        raise BackupError(
+            f"{gateway.shown_as or gateway.server} sent an invalid response: {error}"
+        ) from error
     return Repository(gateway=gateway, access=access, clock_offset=server_time - time.monotonic())
 
 
