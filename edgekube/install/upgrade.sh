@@ -29,6 +29,7 @@
 # The state before a change is saved in a directory, its restore point. After a new package or new settings,
 # edgekube-boot-check.service runs `check_boot` at the next boot, next to the services. If the gate fails, the machine
 # returns to $LAST. If it still fails and there were several changes since the last good boot, it returns to $OLDEST.
+# After a new package, the check also runs at each start of the agent until that boot.
 #
 # Other versions of edgekube and the Ansible collection run this script and read its status file. Before you change
 # either, read docs/development/compatibility.md.
@@ -346,7 +347,8 @@ discard() {
 
 remove_boot_check() {
     discard $OLDEST $LAST
-    rm -f $UNITS/multi-user.target.wants/$BOOT_CHECK $UNITS/$BOOT_CHECK
+    rm -f $UNITS/*.wants/$BOOT_CHECK $UNITS/$BOOT_CHECK
+    rmdir $UNITS/edgekube-agent.service.wants 2>/dev/null || true
     sync_system
 }
 
@@ -659,12 +661,18 @@ Description=Roll back the last change to edgekube if it fails after a boot
 RequiresMountsFor=$FOLDER
 After=$ROLLBACK
 ConditionPathExists=$LAST
+StartLimitIntervalSec=0
 
 [Service]
 ExecStart=/bin/sh $LAST/upgrade.sh check_boot
 SyslogIdentifier=edgekube-upgrade
 END
     ln -sf $UNITS/$BOOT_CHECK $UNITS/multi-user.target.wants
+    if [ "$kind" = package ]; then
+        # An agent that begins to crash after its trial cannot receive an undo from the cluster.
+        mkdir -p $UNITS/edgekube-agent.service.wants
+        ln -sf $UNITS/$BOOT_CHECK $UNITS/edgekube-agent.service.wants
+    fi
     [ ! -d $LAST ] || [ -d $OLDEST ] || mv $LAST $OLDEST
     [ ! -d $LAST/package ] || [ -d $OLDEST/package ] || mv $LAST/package $OLDEST
     discard $LAST
@@ -697,7 +705,8 @@ check_boot() {
         mkdir -m 700 $WORK
         touch $WORK/has-booted
         enable_rollback
-        record rolling-back "The machine did not become healthy after a boot: $(printf %s "$output" | tail -c 800)" || true
+        [ "$(field boot $LAST/status)" = "$(boot_id)" ] && event=restart || event=boot
+        record rolling-back "The machine did not become healthy after a $event: $(printf %s "$output" | tail -c 800)" || true
         systemctl start --no-block $ROLLBACK
     fi
 }

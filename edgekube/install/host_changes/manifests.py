@@ -31,7 +31,7 @@ def policy() -> dict[str, Any]:
 
 
 def priority_class() -> dict[str, Any]:
-    """Return the PriorityClass with which the carrier never takes the place of an app on a full node."""
+    """Return the PriorityClass with which the carrier never preempts an app on a full node."""
     return {"metadata": {"name": NAME}, "value": -1, "preemptionPolicy": "Never"}
 
 

@@ -95,7 +95,8 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     if started_by_up and not steps:
         steps += _plan_stop_without_systemd(settings.data_dir)
     paths = [installation.FINGERPRINTS, health_socket.FOLDER]
-    paths += [folder / upgrade_status.BOOT_CHECK for folder in (units.WANTS, units.FOLDER)]
+    agent_wants = units.FOLDER / f"{units.unit_name(AGENT)}.wants"
+    paths += [folder / upgrade_status.BOOT_CHECK for folder in (units.WANTS, agent_wants, units.FOLDER)]
     # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
     if not keep_data and (settings.role or steps or started_by_up or (settings.data_dir / PURGED).exists()):
         server = ServerPaths(settings.data_dir / SERVER)

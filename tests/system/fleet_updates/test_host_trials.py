@@ -149,14 +149,18 @@ def test_package_that_cannot_create_containers_is_rolled_back(tmp_path):
     assert (version_of(NODE), NODE.run(POD_PROCESS)) == before
 
 
-def test_package_that_fails_only_at_boot_is_rolled_back_at_that_boot(tmp_path):
+@pytest.mark.parametrize("event", ["restart", "boot"])
+def test_package_that_fails_only_after_its_trial_is_rolled_back_then(tmp_path, event):
     version = version_of(NODE)
     NODE.run("touch /run/warm")
     upgrade_to(changed_package(tmp_path, "92", additions={"agent/app/main.py": NEEDS_FILE_IN_RUN}))
     assert_result("succeeded")
-    cut_power()
+    if event == "boot":
+        cut_power()
+    else:
+        NODE.run("rm /run/warm && systemctl kill --kill-whom=main --signal=KILL edgekube-agent")
     wait_for_state("rolled-back")
-    assert_result("rolled-back", "after a boot")
+    assert_result("rolled-back", f"after a {event}")
     assert version_of(NODE) == version
 
 

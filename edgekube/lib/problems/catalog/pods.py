@@ -194,7 +194,7 @@ ENTRIES = {
     ),
     "RolloutRolledBack": Entry(
         summary="was rolled back",
-        remedy="Correct the new pod template, or restore the previous one. If the tag of an image has moved, "
+        remedy="Correct the change, or undo it. If you have removed the cause in another way, "
         "resume the rollout. Show the nodes on which the update has failed:",
         command="kubectl -n {namespace} describe stagedrollout {rollout}",
         docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
