@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from edgekube.config.options import AgentOptions
 from edgekube.config.settings import agent, server
 from edgekube.config.settings.table import DIR, InvalidSettings, Setting
 from edgekube.install.settings import (
@@ -145,6 +146,12 @@ def checked_arguments(settings: Settings, *, has_token: bool) -> dict[str, list[
                 problem_reason="InvalidSettings",
             ) from error
     return found
+
+
+def agent_options(settings: Settings) -> AgentOptions:
+    """Return the agent's options, without its join token. Raise InvalidSettings if they are invalid."""
+    given = _values(settings, AGENT, has_token=False)
+    return agent.options_of({key: _parse(setting, value) for key, setting, value in given})
 
 
 def _values(settings: Settings, service: str, *, has_token: bool) -> list[tuple[str, Setting, Any]]:

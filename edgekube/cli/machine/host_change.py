@@ -26,6 +26,7 @@ from edgekube.install import service_settings, settings
 from edgekube.install.host_changes import plan
 from edgekube.install.host_changes.manifests import PACKAGE_FOLDER, PROFILE_FOLDER
 from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Replaced, Undo
+from edgekube.install.local import harmful_settings
 from edgekube.install.steps import ProvisionError, content_of
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_changed
@@ -123,13 +124,14 @@ def _replaced_by(change: Change) -> Replaced:
 
 
 def _settings_arguments(values: dict[str, Any], folder: Path, *, seconds: int) -> list[object]:
-    """Like `_arguments`, for the values of settings. Raise ProvisionError if they are invalid."""
+    """Like `_arguments`, for the values of settings. Raise ProvisionError if they are invalid or harmful."""
     current = settings.load()
     if settings.SERVER in current.services:
         # The agent of a server always connects locally, and this key would make the server join another.
         values.pop("server", None)
     changed = service_settings.with_changes(current, values)
     service_settings.checked_arguments(changed, has_token=settings.TOKEN_FILE.exists())
+    harmful_settings.check(current, changed)
     (folder / "config.yaml").write_bytes(changed.encode())
     return ["start-settings", folder / "config.yaml", seconds] if changed != current else []
 

@@ -22,7 +22,7 @@ from edgekube.config.settings.server import TOKEN_WITHOUT_SERVER
 from edgekube.config.websocket import is_websocket_url
 from edgekube.install import installed_trust, service_settings, settings, systemd, units
 from edgekube.install.install import DesiredInstallation, plan_install
-from edgekube.install.local import installation, preflight, sandbox, up
+from edgekube.install.local import harmful_settings, installation, preflight, sandbox, up
 from edgekube.install.proxy_variables import plan_proxy_variables
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
 from edgekube.install.steps import ProvisionError, Step
@@ -279,6 +279,7 @@ def _check_machine(new_settings: Settings) -> None:
     with contextlib.suppress(ProvisionError):
         previous = settings.in_effect()
     installation.check_change(previous, new_settings)
+    harmful_settings.check(previous, new_settings)
 
 
 def _wait(new_settings: Settings, seconds: float) -> None:
