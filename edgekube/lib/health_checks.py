@@ -6,7 +6,7 @@ from functools import partial
 from typing import NoReturn
 
 from edgekube.lib.aio import DaemonThreads
-from edgekube.lib.problems import HealthCheck, Problem, Problems, Subject
+from edgekube.lib.problems import HealthCheck, Problem, ProblemError, Problems, Subject
 from edgekube.lib.supervisor import current_problems
 from edgekube.lib.tasks import current_task, gather, time_limit
 
@@ -91,6 +91,8 @@ async def _run(check: HealthCheck) -> Problem | None:
     try:
         async with time_limit(GATE_TIMEOUT_SECONDS if check.is_gate_only else TIMEOUT_SECONDS):
             cause = await check.run()
+    except ProblemError as error:
+        return error.problem
     except Exception as error:  # noqa: BLE001 - any error means that the function does not work
         cause = str(error) or ("the check timed out" if isinstance(error, TimeoutError) else repr(error))
     return check.problem.because(cause) if cause else None

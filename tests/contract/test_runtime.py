@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.agent.app import gate_container
 from edgekube.host.runtime.base import (
     ContainerEvent,
     ContainerInfo,
@@ -793,15 +792,3 @@ async def test_runtime_info_reports_name_and_version(harness: RuntimeHarness) ->
     info = await harness.runtime.info()
     assert info.name in {"docker", "fake", "podman"}
     assert re.match(r"\d+\.\d+", info.version)
-
-
-async def test_gate_container_runs_without_a_registry_and_leaves_nothing(harness: RuntimeHarness) -> None:
-    runtime = harness.runtime
-    images = await runtime.images.list()
-    async with asyncio.timeout(60):
-        assert (
-            await gate_container.run_once(runtime, run_dir=harness.folder, cgroup_root=harness.cgroup) == ""
-        )
-    assert await runtime.images.list() == images
-    with pytest.raises(ContainerNotFound):
-        await runtime.containers.inspect(gate_container.NAME)

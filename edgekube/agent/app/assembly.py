@@ -295,7 +295,7 @@ def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
     return (
         health.disk_check(agent.options.data_dir),
         health.runtime_check(agent.runtime),
-        health.container_check(agent.runtime, agent.options),
+        health.pod_check(agent.kubelet),
         health.connection_check(
             agent.link, agent.transport, brokers=joined_brokers(agent.options, agent.member)
         ),

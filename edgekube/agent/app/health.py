@@ -37,8 +37,8 @@ RECHECK_SECONDS = 100.0
 """The time that the checks need to confirm a fault after a start."""
 SAVE_SECONDS = 10.0
 """The time without a change after which problems are saved. A stopping agent clears them without a fix."""
-CONTAINER_PROOF_SECONDS = 60.0
-"""The time for which a started container counts. The gate repeats its checks every few seconds."""
+POD_PROOF_SECONDS = 60.0
+"""The time for which a started pod counts. The gate repeats its checks every few seconds."""
 DNS_RETRY_SECONDS = 0.5
 CONNTRACK_FULL = "ConnectionTableFull"
 CONNTRACK_FULL_RATIO = 0.95
@@ -191,22 +191,20 @@ def runtime_check(runtime: ContainerRuntime) -> HealthCheck:
     return HealthCheck(run=check, problem=RUNTIME_FAILING)
 
 
-def container_check(runtime: ContainerRuntime, options: AgentOptions) -> HealthCheck:
-    """Return the check that this agent can start a new container."""
+def pod_check(kubelet: Kubelet) -> HealthCheck:
+    """Return the check that this agent can start a new pod."""
     valid_until = 0.0
 
     async def check() -> str:
         nonlocal valid_until
-        from edgekube.agent.app.gate_container import run_once  # noqa: PLC0415 - rarely needed
-
         now = asyncio.get_running_loop().time
         if now() >= valid_until:
-            if cause := await run_once(runtime, run_dir=options.run_dir, cgroup_root=options.cgroup_root):
+            if cause := await kubelet.run_gate_pod():
                 return cause
-            valid_until = now() + CONTAINER_PROOF_SECONDS
+            valid_until = now() + POD_PROOF_SECONDS
         return ""
 
-    problem = Problem(reason="RuntimeFailing", message="The agent cannot run a new container.")
+    problem = Problem(reason="RuntimeFailing", message="The agent cannot run a new pod.")
     return HealthCheck(run=check, problem=problem, is_gate_only=True)
 
 

@@ -85,6 +85,7 @@ from edgekube.lib.supervisor import Component, Restart
 from edgekube.protocol.wire import LocalVolumeReport
 
 if TYPE_CHECKING:
+    from edgekube.agent.kubelet.gate_pod import GatePod
     from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
     from edgekube.agent.kubelet.rollouts.manager import PodRollouts
 
@@ -150,6 +151,7 @@ class KubeletAssembly:
             status_changed=self._status_changed,
             stream_handler=self._streams.serve,
             annotate=self._node_status.annotate,
+            run_gate_pod=lambda: self._gate_pod.run(),
             loops=self._loops(),
         )
 
@@ -250,6 +252,18 @@ class KubeletAssembly:
             changed=lambda old, new: self._pod_workers.static_changed(old, new),
             alive=lambda uid: self._known.is_alive(uid),
             problems=self._hooks.problems,
+        )
+
+    @cached_property
+    def _gate_pod(self) -> "GatePod":
+        from edgekube.agent.kubelet.gate_pod import GatePod  # noqa: PLC0415 - imported on first use
+
+        return GatePod(
+            config=self._config,
+            images=self._runtime.images,
+            network=self._network,
+            pod_workers=self._pod_workers,
+            workers=self._workers,
         )
 
     @cached_property

@@ -75,6 +75,7 @@ class Kubelet:
         workers: A live view of the pod workers, by pod UID.
         stream_handler: The handler for exec, attach, logs and port-forward streams.
         annotate: Sets an annotation of the Node, given its name and value.
+        run_gate_pod: Proves that the node can start a pod. See `GatePod.run`.
     """
 
     def __init__(  # noqa: PLR0913 - each argument is a separate dependency
@@ -84,6 +85,7 @@ class Kubelet:
         workers: Mapping[str, PodWorker],
         stream_handler: StreamHandler,
         annotate: Callable[[str, str], None],
+        run_gate_pod: Callable[[], Awaitable[str]],
         events: EventRecorder,
         budget: BudgetMeter,
         devices: DeviceManager,
@@ -102,6 +104,7 @@ class Kubelet:
         self.workers = workers
         self.stream_handler = stream_handler
         self.annotate = annotate
+        self.run_gate_pod = run_gate_pod
         self.events = events
         self.budget = budget
         self.devices = devices

@@ -7,6 +7,7 @@ version, to check the health of the machine.
 
 import argparse
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from edgekube.cli.hints import program
@@ -16,6 +17,7 @@ from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.config.paths import ServerPaths
 from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.host.service import upgrade_status
+from edgekube.host.service.full_disks import find_full_disks
 from edgekube.install import settings, units
 from edgekube.install.firmware import trial_gate
 from edgekube.install.local import gate_evidence, health, installation
@@ -39,7 +41,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         On a server, the command first saves a snapshot. Upgrade the servers before the nodes.
 
         The machine returns to the previous version by itself unless the new version becomes healthy, reaches
-        the server and starts a container in time. It also returns if the power fails before that, or if the
+        the server and starts a pod in time. It also returns if the power fails before that, or if the
         new version fails at the next boot.
 
         If `EDGEKUBE_KEYRING` names a public key, that key must have signed this and all later upgrades.
@@ -136,6 +138,9 @@ def _check_health(options: argparse.Namespace) -> int:
     print(problem, file=sys.stderr)
     results = health.check(health.installed_services(installed), is_gate=True)
     reasons = {each.reason for each in health.problems_of(results)}
+    # The agent reports a full data disk only as a Node condition.
+    with suppress(OSError):
+        reasons.update(each.reason for each in find_full_disks(installed.data_dir, (), skip_data=False))
     states = installation.observe().states
     if any(states[units.unit_name(each)].active == "inactive" for each in installed.services):
         reasons.add("ServiceStopped")

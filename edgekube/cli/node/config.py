@@ -26,7 +26,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The change reaches the nodes in waves and the servers last, and offline nodes catch up. Each machine
-        goes back unless it then reaches the server and can start a container. The keys are the options of
+        goes back unless it then reaches the server and can start a pod. The keys are the options of
         `edgekube agent`, without their leading dashes.
         """,
         examples="""

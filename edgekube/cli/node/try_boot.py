@@ -32,7 +32,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         """
         The Raspberry Pi firmware boots the new files once. They become the default only if the node stays
-        healthy, reaches the server and starts a container. Otherwise, the board returns to the previous
+        healthy, reaches the server and starts a pod. Otherwise, the board returns to the previous
         system by itself.
 
         Run this command once before the first kernel update, so that the running kernel is kept.

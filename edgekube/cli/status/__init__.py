@@ -91,7 +91,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--gate",
         action="store_true",
-        help="like --local, but also start a container, and show only failures that roll back a change",
+        help="like --local, but also start a pod, and show only failures that roll back a change",
     )
     add_namespace(parser, "check only this namespace (default: the whole cluster)")
     add_api_options(parser)

@@ -58,6 +58,8 @@ def is_conclusive(reasons: Collection[str], installed: Settings, *, has_address:
         not has_address or any(map(installed.values.get, NETWORK_KEYS))
     )
     faults = RUNTIME_FAULTS if needs_others else RUNTIME_FAULTS | SERVICE_FAULTS
+    if "PodNetworkPending" in reasons:
+        faults -= {"DnsFailing"}  # The DNS needs the pod network, which may be waiting for the server.
     return OTHER_CAUSES.isdisjoint(reasons) and not faults.isdisjoint(reasons)
 
 

@@ -98,7 +98,7 @@ def check(
 
     Args:
         online: Whether it is a problem that the agent cannot reach the server.
-        is_gate: Whether the agent must also start a container.
+        is_gate: Whether the agent must also start a pod.
     """
     with ThreadPoolExecutor() as pool:
         return list(pool.map(partial(_check, online=online, is_gate=is_gate), services))

@@ -167,6 +167,7 @@ class HealthCheck:
 
     Attributes:
         run: Returns "" if the function works. Otherwise, it returns or raises the cause of the failure.
+            A ProblemError replaces `problem`.
         problem: The problem that a failure means. The cause is appended to its message.
         is_periodic: Whether the check also runs in the background. It must then not write to the disk or
             send network traffic.

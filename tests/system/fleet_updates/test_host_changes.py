@@ -288,7 +288,7 @@ def test_network_profile_is_kept_only_if_it_works(fleet, tmp_path):
 @pytest.mark.parametrize(
     ("additions", "reason"),
     [
-        ({"host/runtime/podman/containers.py": NO_CONTAINERS}, "cannot run a new container"),
+        ({"host/runtime/podman/containers.py": NO_CONTAINERS}, "cannot run a new pod"),
         ({"install/host_changes/plan.py": "\nplan = None\n"}, "could not undo the change"),
     ],
     ids=["creates no containers", "makes no further change"],

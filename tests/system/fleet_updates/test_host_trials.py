@@ -111,6 +111,19 @@ def test_settings_with_a_wrong_address_are_rolled_back(command, reason):
     assert NODE.run(observe) == before
 
 
+def test_harmful_settings_are_refused_or_rolled_back():
+    observe = f"cat /etc/edgekube/config.yaml; {POD_PROCESS}"
+    before = NODE.run(observe)
+    for setting in ("eviction-hard=nodefs.available<500Ti", "max-pods=3", "pod-max-pids=1"):
+        assert "Nothing was changed" in NODE.attempt(f"edgekube config set '{setting}' 2>&1").stdout
+    # A node without pods would not refuse this setting, so the gate must detect it too.
+    NODE.run("(cat /etc/edgekube/config.yaml; echo 'pod-max-pids: 1') > /srv/config.yaml")
+    NODE.run(f"sh /{SCRIPT} start-settings /srv/config.yaml {2 * SECONDS}")
+    assert_result("rolled-back", "cannot run a new pod")
+    assert NODE.run(observe) == before
+    assert "edgekube-gate" not in SERVER.run("edgekube get pods,events,nodes -A -o json")
+
+
 def test_settings_survive_the_end_of_the_session_and_boots_during_an_outage():
     NODE.run(
         f"timeout 90 edgekube config set max-pods=21 --wait {SECONDS}s &"
@@ -145,7 +158,7 @@ def test_package_that_cannot_create_containers_is_rolled_back(tmp_path):
     upgrade_to(
         changed_package(tmp_path, "91", additions={"host/runtime/podman/containers.py": NO_CONTAINERS})
     )
-    assert_result("rolled-back", "cannot run a new container")
+    assert_result("rolled-back", "cannot run a new pod")
     assert (version_of(NODE), NODE.run(POD_PROCESS)) == before
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.agent.kubelet.common.gate_names import is_gate_pod
 from edgekube.agent.kubelet.common.pod_spec import all_containers
 from edgekube.agent.kubelet.pod.state import TerminationReason
 from edgekube.api import quantity
@@ -78,6 +79,8 @@ def rejection(reason: str, message: str) -> TerminationReason:
 
 
 def _resources(pod: core_v1.Pod, node: NodeSnapshot) -> TerminationReason | None:
+    if is_gate_pod(pod.metadata.uid):
+        return None
     for name, (requested, used, allocatable) in shortages(pod, node).items():
         # Use the kubelet's units: millicores for CPU, and whole units for all other resources.
         requested_units, used_units, capacity_units = (
@@ -200,8 +203,9 @@ CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], .
 
 
 def admitted_pods(pods: Iterable[core_v1.Pod], uid: str) -> tuple[core_v1.Pod, ...]:
-    """Return the pods that have not terminated, except for the pod with the given UID."""
-    return tuple(pod for pod in pods if pod.metadata.uid != uid and pod.status.phase not in TERMINAL_PHASES)
+    """Return the pods that have not terminated, except for the pod with the given UID and the gate's pod."""
+    others = (pod for pod in pods if pod.metadata.uid != uid and not is_gate_pod(pod.metadata.uid))
+    return tuple(pod for pod in others if pod.status.phase not in TERMINAL_PHASES)
 
 
 def without_replaced_pods(pods: tuple[core_v1.Pod, ...], successor: core_v1.Pod) -> tuple[core_v1.Pod, ...]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from edgekube.agent.kubelet.common.gate_names import is_gate_pod
 from edgekube.agent.state.reporter import NodeEvent, Reporter
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
@@ -46,6 +47,8 @@ class EventRecorder:
         self, pod: core_v1.Pod, reason: str, message: str, *, warning: bool = False, container: str = ""
     ) -> None:
         """Record an event about a pod, or about the container that `container` names."""
+        if is_gate_pod(pod.metadata.uid):
+            return
         event = NodeEvent(
             path="v1/pods",
             key=key_of(pod),

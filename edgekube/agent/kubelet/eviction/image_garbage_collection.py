@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 
 from edgekube.agent.kubelet.common.container_labels import POD_NAMESPACE
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
+from edgekube.agent.kubelet.common.gate_names import GATE_IMAGE
 from edgekube.agent.kubelet.common.pod_spec import image_references
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.eviction.plan import Observation
@@ -239,6 +240,8 @@ class ImageGc:
         # This can take minutes, so it does not hold the lock that `delete_unused` needs.
         for image in await self._images.list():
             await self._remove_surplus_names(image)
+            if GATE_IMAGE in image.names and GATE_IMAGE not in self._needed_names(self._pods() or ()):
+                await self._remove(image)  # A crash has interrupted the gate's pod.
         async with self._lock:
             images = await self._images.list()
             found = await self._candidates(images, keeps_spares=True)

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
 from edgekube.agent.kubelet.common import container_labels
+from edgekube.agent.kubelet.common.gate_names import is_gate_pod
 from edgekube.agent.kubelet.common.pod_spec import container_named
 from edgekube.agent.kubelet.metrics import containers
 from edgekube.agent.kubelet.metrics.activity import KubeletActivity
@@ -81,7 +82,11 @@ class MetricsReporter:
         node = dict(latest.node)
         running = await self._summaries.pods(latest.infos, latest.used, latest.rates, now=latest.at)
         # Pods without a running container are included. A full volume often makes its container crash.
-        pods = {uid: _without_usage(worker.pod) for uid, worker in self._workers.items() if worker.active}
+        pods = {
+            uid: _without_usage(worker.pod)
+            for uid, worker in self._workers.items()
+            if worker.active and not is_gate_pod(uid)
+        }
         pods |= {pod["podRef"]["uid"]: pod for pod in running}
         for container, _, usage in _containers_of(pods, latest):
             container["memory"] |= containers.memory_details(usage)

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
+from edgekube.agent.kubelet.common.gate_names import is_gate_pod
 from edgekube.agent.kubelet.common.pod_spec import grace_of
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.link import NodeLink
@@ -86,7 +87,11 @@ class LocalStreams:
             await asyncio.sleep(REFRESH_SECONDS)
 
     def _pods(self) -> Iterator[core_v1.Pod]:
-        workers = {key_of(each.pod): each for each in self._workers.values() if not each.finished}
+        workers = {
+            key_of(each.pod): each
+            for uid, each in self._workers.items()
+            if not each.finished and not is_gate_pod(uid)
+        }
         for key, worker in workers.items():
             # Streams identify a static pod by the UID of its mirror pod, if it has one.
             yield replace(

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.agent.kubelet.common.event_recorder import EventRecorder
+from edgekube.agent.kubelet.common.gate_names import GATE_IMAGE
 from edgekube.agent.kubelet.devices.manager import DeviceManager
 from edgekube.agent.kubelet.plugins.manager import PluginManager
 from edgekube.agent.kubelet.status import events as node_events
@@ -158,7 +159,8 @@ def conditions(
 
 def images_of(images: Sequence[ImageInfo]) -> tuple[core_v1.ContainerImage, ...]:
     """Return the 50 largest images, for the node's status.images."""
-    largest = sorted(images, key=lambda image: (-image.size, image.id))[:MAX_IMAGES]
+    listed = (image for image in images if GATE_IMAGE not in image.names)
+    largest = sorted(listed, key=lambda image: (-image.size, image.id))[:MAX_IMAGES]
     return tuple(
         core_v1.ContainerImage(names=(*image.digests, *image.names)[:MAX_NAMES], size_bytes=image.size)
         for image in largest

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from edgekube.agent.kubelet.common import container_labels
+from edgekube.agent.kubelet.common.gate_names import is_gate_pod
 from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.status.budget import BudgetMeter
 from edgekube.agent.kubelet.status.hardware import HardwareStatus
@@ -229,7 +230,11 @@ class StatsLoop:
         was_over = self._meter.status.is_over
         await self._meter.count(usage)
         used = {item.id: item for item in await self._runtime.stats()}
-        infos = [info for info in self._containers.all() if info.id in used]
+        infos = [
+            info
+            for info in self._containers.all()
+            if info.id in used and not is_gate_pod(info.labels.get(container_labels.POD_UID, ""))
+        ]
         readings = {"": CpuSample(now, usage.cpu_ns)} | {
             i.id: CpuSample(now, used[i.id].cpu_ns) for i in infos
         }

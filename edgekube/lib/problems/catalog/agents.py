@@ -97,6 +97,12 @@ ENTRIES = {
         command="sudo ss -tlnp sport = :{port}",
         docs="installation.md#a-port-is-in-use",
     ),
+    "PodNetworkPending": Entry(
+        summary="is waiting for its pod network",
+        remedy="A node that is new or has lost its saved state needs the server first. Check the connection:",
+        command=LOCAL_STATUS,
+        docs="network.md#the-pod-network-cannot-be-set-up",
+    ),
     "PodNetworkSetupFailed": Entry(
         summary="has no pod network",
         remedy="The agent keeps retrying. If the kernel was upgraded, reboot the node. Otherwise, check the "

@@ -16,6 +16,8 @@ ETCD_SERVER = Settings("both", {"cluster-init": True})
         ({"RuntimeFailing", "NotConnected"}, NODE, True),
         ({"NotConnected", "TunnelFailing"}, NODE, False),
         ({"NotStarted", "ServiceStopped"}, NODE, False),
+        ({"PodNetworkPending", "DnsFailing"}, NODE, False),
+        ({"PodNetworkPending", "PodNetworkSetupFailed"}, NODE, True),
         (set(), NODE, False),
         ({"NotStarted"}, Settings("both"), True),
         ({"NotStarted"}, ETCD_SERVER, False),
