@@ -4,7 +4,8 @@
 #   sh upgrade.sh start SOURCE SECONDS [--offline]         Install a package file, or the directory of a bundle.
 #   sh upgrade.sh start-settings FILE SECONDS [--offline]  Replace config.yaml with a file that the caller has validated.
 #   sh upgrade.sh start-network FILE SECONDS               Add or replace the NetworkManager keyfile with this base name.
-#   sh upgrade.sh start-updates SECONDS                    Install Debian's security updates, which cannot be undone.
+#   sh upgrade.sh start-updates SECONDS                    Install the security updates, which cannot be undone.
+#   sh upgrade.sh start-reboot SECONDS                     Reboot at once to finish those updates. No other command reboots.
 #   sh upgrade.sh start-undo ID SECONDS                    Try the reverse of the last package or profile, if it has this ID.
 #
 # SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
@@ -52,6 +53,7 @@ PROFILES=/etc/NetworkManager/system-connections
 TEMPORARY_PROFILES=/run/NetworkManager/system-connections
 TRIAL_PROFILE=$TEMPORARY_PROFILES/edgekube-trial.nmconnection
 APT="apt-get -qq -oDPkg::Lock::Timeout=300 -oDpkg::Use-Pty=0"
+OS_UPDATES="/usr/lib/edgekube/bin/python3 -I -m edgekube.cli.machine.os_updates"
 AWAITING_LOGIN=$WORK/awaiting-login
 PREFIX=/usr/lib/edgekube
 PACKAGED_SCRIPT=$PREFIX/lib/site-packages/edgekube/install/upgrade.sh
@@ -66,8 +68,6 @@ ROLLBACK_LINK=$UNITS/multi-user.target.wants/$ROLLBACK
 INSTALL_SECONDS=3600
 # The time after the deadline of the health check in which its last round may end.
 GRACE_SECONDS=90
-# The time in which readers of the status file can announce a reboot to the server.
-REBOOT_NOTICE_SECONDS=15
 # The exit code of the gate if an outage of the network or of other machines explains the failure.
 INCONCLUSIVE=4
 
@@ -234,9 +234,9 @@ restore_profile() {
 }
 
 download_lists() {
-    # By default, apt only warns of a mirror that it cannot reach.
-    $APT update --error-on=any
-    apt-cache policy | grep -q 'o=Debian,.*l=Debian-Security' || fail "apt has no source for Debian's security updates"
+    # By default, apt only warns of a mirror that it cannot reach. The agent takes the same lock to refresh the lists.
+    flock /var/lib/apt/lists $APT update --error-on=any
+    $OS_UPDATES configure > $WORK/selection
 }
 
 install_updates() {
@@ -254,19 +254,19 @@ install_updates() {
     cat > $WORK/apt-main.conf <<END
 $(cat /etc/apt/apt.conf 2>/dev/null)
 #clear Unattended-Upgrade;
+$(cat $WORK/selection)
 Unattended-Upgrade {
-    Origins-Pattern { "origin=Debian,codename=\${distro_codename}-security,label=Debian-Security"; };
-    Package-Blacklist { "edgekube$"; $(apt-config dump --no-empty --format '"%v"; ' Unattended-Upgrade::Package-Blacklist) };
+    // A selected package may have a newer version or a dependency outside the security archive.
+    Origins-Pattern { "n=\${distro_codename}"; "n=\${distro_codename}-security"; "n=\${distro_codename}-updates"; };
+    // unattended-upgrades ignores a list that is not strict.
+    Package-Whitelist-Strict "true";
     OnlyOnACPower "false";
     Skip-Updates-On-Metered-Connections "false";
 };
 DPkg::Options { "--force-confdef"; "--force-confold"; };
 END
     APT_CONFIG=$WORK/apt.conf unattended-upgrade --verbose
-    # unattended-upgrades also reports success if it has skipped packages.
-    apt-get --simulate --with-new-pkgs upgrade > $WORK/pending
-    skipped=$(sed -n '/^Inst edgekube /d; s/^Inst \([^ ]*\) \[.*Debian-Security:.*/\1/p' $WORK/pending)
-    [ -z "$skipped" ] || fail "these packages were skipped. Upgrade them with apt, or exclude them with apt-mark hold:" $skipped
+    $OS_UPDATES verify
 }
 
 await_login() {
@@ -490,7 +490,7 @@ run_in_unit() {
         /bin/sh $WORK/upgrade.sh "$@"
 }
 
-# Start the staged change. The arguments are flags for the gate.
+# Start the staged change. The arguments are flags for its `attempt_` function.
 launch() {
     trap - EXIT
     [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
@@ -550,18 +550,15 @@ attempt_network() {
 }
 
 attempt_updates() {
-    if [ "$(field state)" = preparing ]; then
+    if [ "${1:-}" = --reboot ]; then
+        record rebooting ""
+        step "The updates are installed, but the machine did not reboot" systemctl reboot
+        exec sleep $INSTALL_SECONDS
+    elif [ "$(field state)" = preparing ]; then
         step "The package lists could not be downloaded" sh "$0" download_lists
         begin_installing
         step "Not all updates could be installed" sh "$0" install_updates
         sync_system
-        # unattended-upgrades has a hook that creates this file for a new kernel. A few packages, such as dbus, do so too.
-        if [ -e /run/reboot-required ]; then
-            record rebooting ""
-            sleep $REBOOT_NOTICE_SECONDS
-            step "The updates are installed, but the machine did not reboot" systemctl reboot
-            exec sleep $INSTALL_SECONDS
-        fi
         restart_agent
     fi
     record checking ""
@@ -753,6 +750,11 @@ finish() {
         keep_restore_point
         ;;
     esac
+    # The next change or a rollback at boot replaces the status, which must not hide a failed update.
+    case $kind:$state:$reason in
+    "updates:preparing:The machine lost power"*) ;; # Nothing has changed, and the next window repeats the attempt.
+    updates:*) ln -f $FOLDER/status $FOLDER/updates-status ;;
+    esac
     [ -d $LAST ] || remove_boot_check
     sync_system
     rm -f $ROLLBACK_LINK $UNITS/$ROLLBACK
@@ -783,6 +785,11 @@ start-updates:2)
     begin "$2"
     kind=updates
     launch
+    ;;
+start-reboot:2)
+    begin "$2"
+    kind=updates
+    launch --reboot
     ;;
 start-undo:3)
     begin "$3"

@@ -146,6 +146,7 @@ class Agent:
                 SystemFiles(Path("/")),
                 kubelet.annotate,
                 wait_for_apps=kubelet.wait_for_apps,
+                may_refresh=partial(os_updates.may_refresh_lists, self.link.cache, self.config.node_name),
             ),
         )
         yield until_done("heap", single_heap.keep_trimmed)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge.pod_rollouts import MaintenanceWindow, replacement_of
 from edgekube.api.types import core_v1, meta_v1
 
 NAMESPACE = "kube-system"
@@ -21,6 +22,8 @@ PACKAGE = "package"
 SETTINGS = "settings"
 NETWORK = "network"
 UPDATES = "updates"
+POSTPONED_EXIT_CODE = 75
+"""The exit code of a carrier whose next step must wait for the maintenance window (EX_TEMPFAIL)."""
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -38,12 +41,15 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The values of each setting, as on a command line. A setting without values is removed."""
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
+class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """All changes that a revision of the carrier contains, oldest first."""
 
     series: str = ""
     """A random ID of the carrier. If it is deleted and created again, its empty list must undo nothing."""
     changes: tuple[Change, ...] = ()
+    may_reboot: bool = False
+    """Whether the pod installs security updates. The server sets this and `window` only for a trial."""
+    window: MaintenanceWindow | None = None
 
     def for_node(self, node: str) -> "Request":
         """Return the part of the request that one node receives."""
@@ -63,6 +69,27 @@ def request_of(meta: meta_v1.ObjectMeta | None) -> Request | None:
         return msgspec.json.decode(meta.annotations[ANNOTATION], type=Request)
     except (msgspec.DecodeError, RecursionError):
         return None
+
+
+def lists_updates(meta: meta_v1.ObjectMeta) -> bool:
+    """Return whether a pod is a carrier whose request contains security updates."""
+    request = request_of(meta) if is_carrier(meta) else None
+    return request is not None and any(each.kind == UPDATES for each in request.changes)
+
+
+def needs_trial(pod: core_v1.Pod) -> bool:
+    """Return whether a carrier has skipped security updates, because it was created without a trial."""
+    return lists_updates(pod.metadata) and replacement_of(pod) is None
+
+
+def is_postponed(pod: core_v1.Pod) -> bool:
+    """Return whether a carrier has exited because the maintenance window has closed."""
+    return is_carrier(pod.metadata) and any(
+        state and state.terminated and state.terminated.exit_code == POSTPONED_EXIT_CODE
+        for each in pod.status.container_statuses
+        if not each.ready
+        for state in (each.state, each.last_state)
+    )
 
 
 def is_carrier(meta: meta_v1.ObjectMeta) -> bool:

@@ -1,7 +1,8 @@
 """Take one step toward the state that the cluster requests for this machine.
 
 `install/host_changes/carrier.sh` runs this module with its pod's UID and its container's root directory as
-arguments, and with the request on standard input. The exit codes are those of `edgekube upgrade`.
+arguments, and with the request on standard input. The exit codes are those of `edgekube upgrade`, and
+`POSTPONED_EXIT_CODE`.
 """
 
 import dataclasses
@@ -10,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -17,17 +19,37 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
+from edgekube.api.edge.host_changes import (
+    NETWORK,
+    PACKAGE,
+    POSTPONED_EXIT_CODE,
+    SETTINGS,
+    UPDATES,
+    Change,
+    Request,
+)
 from edgekube.cli.machine.service_flags import settings_from_pairs
 from edgekube.cli.machine.trial import IN_PROGRESS
 from edgekube.cli.machine.upgrade import save_snapshot
-from edgekube.host.service import upgrade_status
+from edgekube.host.board.system_files import SystemFiles
+from edgekube.host.service import os_updates, upgrade_status
 from edgekube.install import service_settings, settings
 from edgekube.install.host_changes import plan
 from edgekube.install.host_changes.manifests import PACKAGE_FOLDER, PROFILE_FOLDER
-from edgekube.install.host_changes.plan import Apply, Entry, Fail, Journal, Replaced, Undo
+from edgekube.install.host_changes.plan import (
+    Apply,
+    Entry,
+    Fail,
+    Host,
+    Journal,
+    Postpone,
+    Reboot,
+    Replaced,
+    Undo,
+)
 from edgekube.install.local import harmful_settings
 from edgekube.install.steps import ProvisionError, content_of
+from edgekube.lib.clock import local_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.version import package_version
@@ -45,11 +67,17 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
         return IN_PROGRESS
     journal = plan.with_result(_load(), request, status=upgrade_status.load())
     _save(journal)
-    step = plan.plan(journal, request, pod=pod)
+    host = _observe_host()
+    step: Apply | Undo | Reboot | Postpone | Fail | None = plan.plan(journal, request, pod=pod)
+    if isinstance(step, Apply) and step.change.kind == UPDATES:
+        step = plan.plan_updates(journal, step, request=request, host=host)
+    if isinstance(step, Postpone):
+        print(step.reason)
+        return POSTPONED_EXIT_CODE
     if step is None or isinstance(step, Fail):
         print(step.reason if step else "The machine has all requested changes.")
         return 1 if step else 0
-    journal = plan.with_start(journal, step, pod=pod)
+    journal = plan.with_start(journal, step, pod=pod, boot_id=host.boot_id)
     change_id = step.change_id if isinstance(step, Undo) else step.change.id
     entry = journal.entries[change_id]
     try:
@@ -63,18 +91,29 @@ def take_step(request: Request, *, pod: str, container: Path) -> int:
             elif isinstance(step, Undo):
                 _save(journal.with_entry(change_id, None))
             else:
-                print(f"This machine does not need change {change_id}.")
+                print(f"This machine needs no further step for change {change_id}.")
                 _save(journal.with_entry(change_id, Entry(state="applied", keys=entry.keys)))
     except (EdgekubeError, OSError) as error:
         _save(plan.with_outcome(journal, change_id, failure=str(error)))
     return IN_PROGRESS
 
 
-def _arguments(step: Apply | Undo, container: Path, *, folder: Path) -> list[object]:
+def _observe_host() -> Host:
+    files = SystemFiles(Path("/"))
+    return Host(
+        boot_id=files.text("/proc/sys/kernel/random/boot_id"),
+        needs_reboot=bool(os_updates.needs_reboot(files)),
+        times=tuple(local_time(time.time() + each) for each in (0, plan.REBOOT_MARGIN_SECONDS)),
+    )
+
+
+def _arguments(step: Apply | Reboot | Undo, container: Path, *, folder: Path) -> list[object]:
     """Prepare a step's files. Return the arguments of `upgrade.sh`, or [] if nothing must change."""
     if isinstance(step, Undo):
         return _undo_arguments(step, folder)
     change = step.change
+    if isinstance(step, Reboot):
+        return ["start-reboot", change.seconds] if step.is_needed else []
     if change.kind == PACKAGE:
         package = _prepare_upgrade(step, container / PACKAGE_FOLDER)
         return ["start", package, change.seconds] if package else []

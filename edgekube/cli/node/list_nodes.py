@@ -52,7 +52,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         waiting boards, with the verification codes for `edgekube node approve`.
 
         UPDATES is the number of packages with a pending security update. It is unknown unless the node has
-        package lists from the last 7 days. REBOOT shows whether an installed update needs a reboot.
+        package lists from the last 7 days. `edgekube node upgrade --security` does not install the manual
+        ones, which are held packages and the kernel and firmware of a Raspberry Pi.
+        REBOOT shows whether an installed update needs a reboot.
 
         `-o wide` adds the hardware, the wear of the SD card, and the network data and flash writes with their
         budgets. The values of a metered node can be 5 minutes old, or 30 minutes if it is over its budget.
@@ -139,6 +141,7 @@ def _joined_board_entry(board: dict[str, Any]) -> dict[str, Any]:
         "name": board["metadata"]["name"],
         **{field: board.get(field, "") for field in ("status", "version", "serial", "model", "address")},
         **{field: board.get(field) for field in ("securityUpdates", "packageListsTime", "rebootRequired")},
+        "manualUpdates": board.get("manualUpdates", 0),
         "problems": [each["reason"] for each in board.get("problems", ())],
         "volumes": [],
         "unschedulable": board.get("unschedulable", False),
@@ -168,9 +171,10 @@ def _cells(node: dict[str, Any]) -> dict[str, Any]:
     cells = {key.upper(): value for key, value in node.items()}
     for column, (field, unit) in USAGE_COLUMNS.items():
         cells[column] = f"{usage[field]}{unit}" if field in usage else UNKNOWN
+    manual = f" ({node['manualUpdates']} manual)" if node["manualUpdates"] else ""
     return cells | {
         "STATUS": node["status"] + (",SchedulingDisabled" if node["unschedulable"] else ""),
-        "UPDATES": UNKNOWN if node["securityUpdates"] is None else node["securityUpdates"],
+        "UPDATES": UNKNOWN if node["securityUpdates"] is None else f"{node['securityUpdates']}{manual}",
         "REBOOT": {True: "required", False: "no", None: UNKNOWN}[node["rebootRequired"]],
         "DATA(today)": _format_budget_usage(usage.get("dataTodayBytes"), node["dataBudgetBytes"]),
         "DATA(month)": _format_budget_usage(usage.get("dataMonthBytes"), None),

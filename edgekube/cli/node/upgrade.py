@@ -29,7 +29,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         and goes back if it does not stay healthy.
 
         Security updates reach the servers last, and reboot a machine if necessary. They cannot be undone,
-        so a failure only stops the waves.
+        so a failure only stops the waves. They leave out held packages, and the kernel and firmware of a
+        Raspberry Pi. To update that kernel safely, see `edgekube node try-boot`.
         """,
         examples="""
         # Upgrade edgekube. SHA256SUMS and SHA256SUMS.sig must be next to the packages
@@ -60,6 +61,10 @@ def run(session: Session, options: argparse.Namespace) -> None:
         if not change.nodes and not _includes_all_servers(session):
             warn("a server has no agent or is left out, so it gets no security updates. Use apt on it.")
         host_changes.submit(session, change, summary="Install security updates")
+        print(
+            "Held packages and a Raspberry Pi's kernel and firmware are left out. "
+            "`edgekube node list` counts them as manual updates."
+        )
         return
     if change.nodes:
         raise UsageError("all nodes get a new version. To hold one back, use `edgekube rollout pin`")

@@ -11,6 +11,8 @@ from edgekube.lib.problems import Problem
 
 FOLDER = Path("/var/lib/edgekube-upgrade")
 FILE = FOLDER / "status"
+UPDATES_FILE = FOLDER / "updates-status"
+"""The final status of the last security updates, which outlasts other changes."""
 ROLLBACK_LINK = Path("/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service")
 """The link that enables the rollback at boot. It exists from the start of an upgrade until its end."""
 BOOT_CHECK = "edgekube-boot-check.service"
@@ -116,8 +118,8 @@ def find_rollbacks(root: Path = Path("/")) -> Iterator[Problem]:
     """Yield a problem for a change or a trial boot that was rolled back, and for failed security updates."""
     if status := last_rollback(root / FILE.relative_to("/"), build=root / "usr/lib/edgekube/BUILD"):
         yield Problem(reason="UpgradeRolledBack", message=status.describe())
-    status = load(root / FILE.relative_to("/"))
-    if status and status.kind == UPDATES and status.state == FAILED:
+    status = load(root / UPDATES_FILE.relative_to("/"))
+    if status and status.state == FAILED:
         yield Problem(reason="SecurityUpdatesFailed", message=status.describe())
     for boot in MOUNT_POINTS:
         with suppress(OSError, ValueError, KeyError, TypeError):

@@ -10,6 +10,7 @@ STATUS=$HOST/var/lib/edgekube-upgrade/status
 UNCONFIRMED=$HOST/var/lib/edgekube-upgrade/work/unconfirmed
 READY=/dev/shm/ready
 IN_PROGRESS=3
+POSTPONED=75
 
 fail() { echo "$*" | tee /dev/termination-log; exit 1; }
 pause() { sleep "$1" & wait $!; }
@@ -45,6 +46,7 @@ while :; do
         while [ "$(state)" = "$seen" ]; do pause 10; done
         ;;
     "$IN_PROGRESS") echo "$output"; pause 3 ;;
+    "$POSTPONED") echo "$output" | tee /dev/termination-log; exit $POSTPONED ;;
     *)
         # Without a reason, the step did not run, as during a shutdown. That is no verdict on the change.
         [ -n "$output" ] || exit 2

@@ -3,6 +3,7 @@
 The functions in this module do no I/O.
 """
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -11,6 +12,9 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import NETWORK, PACKAGE, SETTINGS, UPDATES, Change, Request
 from edgekube.host.service.upgrade_status import SUCCEEDED, UpgradeStatus
+
+REBOOT_MARGIN_SECONDS = 15
+"""The time for which the window must stay open after the decision to reboot."""
 
 
 class Replaced(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -36,6 +40,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the change must be undone if a request no longer contains it."""
     keys: tuple[str, ...] = ()
     """The settings of the attempt. A machine that catches up leaves out those that later changes replace."""
+    unfinished_boot: str = ""
+    """The ID of the boot in which security updates were installed, while they may still need a reboot."""
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,12 +78,33 @@ class Fail(NamedTuple):
     reason: str
 
 
+class Reboot(NamedTuple):
+    """Finish installed security updates. If they need no reboot, that only changes the journal."""
+
+    change: Change
+    is_needed: bool
+
+
+class Postpone(NamedTuple):
+    """End the trial without a verdict, so that the server repeats it in the next maintenance window."""
+
+    reason: str
+
+
+class Host(NamedTuple):
+    """The facts that decide about a reboot. `times` are the local times now and after the margin."""
+
+    boot_id: str
+    needs_reboot: bool
+    times: tuple[time.struct_time, ...]
+
+
 def run_id(change_id: str, entry: Entry) -> str:
     """Return the ID that `upgrade.sh` records for an entry."""
     return f"undo-{change_id}" if entry.state == "undoing" else change_id
 
 
-def with_start(journal: Journal, step: Apply | Undo, *, pod: str) -> Journal:
+def with_start(journal: Journal, step: Apply | Reboot | Undo, *, pod: str, boot_id: str = "") -> Journal:
     """Return the journal that is saved before the pod with the UID `pod` takes a step."""
     if isinstance(step, Undo):
         entry = replace(journal.entries[step.change_id], state="undoing", pod=pod)
@@ -87,7 +114,8 @@ def with_start(journal: Journal, step: Apply | Undo, *, pod: str) -> Journal:
         state="started",
         pod=pod,
         interrupted_pod=earlier.interrupted_pod if earlier else "",
-        is_reversible=step.is_new and step.change.kind != UPDATES,
+        is_reversible=isinstance(step, Apply) and step.is_new and step.change.kind != UPDATES,
+        unfinished_boot=boot_id if isinstance(step, Apply) and step.change.kind == UPDATES else "",
         keys=tuple(step.change.settings),
     )
     return journal.with_entry(step.change.id, entry)
@@ -149,24 +177,40 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
     missing = [
         each
         for each in _effective(request.changes, present)
-        # A node gets its first pod outside the maintenance window too, so that pod must not reboot it.
-        if not _is_complete(present.get(each.id), each)
-        and not (each.kind == UPDATES and each.id in journal.inherited)
+        if not _is_complete(present.get(each.id), each) and (each.kind != UPDATES or request.may_reboot)
     ]
     reversal = _reversal(present, request, pod=pod)
     # A later change may be the owner's repair, so a failed undo does not hold it up.
     if isinstance(reversal, Undo) or not missing:
         return reversal
     for change in missing:
-        if (entry := journal.entries.get(change.id)) and entry.pod == pod:
+        if (entry := journal.entries.get(change.id)) and entry.pod == pod and entry.state != "applied":
             return Fail(entry.reason)
     change = missing[0]
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
 
 
+def plan_updates(journal: Journal, step: Apply, *, request: Request, host: Host) -> Apply | Reboot | Postpone:
+    """Return the next part of a step that installs security updates. No other function decides to reboot.
+
+    After an unplanned boot, the installation is repeated, so that the booted system passes the gate. A reboot
+    therefore always follows a connection to the server in the same boot, which has corrected the clock.
+    """
+    entry = journal.entries.get(step.change.id)
+    is_installed = entry is not None and entry.state == "applied" and entry.unfinished_boot == host.boot_id
+    if is_installed and not host.needs_reboot:
+        return Reboot(step.change, is_needed=False)
+    if request.window and not all(map(request.window.is_open, host.times)):
+        subject = "The reboot" if is_installed else "The installation of security updates"
+        return Postpone(f"{subject} waits for the maintenance window {request.window.hours}.")
+    return Reboot(step.change, is_needed=True) if is_installed else step
+
+
 def _is_complete(entry: Entry | None, change: Change) -> bool:
     """Return whether an applied entry covers a change, which grows if a later one is withdrawn."""
-    return entry is not None and (not entry.keys or change.settings.keys() <= set(entry.keys))
+    if entry is None or entry.unfinished_boot:
+        return False
+    return not entry.keys or change.settings.keys() <= set(entry.keys)
 
 
 def _reversal(present: Mapping[str, Entry], request: Request, *, pod: str) -> Undo | Fail | None:
@@ -186,11 +230,12 @@ def _effective(changes: Sequence[Change], present: Mapping[str, Entry]) -> list[
     """Return the changes to apply, oldest first.
 
     If the machine has missed a version, the package comes first, because a setting may need that version.
+    Older security updates stay ahead of it, because postponing them would undo the package.
     """
     replaced = [each.id for each in changes if each.kind == PACKAGE][:-1]
     if not replaced or replaced[-1] in present:
         return list(_without_replaced(changes))
-    return sorted(_without_replaced(changes), key=lambda each: each.kind != PACKAGE)
+    return sorted(_without_replaced(changes), key=lambda each: each.kind not in {PACKAGE, UPDATES})
 
 
 def _without_replaced(changes: Sequence[Change]) -> Iterator[Change]:

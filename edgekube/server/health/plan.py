@@ -136,6 +136,7 @@ def plan_board(
         external_address=_address(node, "ExternalIP"),
         version=printable(meta.annotations.get(VERSION_ANNOTATION, "")),
         security_updates=updates.current_count(now),
+        manual_updates=updates.manual if updates.current_count(now) else 0,
         package_lists_time=format_time(updates.lists_time),
         reboot_required=updates.reboot_required,
         kernel=printable(info.kernel_version if info else ""),

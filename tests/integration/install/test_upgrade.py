@@ -346,9 +346,9 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
 def test_updates_succeed_only_with_a_mirror_and_a_healthy_machine(machine):
     sources = machine.path("etc/apt/sources.list")
     machine.add_program("unattended-upgrade", "")
-    machine.change("start-updates 600")
-    assert "no source for Debian's security updates" in machine.status().reason
-    machine.add_program("apt-cache", "echo o=Debian,l=Debian-Security")
+    machine.path(f"{PREFIX}/bin").mkdir()
+    machine.path(f"{PREFIX}/bin/python3").symlink_to("/usr/bin/true")
+    change_settings(machine, "a")
     machine.path("etc/apt/apt.conf.d/retries").write_text('Acquire::Retries "0";')
     sources.write_text("deb http://127.0.0.1:1/ stable main")
     machine.change("start-updates 600")
@@ -356,14 +356,17 @@ def test_updates_succeed_only_with_a_mirror_and_a_healthy_machine(machine):
     sources.write_text("")
     set_gate(machine, "exit 1")
     machine.change("start-updates 600")
-    (problem,) = upgrade_status.find_rollbacks(machine.path("/"))
+    machine.boot()
+    assert machine.status().state == "rolled-back"
+    _, problem = upgrade_status.find_rollbacks(machine.path("/"))
     assert problem.reason == "SecurityUpdatesFailed"
     assert "has failed. The updates are installed, but" in problem.message
 
     set_gate(machine, "")
     machine.add_program("unattended-upgrade", "touch /run/reboot-required")
-    machine.add_program("sleep", '[ "$1" -lt 60 ] || exec /usr/bin/sleep "$1"')
-    machine.change("start-updates 600", stop_at="systemctl reboot")
+    assert "systemctl reboot" not in machine.change("start-updates 600")
+    assert not list(upgrade_status.find_rollbacks(machine.path("/")))
+    machine.change("start-reboot 600", stop_at="systemctl reboot")
     assert machine.status().state == "rebooting"
     assert "edgekube upgrade" in machine.boot()
     assert machine.status().state == "succeeded"

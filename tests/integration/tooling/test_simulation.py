@@ -24,7 +24,6 @@ runpy.run_module("tests.support.simulation", run_name="__main__")
 """
 """A simulation whose server receives a more careless policy than the invariants expect."""
 CHEAP_HOST_EXAMPLES = ("reboot-in-window", "setting-disconnects-second-node")
-FAILING_HOST_EXAMPLES = ("power-returns-outside-window",)
 WITHOUT_HOST_RULE = """
 import runpy
 from tests.support.simulation import determinism
@@ -80,17 +79,9 @@ def test_search_reports_a_rollout_that_skips_its_waves():
     [
         pytest.param(CHEAP_HOST_EXAMPLES, id="cheap"),
         pytest.param(
-            sorted(HOST_EXAMPLES.keys() - {*CHEAP_HOST_EXAMPLES, *FAILING_HOST_EXAMPLES}),
+            sorted(HOST_EXAMPLES.keys() - set(CHEAP_HOST_EXAMPLES)),
             id="long",
             marks=pytest.mark.extended,
-        ),
-        pytest.param(
-            FAILING_HOST_EXAMPLES,
-            id="failing",
-            marks=[
-                pytest.mark.extended,
-                pytest.mark.xfail(strict=True, reason="The machine does not check the window itself."),
-            ],
         ),
     ],
 )

@@ -20,13 +20,14 @@ def profile(address):
     )
 
 
-def publish(machine, name, version, *, label, postinst=""):
+def publish(machine, name, version, *, label, postinst="", depends="libc6"):
     """Add a package to a repository on a machine that looks like one of Debian's, and return its path."""
     folder = machine.path(f"/srv/{label}")
     control = folder / name / "DEBIAN"
     control.mkdir(parents=True, exist_ok=True)
     (control / "control").write_text(
         f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: tests\nDescription: a test\n"
+        f"Depends: {depends}\n"
     )
     (control / "postinst").write_text(f"#!/bin/sh\n{postinst}\n")
     (control / "postinst").chmod(0o755)
@@ -34,8 +35,9 @@ def publish(machine, name, version, *, label, postinst=""):
     index = folder / "Packages"
     index.write_text(run("dpkg-scanpackages", ".", cwd=folder))
     codename = "trixie-security" if label == "Debian-Security" else "trixie"
+    origin = label.removesuffix("-Security").replace("-", " ")
     (folder / "Release").write_text(
-        f"Origin: Debian\nLabel: {label}\nSuite: stable\nCodename: {codename}\n"
+        f"Origin: {origin}\nLabel: {label}\nSuite: stable\nCodename: {codename}\n"
         f"Date: {formatdate(usegmt=True)}\n"
         f"SHA256:\n {checksum(index)} {index.stat().st_size} Packages\n"
     )

@@ -10,6 +10,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -210,6 +211,24 @@ def test_security_update_waits_for_the_window_and_its_reboot_loses_no_node(fleet
     fleet.change("upgrade", "--security")
     fleet.wait_for_node(CANARY, reason="OutsideWindow")
     assert not is_patched(CANARY)
+
+    # The window closes during the installation, because the package moves the canary to another time zone.
+    postinst = "touch /run/reboot-required; rm -f /etc/localtime; cp /srv/zone /etc/localtime"
+    CANARY.put(Path("/usr/share/zoneinfo/Etc/GMT-12"), "/srv/zone")
+    publish(CANARY, "patched", "2", label=SECURITY, postinst=postinst)
+    fleet.set_policy(maintenanceWindow={"hours": f"{(hour + 11) % 24:02}:00-{(hour + 14) % 24:02}:00"})
+    fleet.wait_for_node(CANARY, reason="Trial")
+    fleet.wait_for_node(CANARY, reason="OutsideWindow")
+    assert is_patched(CANARY) and not is_patched(SECOND)
+    assert CANARY.run(f"cat {BOOT_ID}") in boots
+    eventually(
+        lambda: "required" in fleet.output("node", "list", CANARY.name),
+        "the reboot is shown",
+        120,
+        interval=3,
+    )
+    print(report := fleet.output("status"))
+    assert not any(each in report for each in ("RolloutBlocked", "RolledBack", "UpdatesFailed", "CrashLoop"))
     fleet.set_policy()
     fleet.finish("Complete")
     assert all(map(is_patched, ONLINE))

@@ -207,7 +207,7 @@ def test_wrong_profile_does_not_survive_a_power_cut():
 
 def test_apt_without_a_working_security_mirror_is_a_failure():
     start_updates()
-    assert_result("failed", "no source for Debian's security updates")
+    assert_result("failed", "no source of security updates")
     source = NODE.path("/etc/apt/sources.list.d/down.list")
     source.write_text("deb http://127.0.0.1:1/debian-security trixie-security main\n")
     start_updates()
@@ -225,11 +225,39 @@ def test_apt_installs_only_security_updates_and_reboots():
     boot = NODE.run(f"cat {BOOT_ID}")
     start_updates()
     assert_result("succeeded")
+    NODE.run("test -e /run/reboot-required")
+    NODE.attempt(f"sh /{SCRIPT} start-reboot {SECONDS}")
+    assert_result("succeeded")
     assert NODE.run(f"cat {BOOT_ID}") != boot
     assert NODE.run("dpkg-query -W feature patched").split() == ["feature", "1", "patched", "2"]
     assert version_of(NODE) == version
     assert '"1"' not in NODE.run("apt-config dump APT::Periodic")
     assert NODE.attempt("systemctl is-active unattended-upgrades").stdout == "inactive\n"
+
+
+def test_apt_leaves_only_the_updates_that_the_node_reports_as_manual():
+    archives = {
+        "held": "Debian-Security",
+        "superseded": "Debian-Security",
+        "ported++": "Raspbian",
+        "rebuilt": "Raspberry-Pi-Foundation",
+        "linux-image-rpi-v8": "Raspberry-Pi-Foundation",
+        "ordinary": "Debian",
+    }
+    for name, label in archives.items():
+        NODE.run(f"dpkg --install {publish(NODE, name, '1', label=label)}")
+        publish(NODE, name, "2", label=label)
+    publish(NODE, "superseded", "3", label="Debian", depends="library, libc6")
+    publish(NODE, "library", "1", label="Debian")
+    publish(NODE, "edgekube", "99", label="Debian-Security")
+    NODE.run("apt-mark hold held")
+    # The second run has nothing to install.
+    for _ in range(2):
+        start_updates()
+        assert_result("succeeded")
+        versions = [NODE.run(f"dpkg-query -W {name}").split()[1] for name in archives]
+        assert versions == ["1", "3", "2", "2", "1", "1"]
+    SERVER.wait_until("edgekube node list | grep -F ' 3 (3 manual)'")
 
 
 def test_apt_is_repaired_after_a_power_cut():

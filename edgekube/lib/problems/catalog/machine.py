@@ -53,7 +53,7 @@ ENTRIES = {
         is_external=True,
         summary="has a failed installation of security updates",
         remedy="Fix the cause, and install the updates again. To dismiss this problem instead, run:",
-        command="sudo rm /var/lib/edgekube-upgrade/status",
+        command="sudo rm /var/lib/edgekube-upgrade/updates-status",
         docs="installation.md#an-upgrade-was-rolled-back",
     ),
     "NotJoined": Entry(

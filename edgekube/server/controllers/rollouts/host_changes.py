@@ -100,7 +100,7 @@ def failure_after_rollback(
 def must_run_first(observed: ObservedRollout, replica: Replica) -> bool:
     """Return whether a new carrier must start before it is replaced.
 
-    A machine treats the first request that it reads as older than itself, and skips its security updates.
+    A machine treats the first request that it reads as older than itself, and never undoes its changes.
     A pod that is recreated would also have neither a trial nor a maintenance window.
     """
     pod = replica.pod

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
-from edgekube.api.edge.host_changes import failure_of
+from edgekube.api.edge.host_changes import failure_of, needs_trial
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
@@ -238,6 +238,7 @@ def _member(
     )
     may_wait = not (pin or must_go_back)
     works = not (is_offline or failure or doubt) and len(updated) == len(replicas)
+    works = works and not any(map(needs_trial, updated))
     return Member(
         node=observed.nodes[name],
         replicas=replicas,

@@ -492,14 +492,20 @@ def _goal(
     is_recovery = member.must_go_back or is_withdrawn or is_down
     is_going_back = is_recovery and revision == fallback
     is_idle = bool(member.replicas) and all(observed.is_out_of_service(each.pod) for each in member.replicas)
-    # A broken carrier does not mean that the node's apps are down, so the window still protects them.
-    is_urgent = is_going_back if is_carrier(observed.workload.owner.metadata) else is_recovery or is_idle
+    is_urgent = is_recovery or is_idle or observed.is_promoted
+    if is_carrier(observed.workload.owner.metadata):
+        # A broken carrier does not mean that the node's apps are down, so the window still protects them.
+        # It also protects a node that returns or joins long after a promotion.
+        is_urgent = is_going_back or (observed.is_promoted and is_in_progress(status))
+    # A node that waits for its wave gets missing security updates in that wave.
+    is_parked = revision == fallback and (bool(member.pin) or is_in_progress(status))
     return Goal(
         revision=revision,
         id=attempt_id(status, revision),
-        window=None if is_urgent or observed.is_promoted else observed.rules.maintenance_window,
+        window=None if is_urgent else observed.rules.maintenance_window,
         is_recovery=is_recovery,
         is_untested=revision != fallback,
+        may_reboot=not (is_going_back or is_parked),
         may_start=member.outage is None
         and (is_going_back or not (is_halted or (is_held and not member.pin))),
     )

@@ -7,8 +7,7 @@ from collections.abc import Iterator, Mapping
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from edgekube.api.edge import pod_rollouts
-from edgekube.api.edge.host_changes import is_carrier
+from edgekube.api.edge import host_changes, pod_rollouts
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
@@ -126,13 +125,16 @@ class StepWriter:
             ready_timeout_seconds=self._ready_timeout_seconds,
             min_ready_seconds=self._min_ready_seconds,
             # A machine checks the connection in its own trial, which stopping the carrier would not end.
-            checks_connection=goal.is_untested and not is_carrier(pod.metadata),
+            checks_connection=goal.is_untested and not host_changes.is_carrier(pod.metadata),
             overlap=self._workload.surges and may_overlap,
         )
         annotations = {
             **pod.metadata.annotations,
             pod_rollouts.REPLACES_ANNOTATION: pod_rollouts.encode(replacement),
         }
+        if goal.may_reboot and (request := host_changes.request_of(pod.metadata)):
+            request = replace(request, may_reboot=True, window=goal.window)
+            annotations[host_changes.ANNOTATION] = request.encode()
         return replace(
             pod,
             metadata=replace(pod.metadata, annotations=annotations),

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.host_changes import is_carrier, is_postponed, needs_trial
 from edgekube.api.edge.offline_pods import stops_when_offline
 from edgekube.api.edge.pod_rollouts import MaintenanceWindow
 from edgekube.api.edge.resource_claims import pod_resource_claims
@@ -76,6 +77,8 @@ class Goal:
     """Whether the revision has not worked on this node before, so that it may disconnect the node."""
     may_start: bool = True
     """Whether a download or a replacement may start. Trials that have started always finish."""
+    may_reboot: bool = False
+    """Whether the trial of a carrier may install security updates and reboot its machine in `window`."""
     keeps_node: bool = False
     """Whether the scheduler must return the pod to the node that downloads its images."""
     accepts_present_images: bool = False
@@ -110,9 +113,12 @@ def decide(workload: Workload, replica: Replica, *, goal: Goal, is_overdue: bool
     """
     pod = replica.pod
     update = pod_rollouts.update_of(pod)
-    has_goal = replica.revision == goal.revision
+    has_goal = _has_goal(replica, goal)
     if replica.trial is not None:
         return _decide_trial(replica, replica.trial, goal=goal)
+    if is_postponed(pod):
+        # The pod has lost its predecessor during a trial, so there is no trial to cancel.
+        return Decision("Switching", "Recreating", "The pod is being recreated.", Action.RECREATE)
     if pod_rollouts.UPDATE_ANNOTATION in pod.metadata.annotations and (
         has_goal or update is None or update.id != goal.id
     ):
@@ -122,9 +128,23 @@ def decide(workload: Workload, replica: Replica, *, goal: Goal, is_overdue: bool
     return _decide_outdated(workload, replica, goal=goal, is_overdue=is_overdue)
 
 
+def _has_goal(replica: Replica, goal: Goal) -> bool:
+    """Return whether a pod can stay. A node's first carrier may need a successor of the same revision."""
+    return replica.revision == goal.revision and not (goal.may_reboot and needs_trial(replica.pod))
+
+
+def _has_missed_window(pod: core_v1.Pod, trial: Trial) -> bool:
+    """Return whether the window has closed before the trial of a carrier's successor could begin."""
+    condition = pod_rollouts.update_condition(pod)
+    is_closed = condition is not None and condition.reason == pod_rollouts.OUTSIDE_WINDOW
+    return is_closed and trial.state == pod_rollouts.WAITING and is_carrier(pod.metadata)
+
+
 def _decide_outdated(workload: Workload, replica: Replica, *, goal: Goal, is_overdue: bool) -> Decision:
     pod = replica.pod
-    if workload.is_same_on(replica.node, replica.revision, goal.revision):
+    if replica.revision != goal.revision and workload.is_same_on(
+        replica.node, replica.revision, goal.revision
+    ):
         return Decision("Waiting", "Unchanged", "The revision changes nothing on this node.", Action.RELABEL)
     if missing := workload.missing_config(goal.revision, replica.node):
         return Decision("Waiting", "ConfigMissing", missing)
@@ -196,13 +216,18 @@ def node_message(text: str, update_id: str = "") -> str:
 
 def _decide_trial(replica: Replica, trial: Trial, *, goal: Goal) -> Decision | None:
     message = node_message(trial.message, trial.id)
-    has_goal = replica.revision == goal.revision
+    has_goal = _has_goal(replica, goal)
     if trial.state == ENDING:
         return Decision("Switching", "Canceling", "The node is returning to the previous pod.")
     if has_goal and replica.successors and trial.state == pod_rollouts.ROLLED_BACK:
         # The failed successor stays until the next update of this pod, so that its log can be read.
         return None
-    if has_goal or trial.id != goal.id or trial.state == INTERRUPTED:
+    if (
+        has_goal
+        or trial.id != goal.id
+        or trial.state == INTERRUPTED
+        or _has_missed_window(replica.pod, trial)
+    ):
         return Decision("Switching", "Canceling", "The node is returning to the previous pod.", Action.CANCEL)
     if trial.state == pod_rollouts.ROLLED_BACK:
         return Decision("Failed", pod_rollouts.ROLLED_BACK, message)

@@ -130,7 +130,7 @@ def _is_awaited(node: NodeProgress) -> bool:
 def _completion(status: StagedRolloutStatus, halt: Halt | None) -> str:
     # The pods that the change has not affected are about to get the label of the revision.
     updated = sum(
-        node.revision == status.revision
+        (node.revision == status.revision and node.state not in {"Downloading", "Waiting"})
         or node.reason == "Unchanged"
         or (node.state, node.wave, node.revision) == ("Pending", "", status.previous_revision)
         for node in status.nodes

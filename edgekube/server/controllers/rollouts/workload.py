@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
+from edgekube.api.edge.host_changes import is_postponed
 from edgekube.api.edge.image_pins import ImagePin
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, PREVIOUS_NODE_ANNOTATION
 from edgekube.api.helpers.conditions import find_condition
@@ -290,6 +291,9 @@ def _trial_of_successor(successor: core_v1.Pod) -> Trial:
     status = successor.status
     if successor.metadata.deletion_timestamp:
         return Trial(trial_id, ENDING)
+    if is_postponed(successor):
+        # The server cancels this trial, and starts another one in the next maintenance window.
+        return Trial(trial_id, INTERRUPTED)
     if status.phase in TERMINAL_PHASES:
         has_failed = status.reason == pod_rollouts.ROLLED_BACK
         return Trial(trial_id, pod_rollouts.ROLLED_BACK if has_failed else INTERRUPTED, status.message)

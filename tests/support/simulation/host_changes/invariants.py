@@ -8,9 +8,6 @@ from tests.support.simulation.evidence import REACTION_SECONDS, calm_since
 from tests.support.simulation.host_changes.fleet import FINAL_PHASES
 from tests.support.simulation.invariants import REPORT_SECONDS, When, invariant
 
-OVERRUN_SECONDS = 180
-"""The window limits when a node starts. This time allows for a package and two settings before a reboot."""
-
 
 def _trials(machine, change_id):
     return [each for each in machine.trials if each.change_id == change_id and not each.is_undo]
@@ -119,9 +116,7 @@ def host_rollback_has_a_cause(_world, fleet):
 def reboot_respects_the_window(_world, fleet):
     start, end = fleet.policy.closed_seconds
     for machine in fleet.machines:
-        if machine.last_fault("clock") < 0 and any(
-            (start and start + OVERRUN_SECONDS) < at < end for at in machine.reboots
-        ):
+        if machine.last_fault("clock") < 0 and any(start <= at < end for at in machine.reboots):
             yield f"{machine.name} has rebooted outside the maintenance window."
 
 

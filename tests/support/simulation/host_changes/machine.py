@@ -56,6 +56,7 @@ class Machine(Node):
         patched_at: When the last successful installation of security updates began.
         flaws: The flaw that each change has on this machine, by ID.
         reboots: The times of the planned reboots.
+        failed_updates: The status of the last security updates, if they have failed.
     """
 
     def __init__(self, *arguments, start_task, **options):
@@ -65,7 +66,10 @@ class Machine(Node):
         self.flaws = {}
         self.trials = []
         self.reboots = []
+        self.needs_reboot = False
+        self.failed_updates = None
         self.status = None
+        self._unpacked = set()
         self._start_task = start_task
         self._unit = None
         self._undoable = {}
@@ -87,6 +91,10 @@ class Machine(Node):
         self._add_trial(change.id, self.installed | values)
         self._launch(run_id, change.kind)
 
+    def start_reboot(self, change_id, *, run_id):
+        self._add_trial(change_id, self.installed)
+        self._launch(run_id, UPDATES, attempt=self._attempt_reboot)
+
     def start_undo(self, change_id, *, run_id):
         by_id = {status.change_id: (trial, status) for trial, status in self._undoable.values()}
         trial, status = by_id.get(change_id, (None, None))
@@ -107,6 +115,7 @@ class Machine(Node):
         await super().power_off()
 
     def power_on(self):
+        self.needs_reboot = False
         is_resumed = self.state in {REBOOTING, "checking"} and self.status.kind == UPDATES
         if self.is_changing and not is_resumed:
             reason = f'The machine lost power or rebooted during the step "{self.state}".'
@@ -121,29 +130,33 @@ class Machine(Node):
         facts |= {"change_id": change_id, "is_undo": is_undo, "started_at": now()}
         self.trials.append(Trial(before=self.installed, after=after, **facts))
 
-    def _launch(self, run_id, kind):
+    def _launch(self, run_id, kind, *, attempt=None):
         if self._unit:
             self._unit.cancel()
         self.status = UpgradeStatus(
             state="", change_id=run_id, kind=kind, old_version="old", new_version="new", reason=""
         )
         self._enter("preparing")
-        self._unit = self._start_task(self._attempt())
+        self._unit = self._start_task((attempt or self._attempt)())
 
     async def _attempt(self):
         await asyncio.sleep(STATE_SECONDS)
         self._enter("installing")
         self.installed = self.trials[-1].after
         await asyncio.sleep(STATE_SECONDS)
-        if self.status.kind == UPDATES:
-            self._enter(REBOOTING)
-            await asyncio.sleep(STATE_SECONDS)
-            while self.faults["agent"]:
-                await asyncio.sleep(1)
-            self._start_task(self._reboot())
-        else:
-            self._start_task(self._restart_agent())
-            await self._check()
+        if self.status.kind == UPDATES and self.status.change_id not in self._unpacked:
+            self._unpacked.add(self.status.change_id)
+            self.needs_reboot = True
+        self._start_task(self._restart_agent())
+        await self._check()
+
+    async def _attempt_reboot(self):
+        self.reboots.append(now())
+        self._enter(REBOOTING)
+        await asyncio.sleep(STATE_SECONDS)
+        while self.faults["agent"]:
+            await asyncio.sleep(1)
+        self._start_task(self._reboot())
 
     async def _check(self):
         trial = self.trials[-1]
@@ -164,8 +177,10 @@ class Machine(Node):
             await self._roll_back("The machine did not become healthy.")
 
     def _succeed(self, trial):
-        trial.succeeded_at = now()
         self._enter(SUCCEEDED)
+        if self.status.kind == UPDATES and self.needs_reboot:
+            return  # Only the gate after the reboot proves the updates.
+        trial.succeeded_at = now()
         if self.status.kind == UPDATES:
             self.patched_at = trial.started_at
         else:
@@ -222,22 +237,25 @@ class Machine(Node):
                 self.start()
 
     async def _reboot(self):
-        self.reboots.append(now())
         await self.power_off()
         await asyncio.sleep(REBOOT_SECONDS)
         self.power_on()
 
     def _enter(self, state, reason=""):
+        has_begun = self.state != "preparing"
         self.status = replace(self.status, state=state, reason=reason)
+        if self.status.kind == UPDATES and self.status.has_ended and has_begun:
+            self.failed_updates = self.status if state == FAILED else None
         self._record(f"{self.name}: {self.status.change_id} {state} {reason}".rstrip())
         if not (self.faults["agent"] or self.faults["power"]):
             self._report()
 
     def _report(self):
         """Report what `upgrade_status.find_rollbacks` would find."""
-        reasons = []
-        if self.state == ROLLED_BACK:
-            reasons.append("UpgradeRolledBack")
-        elif self.state == FAILED and self.status.kind == UPDATES:
-            reasons.append("SecurityUpdatesFailed")
-        self.kubelet.set_problems([Problem(reason=each, message=self.status.describe()) for each in reasons])
+        statuses = {
+            "UpgradeRolledBack": self.status if self.state == ROLLED_BACK else None,
+            "SecurityUpdatesFailed": self.failed_updates,
+        }
+        self.kubelet.set_problems(
+            [Problem(reason=reason, message=each.describe()) for reason, each in statuses.items() if each]
+        )

@@ -1,6 +1,6 @@
 """Checks that the machines recover after the last fault, and that the owner can repair the rest."""
 
-from edgekube.api.edge.host_changes import PACKAGE, SETTINGS
+from edgekube.api.edge.host_changes import PACKAGE, SETTINGS, UPDATES
 from tests.support.simulation.host_changes.fleet import FINAL_PHASES
 from tests.support.simulation.host_changes.invariants import is_idle
 from tests.support.simulation.host_changes.machine import Flaw
@@ -34,7 +34,10 @@ async def find_failure(world, eventually):
     }
     for machine in fleet.machines:
         machine.flaws.update(dict.fromkeys(machine.flaws, Flaw.NONE))
-    for kind in sorted(kinds) or [SETTINGS]:
+    kinds = kinds or {SETTINGS}
+    if any(machine.failed_updates for machine in fleet.machines):
+        kinds.add(UPDATES)
+    for kind in sorted(kinds):
         try:
             await fleet.submit(kind, keys=SETTING_KEYS)
         except NotApplicable:

@@ -5,7 +5,10 @@ from contextlib import suppress
 
 from edgekube.api.edge.host_changes import PACKAGE, SETTINGS, UPDATES
 from edgekube.api.edge.staged_rollouts import abort_patch, resume_patch
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
+from edgekube.api.resource import Key
+from edgekube.install.host_changes.manifests import EXCLUSION_LABEL
 from tests.support.simulation.determinism import now
 from tests.support.simulation.faults import cut_power
 from tests.support.simulation.host_changes.fleet import FINAL_PHASES, ROLLOUT_KEY
@@ -120,3 +123,23 @@ async def abort_after_success(world, step):
         lambda: fleet.phase and fleet.surplus(node) and world.duration(step, not node.is_changing) > 10
     )
     await abort_host_change(world, step)
+
+
+@HOST_STEPS.add(weight=0)
+async def join_after_updates(world, step):
+    """Give a node its first carrier when security updates are already stable."""
+
+    async def label(value):
+        async with world.owner(f"sets {EXCLUSION_LABEL}={value} on {step.node}") as client:
+            await client.patch(NODES, Key("", step.node), {"metadata": {"labels": {EXCLUSION_LABEL: value}}})
+
+    fleet = world.fleet
+    await label("true")
+    fleet.machines.remove(world.nodes[step.node])
+    await fleet.submit(UPDATES)
+    await _wait_for(lambda: fleet.phase == "Complete" and fleet.stable.changes)
+    fleet.disturb()
+    await cut_power(world, step.node, 5)
+    world.nodes[step.node].flaws = dict.fromkeys(fleet.submitted_at, _flaw(step.behavior))
+    fleet.machines.append(world.nodes[step.node])
+    await label(None)

@@ -1,6 +1,7 @@
 """Tests `edgekube node list` with a real API server."""
 
 import json
+import re
 import time
 
 from edgekube.api.kinds.core_v1 import NODES
@@ -25,15 +26,20 @@ async def test_list_distinguishes_no_updates_from_unknown_updates(fleet, served,
     now = int(time.time())
     reports = {
         "a": {"count": 0, "listsTime": now, "rebootRequired": False},
-        "b": {"count": 3, "listsTime": now, "rebootRequired": True},
+        "b": {"count": 3, "manual": 2, "listsTime": now, "rebootRequired": True},
         "c": {},
     }
     for name, report in reports.items():
         await fleet.add(name, annotations={"edgekube.io/os-updates": json.dumps(report)})
     await until(lambda: sum(board.status == "Ready" for board in fleet.boards) == 3)
     await served.edgekube("node", "list")
-    rows = [line.split()[3:5] for line in capsys.readouterr().out.splitlines()]
-    assert rows == [["UPDATES", "REBOOT"], ["0", "no"], ["3", "required"], ["<unknown>", "<unknown>"]]
+    rows = [re.split(" {2,}", line)[3:5] for line in capsys.readouterr().out.splitlines()]
+    assert rows == [
+        ["UPDATES", "REBOOT"],
+        ["0", "no"],
+        ["3 (2 manual)", "required"],
+        ["<unknown>", "<unknown>"],
+    ]
     await served.edgekube("node", "list", "-o", "json")
     items = json.loads(capsys.readouterr().out)["items"]
     assert [each["securityUpdates"] for each in items] == [0, 3, None]

@@ -1,16 +1,24 @@
 """Tests which changes a machine applies, retries and undoes."""
 
+import time
+
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import Change, Request
+from edgekube.api.edge.pod_rollouts import MaintenanceWindow
 from edgekube.host.service.upgrade_status import UpgradeStatus
 from edgekube.install.host_changes.plan import (
     Apply,
     Entry,
     Fail,
+    Host,
     Journal,
+    Postpone,
+    Reboot,
     Undo,
     plan,
+    plan_updates,
     with_result,
     with_start,
 )
@@ -118,10 +126,28 @@ def test_new_carrier_undoes_nothing():
     assert plan(with_result(journal(package="applied"), wanted, status=None), wanted, pod="next") is None
 
 
-def test_first_pod_of_a_node_installs_no_security_updates():
+def test_only_a_pod_on_trial_installs_security_updates_even_if_they_are_older_than_the_node():
     wanted = request(UPDATES, PACKAGE)
-    assert steps(with_result(Journal(), wanted, status=None), wanted) == [Apply(PACKAGE, is_new=False)]
-    assert [each.change for each in steps(journal(), wanted)] == [UPDATES, PACKAGE]
+    known = with_result(Journal(), wanted, status=None)
+    assert steps(known, wanted) == [Apply(PACKAGE, is_new=False)]
+    assert [each.change for each in steps(known, replace(wanted, may_reboot=True))] == [UPDATES, PACKAGE]
+
+
+@pytest.mark.parametrize(
+    ("boot_id", "needs_reboot", "hours", "expected"),
+    [
+        ("first", True, (3, 3), Reboot(UPDATES, is_needed=True)),
+        ("first", True, (3, 4), Postpone("The reboot waits for the maintenance window 02:00-04:00.")),
+        ("first", False, (4, 4), Reboot(UPDATES, is_needed=False)),
+        ("second", False, (3, 3), Apply(UPDATES, is_new=True)),
+    ],
+)
+def test_installed_updates_reboot_only_in_the_window(boot_id, needs_reboot, hours, expected):
+    wanted = replace(request(UPDATES), may_reboot=True, window=MaintenanceWindow(hours="02:00-04:00"))
+    known = with_start(journal(), Apply(UPDATES, is_new=True), pod="pod", boot_id="first")
+    known = with_result(known, wanted, status=status("updates", "succeeded"))
+    host = Host(boot_id, needs_reboot, tuple(time.gmtime(3600 * each) for each in hours))
+    assert plan_updates(known, plan(known, wanted, pod="pod"), request=wanted, host=host) == expected
 
 
 def test_setting_that_a_withdrawn_change_had_replaced_is_applied():

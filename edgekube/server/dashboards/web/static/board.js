@@ -14,7 +14,7 @@ const gigabytes = (bytes = 0) => `${+(bytes / 2 ** 30).toFixed(1)} GB`;
 const megabytes = (bytes) => +(bytes / 1e6).toFixed(1);
 const formatUsage = (bytes, budget) => bytes !== undefined && `${megabytes(bytes)}${budget ? ` of ${megabytes(budget)}` : ""} MB`;
 const osUpdates = (b) => ({
-  "Security updates": `${b.securityUpdates ?? "Unknown"}`,
+  "Security updates": `${b.securityUpdates ?? "Unknown"}${b.manualUpdates ? ` (${b.manualUpdates} manual)` : ""}`,
   "Package lists": b.packageListsTime && when(new Date(b.packageListsTime)),
   Reboot: { true: "Required", false: "Not required" }[b.rebootRequired] ?? "Unknown",
 });

@@ -152,3 +152,57 @@ def test_node_catches_up_after_a_rollback_unless_another_has_failed_to(trials, e
     result = plan(dataclasses.replace(state, rollout=rollout))
     assert actions(result).get("c") == expected
     assert result.status.reason == ("CatchUpFailed" if trials else "Aborted")
+
+
+def carrier(plain, *, exit_code=None):
+    """Turn a pod into a carrier of security updates."""
+    request = Request(changes=(Change(id="1", kind="updates"),))
+    annotations = {**plain.metadata.annotations, ANNOTATION: request.encode()}
+    (container,) = plain.status.container_statuses
+    if exit_code is not None:
+        end = core_v1.ContainerState(terminated=core_v1.ContainerStateTerminated(exit_code=exit_code))
+        container = replace(container, ready=False, last_state=end)
+    return replace(
+        plain,
+        metadata=replace(plain.metadata, namespace="kube-system", annotations=annotations),
+        status=replace(plain.status, container_statuses=(container,)),
+    )
+
+
+@pytest.mark.parametrize(
+    ("state", "exit_code", "phase", "expected"),
+    [
+        ("Trial", None, "Progressing", {}),
+        ("Waiting", None, "Progressing", {"b": "CANCEL"}),
+        ("Trial", 75, "Progressing", {"b": "CANCEL"}),
+        ("RolledBack", 75, "Progressing", {"b": "CANCEL"}),
+        ("RolledBack", 1, "RolledBack", {}),
+    ],
+)
+def test_trial_that_misses_the_window_is_canceled_without_a_failure(state, exit_code, phase, expected):
+    pods = [carrier(announced("b", "OutsideWindow")), carrier(successor("b", state), exit_code=exit_code)]
+    result = plan(observed(pods, "updates", nodes={}))
+    assert (result.status.phase, actions(result)) == (phase, expected)
+
+
+def test_only_a_carrier_that_had_a_trial_proves_security_updates():
+    def outcome(present):
+        result = plan(observed([present], "updates", nodes={}))
+        return result.status.nodes[0].state, list(actions(result).values())
+
+    assert outcome(carrier(successor("b", "Committed"))) == ("Updated", [])
+    assert outcome(carrier(pod("b", "new"))) == ("Downloading", ["DOWNLOAD"])
+    assert outcome(carrier(successor("b"), exit_code=75)) == ("Switching", ["RECREATE"])
+
+
+@pytest.mark.parametrize(
+    ("phase", "stable", "window"), [("Progressing", "old", None), ("Complete", "new", WINDOW)]
+)
+def test_promotion_does_not_skip_the_window_of_a_node_that_catches_up_later(phase, stable, window):
+    state = {
+        "policy": {"maintenance_window": WINDOW},
+        "spec": {"promoted_revision": "new"},
+        "status": {"phase": phase, "stable_revision": stable},
+    }
+    (step,) = plan(observed([pod("b")], "updates", **state)).steps
+    assert step.goal.window == window
