@@ -801,5 +801,11 @@ attempt:* | finish:1 | check_boot:1 | save_package:1 | save_settings:1 | install
     export_proxy
     "$@"
     ;;
+with_proxy:*)
+    # The agent runs apt through this command.
+    shift
+    export_proxy
+    exec "$@"
+    ;;
 *) fail "invalid arguments. For the usage, read the first lines of $0" ;;
 esac

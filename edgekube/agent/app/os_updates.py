@@ -8,6 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import msgspec
 
@@ -24,6 +25,8 @@ from edgekube.lib.tasks import time_limit
 
 log = logging.getLogger(__name__)
 
+WITH_PROXY = ("sh", str(Path(__file__).parents[2] / "install/upgrade.sh"), "with_proxy")
+"""Runs a command with the proxy that apt also has when it installs the updates."""
 POLL_SECONDS = 60.0
 RETRY_SECONDS = 3600.0
 JOB_SECONDS = 300.0
@@ -98,6 +101,6 @@ async def _refresh_lists() -> None:
     lock = ("flock", "--no-fork", os_updates.LISTS)
     try:
         async with heavy_job(wait_seconds=JOB_SECONDS), time_limit(JOB_SECONDS):
-            await os_updates.run_apt(*lock, "apt-get", "update", "--quiet=2", "--error-on=any")
+            await os_updates.run_apt(*WITH_PROXY, *lock, "apt-get", "update", "--quiet=2", "--error-on=any")
     except (OSError, AptError) as error:
         log.warning("cannot download the package lists: %r", error)

@@ -157,6 +157,14 @@ async def test_lists_are_refreshed_only_for_a_patched_node_without_a_budget(
     assert packages.run_apt.call_count == downloads
 
 
+@pytest.mark.root
+def test_apt_gets_the_proxy_of_the_services_also_for_plain_http(tmp_path):
+    (tmp_path / "edgekube").write_text("HTTPS_PROXY='shop:pa$$@proxy:3128'\nno_proxy=nas\n")
+    script = f'mount --bind {tmp_path} /etc/default && "$@" printenv http_proxy no_proxy'
+    output = subprocess.check_output(["unshare", "--mount", "sh", "-c", script, "sh", *os_updates.WITH_PROXY])
+    assert output.split() == [b"http://shop:pa$$@proxy:3128", b"localhost,127.0.0.1,nas"]
+
+
 async def test_node_without_its_own_operating_system_reports_nothing(files):
     write(files, "/proc/1/comm", "sleep\n")
     await os_updates.keep_annotating(files, pytest.fail, wait_for_apps=AsyncMock(), may_refresh=pytest.fail)
