@@ -233,9 +233,19 @@ restore_profile() {
     done
 }
 
+# Succeed if all errors in a file with apt's output concern sources that are not part of the operating system.
+concerns_other_sources() {
+    apt-get indextargets --format '$(ORIGIN)=$(SITE)' | sed -n 's/^\(Debian\|Rasp[^=]*\)=//p' > $WORK/archives
+    sed -n '/^E: Some index files/d; /^E\(rr\)\?:/p' "$1" > $WORK/errors
+    [ -s $WORK/archives ] && [ -s $WORK/errors ] && ! grep -qv :/ $WORK/errors && ! grep -qFf $WORK/archives $WORK/errors
+}
+
 download_lists() {
     # By default, apt only warns of a mirror that it cannot reach. The agent takes the same lock to refresh the lists.
-    flock /var/lib/apt/lists $APT update --error-on=any
+    if ! flock /var/lib/apt/lists $APT -oquiet=1 update --error-on=any > $WORK/download 2>&1; then
+        cat $WORK/download
+        concerns_other_sources $WORK/download
+    fi
     $OS_UPDATES configure > $WORK/selection
 }
 

@@ -353,6 +353,19 @@ def test_updates_succeed_only_with_a_mirror_and_a_healthy_machine(machine):
     sources.write_text("deb http://127.0.0.1:1/ stable main")
     machine.change("start-updates 600")
     assert "127.0.0.1:1" in machine.status().reason
+    sources.write_text("deb http://127.0.0.1:1/ stable main\ndeb [trusted=yes] copy:/mnt ./")
+    index = b"Package: a\nVersion: 1\nArchitecture: all\n"
+    (machine.packages / "Packages").write_bytes(index)
+    release = machine.packages / "Release"
+    release.write_text(
+        f"Origin: Debian\nSHA256:\n {hashlib.sha256(index).hexdigest()} {len(index)} Packages\n"
+    )
+    machine.change("start-updates 600")
+    assert machine.status().state == "succeeded", "only a vendor's source is unreachable"
+    release.unlink()
+    (machine.packages / "Packages").unlink()
+    machine.change("start-updates 600")
+    assert "could not be downloaded" in machine.status().reason
     sources.write_text("")
     set_gate(machine, "exit 1")
     machine.change("start-updates 600")

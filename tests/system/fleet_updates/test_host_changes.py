@@ -308,9 +308,10 @@ def test_network_profile_is_kept_only_if_it_works(fleet, tmp_path):
     ("additions", "reason"),
     [
         ({"host/runtime/podman/containers.py": NO_CONTAINERS}, "cannot run a new pod"),
+        ({"host/network/netlink/rtnetlink.py": "\nRtnetlink.add_veth = None\n"}, "cannot run a new pod"),
         ({"install/host_changes/plan.py": "\nplan = None\n"}, "could not undo the change"),
     ],
-    ids=["creates no containers", "makes no further change"],
+    ids=["creates no containers", "connects no pods", "makes no further change"],
 )
 def test_faulty_package_stays_on_the_first_machine(fleet, tmp_path, additions, reason):
     before = (version_of(SERVER), invocation(CANARY, "agent"))
