@@ -209,6 +209,8 @@ try_profile() {
     [ "$(uuid_of $TRIAL_PROFILE)" = "$uuid" ] || fail "NetworkManager has rejected the file"
     [ "$(nmcli --get-values connection.autoconnect connection show uuid "$uuid")" = yes ] ||
         fail "the profile turns autoconnect off, so it would not be active after a boot"
+    [ -z "$(nmcli --get-values connection.permissions connection show uuid "$uuid")" ] ||
+        fail "the profile is restricted to a user, so it would not be active after a boot. Remove the key permissions"
     nmcli --wait "$(field seconds)" connection up uuid "$uuid"
 }
 

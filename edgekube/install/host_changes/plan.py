@@ -114,7 +114,7 @@ def with_start(journal: Journal, step: Apply | Reboot | Undo, *, pod: str, boot_
         state="started",
         pod=pod,
         interrupted_pod=earlier.interrupted_pod if earlier else "",
-        is_reversible=isinstance(step, Apply) and step.is_new and step.change.kind != UPDATES,
+        is_reversible=step.change.kind != UPDATES,
         unfinished_boot=boot_id if isinstance(step, Apply) and step.change.kind == UPDATES else "",
         keys=tuple(step.change.settings),
     )

@@ -35,6 +35,7 @@ NMCLI = """
 case $* in
 *FILENAME*) echo u:$(ls /run/NetworkManager/*/* 2>/dev/null) ;;
 *autoconnect*) echo yes ;;
+*permissions*) sed -n s/^permissions=//p /run/NetworkManager/*/* ;;
 *--active) echo u ;;
 esac
 """
@@ -329,6 +330,9 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
     machine.path(f"{UNITS}/edgekube-server.service").unlink()
     output = machine.change(start)
     assert "is not a NetworkManager keyfile" in output
+
+    file.write_text("[connection]\npermissions=user:pi\n")
+    assert "restricted to a user" in machine.change(start)
 
     file.write_text("[connection]\npsk=hunter2\n")
     set_gate(machine, "grep -rl psk /etc/NetworkManager /run/NetworkManager 2>/dev/null; exit 1")

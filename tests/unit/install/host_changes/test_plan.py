@@ -115,6 +115,14 @@ def test_withdrawn_package_is_not_hidden_by_a_setting_with_which_the_machine_cau
     assert plan(known, request(SETTING), pod="next") == Undo("package")
 
 
+def test_change_with_which_a_machine_caught_up_is_undone_too():
+    wanted = request(SETTING, PACKAGE)
+    known = with_result(Journal(), wanted, status=None)
+    known = with_start(known, plan(known, wanted, pod="pod"), pod="pod")
+    known = with_result(known, wanted, status=status("setting", "succeeded"))
+    assert plan(known, request(), pod="next") == Undo("setting")
+
+
 def test_failed_undo_is_reported_but_does_not_prevent_a_repair():
     known = with_result(journal(package="undoing"), request(), status=status("undo-package", "rolled-back"))
     assert plan(known, request(), pod="pod") == Fail("A withdrawn change could not be undone. Why.")
