@@ -21,6 +21,7 @@ from paho.mqtt.client import MQTT_CLEAN_START_FIRST_ONLY, MQTTv5
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from edgekube.api.edge.reserved_ports import forwarding_seconds
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.net import tcp_keepalive
@@ -225,7 +226,7 @@ class MqttTransport:
         """Return whether the broker in use also responds on a new connection."""
         probes = [probe(address) for address in self._addresses if address[1] == self.connected_host]
         try:
-            async with time_limit(PROBE_TIMEOUT_SECONDS):
+            async with time_limit(PROBE_TIMEOUT_SECONDS + forwarding_seconds(self._addresses[0][2])):
                 await race(*(probes or map(probe, self._addresses)))
         except TimeoutError:
             return False

@@ -27,6 +27,7 @@ from paho.mqtt.client import MQTTv5, MQTTv311
 from paho.mqtt.enums import MessageType, MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
 
+from edgekube.api.edge.reserved_ports import forwarding_seconds
 from edgekube.lib.aio import open_in_thread
 
 MAX_PACKET_BYTES = 9 << 20
@@ -54,6 +55,7 @@ class _PropertylessClient(PahoClient):
         """Perform the blocking TCP and TLS handshakes. This changes no state and calls no callbacks."""
         sock = self._create_socket_connection()
         try:
+            sock.settimeout(self.connect_timeout + forwarding_seconds(self.port))
             if self._ssl_context is not None:
                 sock = self._ssl_context.wrap_socket(
                     sock, server_hostname=self._host, do_handshake_on_connect=False

@@ -22,7 +22,7 @@ from wsproto import ConnectionType
 from wsproto.events import RejectConnection, Request
 
 from edgekube.agent.network.relays.relay import serve_tcp
-from edgekube.api.edge.reserved_ports import FORWARDED_API, FORWARDED_BROKER
+from edgekube.api.edge.reserved_ports import FORWARDED_API, FORWARDED_BROKER, FORWARDING_SECONDS
 from edgekube.config.listeners import listen_on
 from edgekube.host.network.netlink.socket_owner import peer_user
 from edgekube.host.runtime.registry.http_proxy import ProxySettings
@@ -40,7 +40,6 @@ from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
 from edgekube.protocol.websocket import API, BROKER, WebSocket
 
 REASON = "WebSocketFailing"
-CONNECT_TIMEOUT_SECONDS = 15.0
 MAX_CLIENTS = 64
 """The limit on connections for each listening socket. The local users or the pods share it fairly."""
 REPORT_DELAY_SECONDS = 15.0
@@ -146,7 +145,7 @@ class WebSocketForwarder:
                 return
         # `failover.probe` sends nothing, and would take a closed connection for the broker's response.
         with suppress(TimeoutError):
-            async with time_limit(2 * PROBE_TIMEOUT_SECONDS):
+            async with time_limit(2 * PROBE_TIMEOUT_SECONDS + FORWARDING_SECONDS):
                 if not await asyncio.get_running_loop().sock_recv(client, 1):
                     await asyncio.Future()
 
@@ -159,7 +158,7 @@ class WebSocketForwarder:
         except ValueError as error:
             raise ConnectionError(str(error)) from None
         try:
-            async with time_limit(CONNECT_TIMEOUT_SECONDS):
+            async with time_limit(FORWARDING_SECONDS):
                 if proxy:
                     connection = await proxy.tunnel(host, port, context=self._context)
                 else:

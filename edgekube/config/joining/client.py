@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from edgekube.api.edge.join_codes import printable
+from edgekube.api.edge.reserved_ports import forwarding_seconds
 from edgekube.config.joining.messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.config.membership import AUTHORITY_PATH, JOIN_PATH, PEM_HEADER
 from edgekube.config.websocket import FORWARDED_API_URL
@@ -156,7 +157,10 @@ def _call(
     try:
         url = urlsplit(server)
         connection = http.client.HTTPSConnection(
-            url.hostname or "", url.port or 6443, timeout=CONNECT_TIMEOUT_SECONDS, context=context
+            url.hostname or "",
+            url.port or 6443,
+            timeout=CONNECT_TIMEOUT_SECONDS + forwarding_seconds(url.port or 0),
+            context=context,
         )
         with contextlib.ExitStack() as stack:
             stack.callback(connection.close)

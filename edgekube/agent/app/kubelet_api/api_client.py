@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from urllib.parse import urlencode, urlsplit
 
+from edgekube.api.edge.reserved_ports import forwarding_seconds
 from edgekube.client.errors import Unreachable, error_of
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.lib.aio import abort
@@ -37,7 +38,7 @@ class ApiClient:
         headers = [("Host", url.netloc), ("Content-Type", "application/json"), *self._config.headers()]
         target = f"{path}?{urlencode(query)}" if query else path
         try:
-            async with time_limit(CONNECT_TIMEOUT_SECONDS):
+            async with time_limit(CONNECT_TIMEOUT_SECONDS + forwarding_seconds(url.port or 0)):
                 reader, writer = await asyncio.open_connection(url.hostname, url.port, ssl=self._tls)
             try:
                 async with time_limit(REQUEST_TIMEOUT_SECONDS):

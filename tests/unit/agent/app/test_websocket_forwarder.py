@@ -5,13 +5,17 @@ import contextlib
 import os
 import socket
 from functools import partial
+from unittest.mock import Mock
 
+import aiomqtt
 import pytest
 
 from edgekube.agent.app import websocket_forwarder
 from edgekube.agent.app.websocket_forwarder import WebSocketForwarder
+from edgekube.api.edge.reserved_ports import FORWARDED_BROKER, FORWARDING_SECONDS
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.protocol.failover import probe
+from edgekube.protocol.mqtt_client import MqttClient
 from tests.support.ports import free_port
 
 
@@ -76,3 +80,14 @@ async def test_user_with_many_connections_and_addresses_displaces_only_its_own(m
         after = await connect(0, "127.0.0.1")
         assert [await each.read() for each in flood[:-2]] == [b""] * 8
         assert not any(each.at_eof() for each in (before, after, *flood[-2:]))
+
+
+@pytest.mark.parametrize("port", [FORWARDED_BROKER, 8883])
+async def test_mqtt_handshake_waits_until_the_forwarder_has_connected(monkeypatch, port):
+    """A nameserver that does not respond delays the forwarder by as much as paho's own limit."""
+    sock = Mock()
+    monkeypatch.setattr(socket, "create_connection", Mock(return_value=sock))
+    with pytest.raises(aiomqtt.MqttError):
+        async with MqttClient("127.0.0.1", port, tls_context=Mock(wrap_socket=Mock(side_effect=OSError))):
+            pass
+    assert (sock.settimeout.call_args.args[0] > FORWARDING_SECONDS) == (port == FORWARDED_BROKER)
