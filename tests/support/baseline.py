@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "aec556b4f2d0f0f4ded8dbf11b8f921b58e4706e"
+BASELINE = "2969cf463e2a937dcb9d7f11962731b645b01de3"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 

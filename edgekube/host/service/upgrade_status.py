@@ -87,8 +87,8 @@ def load(file: Path = FILE) -> UpgradeStatus | None:
             old_version=fields["from"],
             new_version=fields["to"],
             reason=fields["reason"],
-            change_id=fields.get("id", ""),
-            kind=fields.get("kind", "package"),
+            change_id=fields["id"],
+            kind=fields["kind"],
         )
     except (OSError, KeyError):
         return None

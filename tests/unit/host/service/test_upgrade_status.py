@@ -7,7 +7,8 @@ from edgekube.host.service import upgrade_status
 from edgekube.install.firmware import trial
 
 ROLLED_BACK = (
-    "state=rolled-back\nfrom=1.0-1\nto=1.1-1\nboot=abc\nreason=It did not start: port=80\nfuture=1\n"
+    "state=rolled-back\nid=\nkind=package\nfrom=1.0-1\nto=1.1-1\nboot=abc\n"
+    "reason=It did not start: port=80\nfuture=1\n"
 )
 
 
