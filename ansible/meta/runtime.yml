@@ -13,5 +13,6 @@ plugin_routing:
     shell: *untrusted
     slurp: *untrusted
     systemd_service: *untrusted
+    upgrade_plan: *untrusted
     upgrade_result: *untrusted
     wait: *untrusted

@@ -47,6 +47,7 @@
         - name: Install the package
           edgekube.fleet.package:
             bundle: "{{ edgekube_files }}"
+            keep_version: "{{ edgekube_is_member }}"
 
         - name: Replace the server's state
           edgekube.fleet.command:

@@ -1,43 +1,30 @@
 ---
-# Pods keep running while the agent restarts, so this playbook does not drain nodes.
-- name: Find the remote agents that are offline
-  hosts: "{{ groups | edgekube.fleet.members('agent') or '!all' }}"
+# The cluster upgrades its nodes, so this playbook connects only to the servers.
+- name: Check the arguments
+  hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
   gather_facts: false
+  any_errors_fatal: true
   tasks:
-    # In a large fleet, some agents are always offline. They must not stop the upgrade of the others.
-    - name: Find the remote agents that are offline
-      ansible.builtin.group_by:
-        key: edgekube_offline
-      when: edgekube_tunnel | default(false) and 'not_ready' in group_names
-      changed_when: false
+    - name: Check that the run has no limit
+      ansible.builtin.fail:
+        msg: An upgrade reaches all nodes of the cluster, so it accepts no --limit. To hold a node back, use `edgekube rollout pin`.
+      when: ansible_limit is defined and inventory_hostname == ansible_play_hosts[0]
 
-- name: Check hosts and files
+- name: Check the servers and files
   ansible.builtin.import_playbook: preflight.yml
-  vars: &online_hosts
-    edgekube_skip_offline: true
-    edgekube_only: "{{ groups | edgekube.fleet.members | reject('in', groups.edgekube_offline | default([])) | list }}"
+  vars:
+    edgekube_only: "{{ groups | edgekube.fleet.members('server') }}"
 
-- name: Prepare for a rollback
-  hosts: "{{ edgekube_only or 'server' }}"
-  vars: *online_hosts
+# The last server starts the rollout, so that the servers without an agent already have the new version.
+- name: Upgrade the cluster
+  hosts: "{{ groups | edgekube.fleet.members('server') or 'server' }}"
+  serial: 1
   gather_facts: false
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Check that the host is in the cluster
-      ansible.builtin.assert:
-        that: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_of != ''
-        fail_msg: This host has not joined a cluster. Run edgekube.fleet.add_node, or exclude the host with --limit.
-        quiet: true
-
-    - name: Save a snapshot on each server
-      edgekube.fleet.command:
-        argv: [edgekube, backup, export, --yes, before-upgrade.snapshot, --kubeconfig=admin.kubeconfig]
-        chdir: "{{ ansible_facts.edgekube.data_dir }}/server"
-      when: ansible_facts.edgekube.server_is_running and ansible_facts.edgekube.version != edgekube_files.version
-      changed_when: true
-
-- name: Install the bundle's version
-  ansible.builtin.import_playbook: converge.yml
-  vars:
-    edgekube_skip_offline: true
+    - name: Upgrade the cluster
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: upgrade
+      environment: "{{ edgekube_own_environment }}"

@@ -2,6 +2,7 @@
 # Install edgekube from the bundle in this directory, without network access.
 #   sh install.sh                            Install only the packages. The last line is "changed" or "unchanged".
 #   sh install.sh server|agent|both [FLAG…]  Also run `edgekube install` with these arguments, and import the images.
+#   sh install.sh --dependencies             Install the packages except edgekube, to prepare for `edgekube node upgrade`.
 #   sh install.sh --verify DIRECTORY         Check that EDGEKUBE_KEYRING has signed all files in a private directory.
 # If EDGEKUBE_KEYRING names a public key (the output of `gpg --export`), the bundle must be signed with that key.
 # This script cannot verify itself. `edgekube upgrade` therefore runs the installed copy with --verify. Before the first
@@ -85,16 +86,22 @@ if [ -n "$wanted" ] || ! installed edgekube ||
     dpkg --configure --pending || true
     $apt update || [ ! -d "$repository" ]
     broken=$(dpkg-query -W -f '${db:Status-Eflag} ${Package}\n' | sed -n '/ edgekube$/d; s/^reinstreq //p')
+    before=$(dpkg-query --list)
+    apt="$apt --no-remove --no-install-recommends"
     # The package's systemd preset keeps Debian's services for mosquitto, haproxy, etcd and podman disabled.
-    $apt install --fix-broken --reinstall --no-remove --no-install-recommends --allow-downgrades \
-        "$work/bundle/$package" $wanted $broken
+    if [ "${1:-}" = --dependencies ]; then
+        $apt install --fix-broken --reinstall $wanted $broken
+        $apt satisfy "$(dpkg-deb --field "$bundle/$package" Depends)"
+    else
+        $apt install --fix-broken --reinstall --allow-downgrades "$work/bundle/$package" $wanted $broken
+    fi
     case "$wanted " in *" haproxy "*) apt-mark -qq auto haproxy ;; esac
     # A plain `sync` would also wait for the volumes of pods, such as an NFS share that is unreachable.
     sync --file-system /etc /usr /var/lib/dpkg
-    result=changed
+    [ "$before" = "$(dpkg-query --list)" ] || result=changed
 fi
 
-[ $# -gt 0 ] || { echo $result; exit 0; }
+[ $# -gt 0 ] && [ "$1" != --dependencies ] || { echo $result; exit 0; }
 edgekube install "$@"
 [ "$1" = server ] || for image in "$bundle"/images/*; do
     [ -e "$image" ] || continue

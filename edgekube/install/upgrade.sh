@@ -11,12 +11,8 @@
 # SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
 # as the ID of the change. An undo is a change like any other, with its own ID, and it ends with the state `succeeded`.
 #
-# The key in EDGEKUBE_KEYRING, or else the last key that this machine has used, must have signed SOURCE. A caller that
-# has verified SOURCE itself can set EDGEKUBE_SKIP_SIGNATURE=1 instead. EDGEKUBE_REQUIRE_SIGNATURE=1 overrides both
-# variables, and accepts only the key that this machine already trusts.
-#
-# If EDGEKUBE_REQUIRE_LOGIN is not empty, a healthy version is kept only if the caller then logs in again within SECONDS
-# and deletes the file $AWAITING_LOGIN. That proves that SSH through the new agent works.
+# The key in EDGEKUBE_KEYRING, or else the last key that this machine has used, must have signed SOURCE.
+# EDGEKUBE_REQUIRE_SIGNATURE=1 overrides that variable, and accepts only the key that this machine already trusts.
 #
 # With EDGEKUBE_REQUIRE_CONFIRMATION=1, a healthy change is kept only if the caller then deletes the file $UNCONFIRMED
 # within SECONDS. That proves that the caller still works, so that it can undo this change or make the next one.
@@ -32,7 +28,7 @@
 # returns to $LAST. If it still fails and there were several changes since the last good boot, it returns to $OLDEST.
 # After a new package, the check also runs at each start of the agent until that boot.
 #
-# Other versions of edgekube and the Ansible collection run this script and read its status file. Before you change
+# Other versions of edgekube and the Ansible collection rely on this script and on its status file. Before you change
 # either, read docs/development/compatibility.md.
 set -eu
 export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive EDGEKUBE_SKIP_INSTALL=1
@@ -54,7 +50,6 @@ TEMPORARY_PROFILES=/run/NetworkManager/system-connections
 TRIAL_PROFILE=$TEMPORARY_PROFILES/edgekube-trial.nmconnection
 APT="apt-get -qq -oDPkg::Lock::Timeout=300 -oDpkg::Use-Pty=0"
 OS_UPDATES="/usr/lib/edgekube/bin/python3 -I -m edgekube.cli.machine.os_updates"
-AWAITING_LOGIN=$WORK/awaiting-login
 PREFIX=/usr/lib/edgekube
 PACKAGED_SCRIPT=$PREFIX/lib/site-packages/edgekube/install/upgrade.sh
 UNITS=/etc/systemd/system
@@ -281,11 +276,6 @@ END
     $OS_UPDATES verify
 }
 
-await_login() {
-    touch $AWAITING_LOGIN
-    while [ -e $AWAITING_LOGIN ]; do sleep 1; done
-}
-
 free_space() { df -k --output=avail $FOLDER | tail -n 1; }
 
 require_space() {
@@ -295,7 +285,7 @@ require_space() {
 # Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
 copy_verified() {
     keyring=${EDGEKUBE_KEYRING:-}
-    [ -n "$keyring${EDGEKUBE_SKIP_SIGNATURE:-}" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
+    [ -n "$keyring" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
     mkdir $WORK/new
     if [ "$source" = $PREVIOUS ] || [ "$source" = $UNDO/package/package/edgekube.deb ]; then
         # This machine has built the package from its own files.
@@ -321,7 +311,7 @@ copy_verified() {
     fi
     if [ -n "$keyring" ]; then
         EDGEKUBE_KEYRING=$keyring sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new
-    elif [ -z "${EDGEKUBE_SKIP_SIGNATURE:-}" ]; then
+    else
         [ ! -e $WORK/new/SHA256SUMS.sig ] || fail "the bundle is signed. Set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo"
         echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
     fi
@@ -505,7 +495,6 @@ run_in_unit() {
 # Start the staged change. The arguments are flags for its `attempt_` function.
 launch() {
     trap - EXIT
-    [ -z "${EDGEKUBE_REQUIRE_LOGIN:-}" ] || touch $WORK/require-login
     # A running boot check would attribute the effects of this change to the previous one.
     systemctl stop $BOOT_CHECK 2>/dev/null || true
     [ -z "${EDGEKUBE_REQUIRE_CONFIRMATION:-}" ] || touch $WORK/require-confirmation
@@ -585,8 +574,6 @@ await_confirmation() {
 attempt() {
     load_change
     "attempt_$kind" "$@"
-    [ ! -e $WORK/require-login ] ||
-        step "Ansible could not log in through the new version" timeout "$seconds" sh "$0" await_login
     [ ! -e $WORK/require-confirmation ] ||
         step "The pod host-changes no longer works, so the cluster could not undo the change" await_confirmation
     sync_system
@@ -809,7 +796,7 @@ start-undo:3)
     launch
     ;;
 attempt:* | finish:1 | check_boot:1 | save_package:1 | save_settings:1 | install_package:1 | replace_file:3 | \
-    try_profile:1 | keep_profile:1 | download_lists:1 | install_updates:1 | repair_dpkg:1 | await_login:1)
+    try_profile:1 | keep_profile:1 | download_lists:1 | install_updates:1 | repair_dpkg:1)
     export_proxy
     "$@"
     ;;

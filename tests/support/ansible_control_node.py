@@ -37,6 +37,7 @@ def facts(name, **changes):
         "version": "1",
         "has_etcd": False,
         "config": "",
+        "cluster_keys": "",
         "data_dir": "/var/lib/edgekube",
         "server_of": "",
         "server_is_running": False,

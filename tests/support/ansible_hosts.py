@@ -35,7 +35,7 @@ FILE_CONTENT = b"content"
 CHECKSUM = hashlib.sha1(FILE_CONTENT, usedforsecurity=False).hexdigest()
 RESULTS: dict[str, dict[str, Any]] = {
     "find": {"files": [{"path": "/sbin/shutdown"}]},
-    "package": {"changed": True, "program": "/usr/bin/edgekube", "upgrading": True},
+    "package": {"changed": True, "program": "/usr/bin/edgekube"},
     "setup": {
         "ansible_facts": {
             "ansible_distribution": "Debian",

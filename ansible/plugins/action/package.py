@@ -37,13 +37,18 @@ class ActionModule(ActionBase):
         if UPGRADING in lines:
             return {
                 "failed": True,
-                "msg": "An upgrade is in progress. Run the playbook again when it has ended.",
+                "msg": "A change to this host is in progress. Run the playbook again when it has ended.",
             }
         rows = map(str.split, lines)
         installed = {row[1]: row[2] for row in rows if len(row) == 3 and row[0] == "installed"}
         before = installed.get("edgekube", "")
         missing = "".join(f"{name}\n" for name in bundle["included"] if name not in installed)
-        if before == bundle["version"] and not missing:
+        keep_version = bool(self._task.args.get("keep_version")) and before not in {"", bundle["version"]}
+        if keep_version:
+            is_needed = missing or (bundle["repository"] and self._is_newer(bundle["version"], before))
+            if not is_needed or self._task.check_mode:
+                return {"changed": bool(missing), "program": PROGRAM}
+        elif before == bundle["version"] and not missing:
             return {"changed": False, "program": PROGRAM}
         names = [bundle["package"]] if self._task.check_mode else files_to_send(bundle, installed)
         remote = f"{self._connection._shell.tmpdir or self._make_tmp_path()}/bundle.tar"
@@ -53,13 +58,15 @@ class ActionModule(ActionBase):
             except ValueError as error:
                 return {"failed": True, "msg": str(error)}
             self._transfer_file(archive.name, remote)
-        arguments = {"bundle": bundle, "archive": remote}
-        if before not in {"", bundle["version"]}:
-            arguments["rollback_timeout"] = self._task.args.get("rollback_timeout", 0)
-            arguments["require_login"] = self._task.args.get("require_login", False)
+        arguments = {"bundle": bundle, "archive": remote, "keep_version": keep_version}
         result = self._execute_module(module_args=arguments, task_vars=task_vars)
         diff = {
             "before": before and f"edgekube {before}\n",
-            "after": f"edgekube {bundle['version']}\n{missing}",
+            "after": f"edgekube {before if keep_version else bundle['version']}\n{missing}",
         }
         return {**result, "diff": diff}
+
+    def _is_newer(self, version, other):
+        """Compare two versions on the host, because the control node may not have dpkg."""
+        command = shlex.join(["dpkg", "--compare-versions", version, "gt", other])
+        return self._low_level_execute_command(command, sudoable=False)["rc"] == 0

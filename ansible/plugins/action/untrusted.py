@@ -18,7 +18,7 @@ from ansible.plugins.action import ActionBase
 from ..plugin_utils.host_results import checked_facts, without_facts
 from ..plugin_utils.offline import run_unless_offline
 
-OWN_MODULES = {"board_facts", "prepare", "services", "upgrade_result", "wait"}
+OWN_MODULES = {"board_facts", "prepare", "services", "upgrade_plan", "upgrade_result", "wait"}
 RETRY_SECONDS = 2
 
 

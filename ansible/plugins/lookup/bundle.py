@@ -22,8 +22,8 @@ options:
 """
 RETURN = """
 _raw:
-  description: C(folder), C(version), C(package), C(repository), the packages C(included), and C(images) by
-    checksum.
+  description: C(folder), C(version), C(package), C(all_packages) of that version, C(repository), the packages
+    C(included), and C(images) by checksum.
   type: dict
 """
 

@@ -7,6 +7,7 @@ PROGRAM = "/usr/bin/edgekube"
 ROLLBACK_LINK = "/etc/systemd/system/multi-user.target.wants/edgekube-rollback.service"
 """This link exists from the start of an upgrade until its end. See edgekube/install/upgrade.sh."""
 STATUS = Path("/var/lib/edgekube-upgrade/status")
+ROLLOUT_STATUS = [PROGRAM, "rollout", "status", "daemonset/kube-system/host-changes", "--no-watch", "-ojson"]
 
 
 def read_trial_status():

@@ -39,6 +39,7 @@ ansible_facts:
     version: {description: The version of the installed package., type: str}
     has_etcd: {description: Whether etcd is installed., type: bool}
     config: {description: The contents of the configuration file., type: str}
+    cluster_keys: {description: The settings that C(edgekube node config) has changed., type: str}
     data_dir: {description: The data directory., type: str}
     server_of: {description: The hash of the first CA of the cluster that this host serves., type: str}
     server_is_running: {description: Whether the server's systemd unit is active., type: bool}
@@ -79,6 +80,16 @@ def fingerprint(path):
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(first)).hexdigest()
 
 
+def cluster_keys():
+    """Return the names of the settings that the cluster has changed on this host, separated by spaces."""
+    try:
+        entries = json.loads(read("/var/lib/edgekube-upgrade/host-changes.json"))["entries"].values()
+    except (ValueError, KeyError):
+        return ""
+    keys = {key for each in entries if each["state"] != "failed" for key in each.get("keys", ())}
+    return " ".join(sorted(keys))
+
+
 def main():
     """Run the module."""
     module = AnsibleModule(
@@ -98,6 +109,7 @@ def main():
         "version": search(r"^Version: (.+)", package) if " ok installed" in package else "",
         "has_etcd": bool(module.get_bin_path("etcd")),
         "config": config,
+        "cluster_keys": cluster_keys() if membership else "",
         "data_dir": str(data),
         "server_of": fingerprint(data / "server/tls/server-ca.crt"),
         "server_is_running": not module.run_command(["systemctl", "is-active", "edgekube-server"])[0],

@@ -1,7 +1,6 @@
 """A module that installs or removes the Debian package. The `package` action plugin uploads the files."""
 
 import re
-import shlex
 import shutil
 import tempfile
 from pathlib import Path
@@ -18,8 +17,7 @@ description:
     installed are not uploaded.
   - If the directory contains only the edgekube package, apt downloads the dependencies from the host's
     mirrors.
-  - Without O(rollback_timeout), this module does not start or restart services. Use
-    M(edgekube.fleet.services) for that.
+  - This module does not start or restart services. Use M(edgekube.fleet.services) for that.
   - In check mode the package is unpacked to a temporary directory, so that later tasks can run it to preview
     their changes.
 author: The edgekube authors
@@ -32,17 +30,8 @@ options:
   bundle:
     description: The result of P(edgekube.fleet.bundle#lookup) for this host.
     type: dict
-  rollback_timeout:
-    description:
-      - If this is not 0 and the host has services of another version, the module only starts the upgrade. Use
-        M(edgekube.fleet.upgrade_result) to wait for its end.
-      - The host restarts its services. It returns to the previous version unless they start within this many
-        seconds, and then become healthy within the same time.
-    type: int
-    default: 0
-  require_login:
-    description: Also roll back unless M(edgekube.fleet.upgrade_result) reaches the host within
-      O(rollback_timeout) after the new version has become healthy.
+  keep_version:
+    description: If the host has another version, keep it, and install only the bundle's other packages.
     type: bool
     default: false
   archive:
@@ -59,10 +48,6 @@ program:
   description: The path of the edgekube executable with the requested version.
   returned: when O(state=present)
   type: str
-upgrading:
-  description: True if the upgrade continues on the host after the module has returned.
-  returned: when the module has started an upgrade
-  type: bool
 unpacked:
   description: The temporary directory, which the caller removes.
   returned: when changed in check mode
@@ -71,12 +56,9 @@ unpacked:
 ARGUMENTS = {
     "state": {"choices": ["present", "absent"], "default": "present"},
     "bundle": {"type": "dict"},
-    "rollback_timeout": {"type": "int", "default": 0},
-    "require_login": {"type": "bool", "default": False},
+    "keep_version": {"type": "bool", "default": False},
     "archive": {"type": "path"},
 }
-UPGRADE_SCRIPT = Path("/usr/lib/edgekube/lib/site-packages/edgekube/install/upgrade.sh")
-SLICE = Path("/etc/systemd/system/edgekube.slice")
 APT = ("apt-get", "--yes", "-oDPkg::Lock::Timeout=300")
 ENVIRONMENT = {"DEBIAN_FRONTEND": "noninteractive", "EDGEKUBE_SKIP_INSTALL": "1", "LC_ALL": "C.UTF-8"}
 
@@ -94,17 +76,10 @@ def install(module):
             kept = True
             return {"changed": True, "program": f"{folder}/root{PROGRAM}", "unpacked": str(folder)}
         folder.chmod(0o755)
-        is_bundle = (folder / "install.sh").exists()
-        if module.params["rollback_timeout"] and SLICE.exists():
-            script = upgrade_script(module, package)
-            source = str(folder) if is_bundle else package
-            command = ["sh", script, "start", source, str(module.params["rollback_timeout"])]
-            login = {"EDGEKUBE_REQUIRE_LOGIN": "1" if module.params["require_login"] else ""}
-            # The control node checks the signature, which does not fit the subset of files that it sends.
-            verified = {"EDGEKUBE_SKIP_SIGNATURE": "1" if module.params["bundle"].get("keyring") else ""}
-            output_of(module, command, environ_update={**login, **verified})
-            return {"changed": True, "program": PROGRAM, "upgrading": True}
-        if is_bundle:
+        if module.params["keep_version"]:
+            output = output_of(module, ["sh", str(folder / "install.sh"), "--dependencies"])
+            return {"changed": output.split()[-1] == "changed", "program": PROGRAM}
+        if (folder / "install.sh").exists():
             output_of(module, ["sh", str(folder / "install.sh")])
         else:
             output_of(module, [*APT, "update"])
@@ -113,25 +88,6 @@ def install(module):
     finally:
         if not kept:
             shutil.rmtree(folder)
-
-
-def upgrade_script(module, package):
-    """Return the path of the script that upgrades this host.
-
-    The installed version's script is preferred, because the new package may be faulty. If that version has no
-    script yet, the one in `package` is extracted next to the package.
-    """
-    if UPGRADE_SCRIPT.exists():
-        return str(UPGRADE_SCRIPT)
-    script = f"{package}.sh"
-    extract = (
-        f"dpkg-deb --fsys-tarfile {shlex.quote(package)} | tar -xO .{UPGRADE_SCRIPT} > {shlex.quote(script)}"
-    )
-    if module.run_command(["sh", "-c", extract], expand_user_and_vars=False)[0]:
-        module.fail_json(
-            msg="Neither version can roll back. To install it anyway, set edgekube_rollback=false."
-        )
-    return script
 
 
 def unneeded(module, *without, weak):

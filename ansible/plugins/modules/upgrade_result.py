@@ -1,61 +1,72 @@
-"""A module that waits for the end of the upgrade that the `package` module has started."""
+"""A module that runs on a server and follows the rollout that `edgekube node upgrade` has started."""
 
+import json
 import time
-from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.program import ROLLBACK_LINK, STATUS, read_trial_status
+from ..module_utils.program import ROLLOUT_STATUS
 
 DOCUMENTATION = """
 module: upgrade_result
-short_description: Wait until an upgrade of edgekube has ended
+short_description: Wait until the cluster has upgraded its online nodes
 description:
-  - Fails with the reason unless the host's last upgrade has succeeded.
-  - The module does not run edgekube, so it works while the package is being replaced, and it can be
-    repeated after a lost connection.
-  - If the upgrade starts to wait for a login, the module returns C(awaits_login). Run it again to confirm
-    that SSH works.
+  - Fails with the reason if the rollout has failed, or has been blocked or paused for two minutes.
+  - Returns C(is_running) after five minutes, so that the SSH connection is never idle for long.
 author: The edgekube authors
 options:
-  timeout:
-    description: The maximum time to wait, in seconds.
-    type: int
-    default: 2400
+  outage_timeout: {description: The seconds for which the server may be down., type: int, required: true}
 """
-EXAMPLES = """
-- name: Wait for the upgrade
-  edgekube.fleet.upgrade_result:
-"""
-ARGUMENTS = {"timeout": {"type": "int", "default": 2400}}
-AWAITING_LOGIN = Path("/var/lib/edgekube-upgrade/work/awaiting-login")
-POWER_CUT = "The machine lost power"
-LOG = "For details, run `sudo journalctl -t edgekube-upgrade` on that host."
-OUTCOMES = {"rolled-back": "was rolled back", "failed": "has failed without changing anything"}
+ATTEMPT_SECONDS = 300
+HALT_SECONDS = 120
+POLL_SECONDS = 5
+
+
+def read_status(module):
+    """Return the rollout's status. Both the server and its command are unavailable during their upgrade."""
+    deadline = time.monotonic() + module.params["outage_timeout"]
+    while True:
+        _, output, errors = module.run_command(ROLLOUT_STATUS)
+        if output:
+            return json.loads(output)
+        if time.monotonic() > deadline:
+            module.fail_json(msg=f"Cannot read the state of the upgrade: {errors.strip()}")
+        time.sleep(POLL_SECONDS)
+
+
+def phase_of(status):
+    """Return the rollout's phase. It counts as complete if it only waits for nodes that were offline before.
+
+    A node that goes offline during its trial has another reason, because the new version may be the cause.
+    """
+    late = [node for node in status.get("nodes", ()) if node["state"] not in {"Updated", "Pinned"}]
+    is_waiting = status.get("reason") in {"NoUsableNode", "WaitingForNodes"}
+    if is_waiting and {node.get("reason") for node in late} == {"NodeOffline"}:
+        return "Complete"
+    has_failure = any(node["state"] == "Failed" for node in late)
+    return "Failed" if status["phase"] == "Complete" and has_failure else status["phase"]
 
 
 def main():
     """Run the module."""
-    module = AnsibleModule(ARGUMENTS)
-    deadline = time.monotonic() + module.params["timeout"]
-    AWAITING_LOGIN.unlink(missing_ok=True)
-    while Path(ROLLBACK_LINK).is_symlink() and time.monotonic() < deadline:
-        # This process may have outlived its SSH session, so only a new run proves that SSH works.
-        if AWAITING_LOGIN.exists():
-            module.exit_json(changed=False, awaits_login=True)
-        time.sleep(1)
-    try:
-        status = read_trial_status()
-        state, old, new, reason = (status[key] for key in ("state", "from", "to", "reason"))
-    except KeyError as error:
-        module.fail_json(msg=f"Cannot read the result of the upgrade in {STATUS}: {error!r}\n{LOG}")
-    if state != "succeeded":
-        outcome = OUTCOMES.get(state, f"is still in progress ({state})")
-        module.fail_json(
-            msg=f"The upgrade from {old} to {new} {outcome}. {reason}\n{LOG}",
-            offline=reason.startswith(POWER_CUT),
-        )
-    module.exit_json(changed=False)
+    module = AnsibleModule({"outage_timeout": {"type": "int", "required": True}})
+    started_at = time.monotonic()
+    progressed_at = started_at
+    while (phase := phase_of(status := read_status(module))) not in {"Complete", "RolledBack", "Failed"}:
+        if phase == "Progressing":
+            progressed_at = time.monotonic()
+            if progressed_at - started_at > ATTEMPT_SECONDS:
+                module.exit_json(is_running=True, msg=status["message"])
+        elif time.monotonic() - progressed_at > HALT_SECONDS:
+            break
+        time.sleep(POLL_SECONDS)
+    nodes = status.get("nodes", ())
+    if phase != "Complete":
+        reasons = {each["name"]: each.get("message") for each in nodes if each["state"] == "Failed"}
+        module.fail_json(msg=f"{phase}: {status['message']}", failed_nodes=reasons)
+    if late := [each["name"] for each in nodes if each["state"] != "Updated"]:
+        module.warn(f"These nodes catch up when they are online and not pinned: {', '.join(late)}")
+    module.exit_json(msg=status["message"])
 
 
 if __name__ == "__main__":

@@ -44,6 +44,7 @@ def select(folder, architecture, *, release, version=""):
         "digest": digest,
         "version": matching[0],
         "package": packages[matching[0]],
+        "all_packages": sorted(file.name for file in folder.glob(f"edgekube_{matching[0]}_*.deb")),
         "repository": repository,
         "images": images,
         "included": (folder / repository / "included").read_text().split() if repository else [],

@@ -16,6 +16,7 @@ PATTERNS = {
     "release": r"[a-z0-9-]{0,64}",
     "version": r"[\w.+~:-]{0,128}",
     "config": r"(?s).{0,65536}",
+    "cluster_keys": r"[a-z0-9 -]{0,4096}",
     "data_dir": r"/.{0,4095}",
     "server_of": FINGERPRINT,
     "node_of": FINGERPRINT,

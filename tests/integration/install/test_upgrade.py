@@ -130,6 +130,11 @@ def test_bundle_is_installed_with_a_new_dependency_only_if_its_checksums_match(m
     assert outcome(machine) == ("succeeded", "1", "2"), output
     assert "Setting up tool (1)" in output
 
+    machine.run(f"dpkg --install {upgrade_status.FOLDER}/previous.deb && dpkg --purge tool")
+    for result in ("changed", "unchanged"):
+        assert result in machine.run("sh /mnt/install.sh --dependencies").splitlines()
+    assert machine.run("dpkg-query --show edgekube tool").split() == ["edgekube", "1", "tool", "1"]
+
 
 @pytest.mark.parametrize("is_bundle", [True, False])
 def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tmp_path_factory, is_bundle):
@@ -150,7 +155,7 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
         source = f"/mnt/{folder.name}/{'' if is_bundle else name}"
         return machine.run(f"{variable} sh /{SCRIPT} start {source} 600 || exit 0; {RUN_ROLLBACK_UNIT}")
 
-    required = "EDGEKUBE_REQUIRE_SIGNATURE=1 EDGEKUBE_SKIP_SIGNATURE=1"
+    required = "EDGEKUBE_REQUIRE_SIGNATURE=1"
     assert "trusts no signing key" in start(real, f"{required} EDGEKUBE_KEYRING=/mnt/key")
     assert "does not match" in start(forged)
     bundle.write_checksums(forged)
@@ -162,7 +167,6 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "no valid signature" in start(forged, "")
     assert "no valid signature" in start(forged, required)
     assert "error" not in start(real, required)
-    assert "error" not in start(forged, "EDGEKUBE_SKIP_SIGNATURE=1")
 
 
 def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):
@@ -174,19 +178,6 @@ def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade
     machine.run(f"sh /{SCRIPT} start {package} 600")
     assert outcome(machine) == ("preparing", "1", "2")
     assert "error: another change is in progress" in machine.upgrade(package)
-
-
-@pytest.mark.extended
-def test_upgrade_that_requires_a_login_is_kept_only_after_that_login(machine):
-    old = machine.installation()
-    start = f"EDGEKUBE_REQUIRE_LOGIN=1 sh /{SCRIPT} start {build_package(machine.packages, '2')}"
-    machine.run(f"{start} 5; sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
-    assert "could not log in" in machine.status().reason
-    assert machine.installation() == old
-
-    log_in = f"until rm {upgrade_status.FOLDER}/work/awaiting-login 2>/dev/null; do sleep 0.2; done"
-    output = machine.run(f"{start} 600; {log_in} & sh /run/upgrade-command; {RUN_ROLLBACK_UNIT}")
-    assert outcome(machine) == ("succeeded", "1", "2"), output
 
 
 @pytest.mark.extended

@@ -10,9 +10,13 @@ from typing import Any
 
 import yaml
 
+from edgekube.install import bundle, signatures
+from edgekube.install.host_changes import manifests
 from tests.support.machines.bundles import BIN
+from tests.support.machines.images import run
 from tests.support.machines.nspawn import PASSWORD, Lan, Machine
 from tests.support.paths import REPO_ROOT
+from tools.release.repository import local_key
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,20 @@ class Laptop:
         inventory = {"k3s_cluster": {"children": children, "vars": common | variables}}
         (self.home / "sudo-password").write_text(PASSWORD)
         (self.home / "inventory.yml").write_text(yaml.safe_dump(inventory))
+
+    def signed(self, folder: Path) -> Path:
+        """Sign the files in a folder with a throwaway key, whose public part is `key.gpg` in `home`."""
+        bundle.write_checksums(folder)
+        with local_key(self.home / "gpg") as key:
+            signatures.sign(folder / bundle.CHECKSUMS, key)
+            run("gpg", "--yes", "--output", self.home / "key.gpg", "--export", key)
+        return folder
+
+    def shorten_waves(self) -> None:
+        """Create a policy for host changes that does not wait for minutes after each wave."""
+        policy = manifests.policy()
+        policy["spec"] |= {"soakSeconds": 3, "minReadySeconds": 3}
+        self.kubectl("apply", "--namespace=kube-system", "-f", "-", stdin=json.dumps(policy))
 
     def play(self, playbook: str, *args: str, fails: bool = False, **variables: Any) -> "PlaybookRun":
         extra = json.dumps(variables, default=str)

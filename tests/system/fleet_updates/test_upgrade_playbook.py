@@ -32,7 +32,6 @@ WRONG_BROKER = (
     "assembly.joined_brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
     "assembly.BrokerList.set_joined = lambda *_: None\n"
 )
-NO_SSH = "import edgekube.agent.kubelet.ssh\nedgekube.agent.kubelet.ssh._read_host_keys = lambda _: []\n"
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +47,10 @@ def laptop(tmp_path_factory):
         for machine in (SERVER, NODE):
             machine.wait_for_ssh()
         NODE.forward_ssh_port(enabled=True)
-        laptop.play("site", airgap_dir=previous_package().parent)
+        laptop.play(
+            "site", airgap_dir=release(laptop, previous_package()), edgekube_keyring=laptop.home / "key.gpg"
+        )
+        laptop.shorten_waves()
         demo.place_image(NODE.path("/var/lib/edgekube/agent/images"))
         laptop.kubectl("run", "till", f"--image={demo.IMAGE}", "--command", "--", "sleep", "99999")
         laptop.kubectl("wait", "--for=condition=Ready", "pod/till", "--timeout=120s")
@@ -67,6 +69,11 @@ def remote_laptop(laptop):
         (laptop.home / "edgekube.yml").write_text(yaml.safe_dump(source))
     wait_until_node_works(laptop)
     return laptop
+
+
+def release(laptop, package):
+    """Return a signed folder that contains the package."""
+    return laptop.signed(shutil.copytree(package.parent, laptop.home / package.stem, dirs_exist_ok=True))
 
 
 def wait_until_node_works(laptop):
@@ -100,7 +107,7 @@ def wait_for_rollback_problem(laptop, *texts):
 
 def test_server_that_crashes_returns_to_the_baseline_and_no_node_is_upgraded(laptop, tmp_path):
     agent = invocation(NODE, "agent")
-    run = laptop.play("upgrade", airgap_dir=broken_package(tmp_path).parent, fails=True)
+    run = laptop.play("upgrade", airgap_dir=release(laptop, broken_package(tmp_path)), fails=True)
     assert "to 99 was rolled back" in run.output
     assert version_of(SERVER) == version_of(NODE) == version_in(previous_package())
     SERVER.wait_until("edgekube status --gate")
@@ -111,7 +118,7 @@ def test_server_that_crashes_returns_to_the_baseline_and_no_node_is_upgraded(lap
 
 def test_playbook_upgrades_from_the_baseline_without_restarting_a_pod(laptop):
     process = pod_process()
-    laptop.play("upgrade", airgap_dir=current_package().parent, edgekube_timeout=60)
+    laptop.play("upgrade", airgap_dir=release(laptop, current_package()), edgekube_timeout=60)
     for machine in (SERVER, NODE):
         assert version_of(machine) == version_in(current_package())
         assert status_of(machine).state == "succeeded"
@@ -127,25 +134,25 @@ def test_node_behind_nat_is_reachable_only_through_the_tunnel(remote_laptop):
 
 @pytest.mark.expected_logs("RuntimeError: injected")
 @pytest.mark.parametrize(
-    ("version", "code", "seconds", "reason"),
+    ("version", "code", "reason"),
     [
-        ("91", CRASH, 300, "The new version did not start"),
-        ("92", HANG, 5, "The time limit has expired"),
-        ("93", WRONG_BROKER, 40, "FAIL ServerUnreachable"),
-        ("94", NO_SSH, 60, "could not log in"),
+        ("91", CRASH, "The new version did not start"),
+        ("92", HANG, "The time limit has expired"),
+        ("93", WRONG_BROKER, "FAIL ServerUnreachable"),
     ],
-    ids=["crashes", "hangs", "cannot connect", "breaks SSH"],
+    ids=["crashes", "hangs", "cannot connect"],
 )
 def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
-    remote_laptop, tmp_path, version, code, seconds, reason
+    remote_laptop, tmp_path, version, code, reason
 ):
     old_version = version_of(NODE)
     process = pod_process()
     package = changed_package(tmp_path, version, additions={"agent/app/main.py": code})
-    variables = {"airgap_dir": package.parent, "edgekube_timeout": seconds}
-    run = remote_laptop.play("upgrade", *THROUGH_TUNNEL, f"--limit={NODE.name}", fails=True, **variables)
+    run = remote_laptop.play(
+        "upgrade", airgap_dir=release(remote_laptop, package), edgekube_timeout=40, fails=True
+    )
     output = " ".join(run.output.split())
-    assert f"to {version} was rolled back" in output
+    assert "Node shop failed" in output
     assert reason in output
     assert version_of(NODE) == old_version
     wait_until_node_works(remote_laptop)
@@ -156,14 +163,15 @@ def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
 
 
 @pytest.fixture(scope="module")
-def next_package(tmp_path_factory):
-    return changed_package(tmp_path_factory.mktemp("next"), "100", additions={})
+def next_package(laptop, tmp_path_factory):
+    package = changed_package(tmp_path_factory.mktemp("next"), "100", additions={})
+    return release(laptop, package) / package.name
 
 
 def test_node_returns_to_its_version_after_a_power_cut_during_the_installation(remote_laptop, next_package):
     old_version = version_of(NODE)
-    shutil.copy(next_package, NODE.path("/root/next.deb"))
-    NODE.run("nohup edgekube upgrade /root/next.deb >/root/output 2>&1 &")
+    shutil.copytree(next_package.parent, NODE.path("/root/next"))
+    NODE.run("nohup edgekube upgrade /root/next/*.deb >/root/output 2>&1 &")
     # dpkg replaces the old files only when it has unpacked all new ones.
     build = NODE.path("/usr/lib/edgekube/BUILD")
     eventually(lambda: build.read_text() == "100\n", "dpkg is replacing the files", 300, interval=0.01)
@@ -177,8 +185,8 @@ def test_node_returns_to_its_version_after_a_power_cut_during_the_installation(r
 
 
 def test_command_saves_a_snapshot_and_upgrades_the_server(remote_laptop, next_package):
-    shutil.copy(next_package, SERVER.path("/root/next.deb"))
-    output = SERVER.run("edgekube upgrade /root/next.deb --timeout 1m")
+    shutil.copytree(next_package.parent, SERVER.path("/root/next"))
+    output = SERVER.run("edgekube upgrade /root/next/*.deb --timeout 1m")
     print(output)
     assert output.startswith("Saved the snapshot")
     assert output.endswith("to 100 has succeeded.\n")
@@ -186,17 +194,14 @@ def test_command_saves_a_snapshot_and_upgrades_the_server(remote_laptop, next_pa
     assert SERVER.run("systemctl list-units --all --no-legend 'edgekube-upgrade*' 'edgekube-rollback*'") == ""
 
 
-def test_playbook_upgrades_a_node_through_the_tunnel_and_skips_an_offline_one(remote_laptop, next_package):
-    offline = {
-        "apiVersion": "v1",
-        "kind": "Node",
-        "metadata": {"name": "kiosk", "labels": {"edgekube.io/ssh-port": "22"}},
-        "status": {"addresses": [{"type": "InternalIP", "address": "192.168.8.2"}]},
-    }
-    remote_laptop.kubectl("create", "-f", "-", stdin=json.dumps(offline))
+def test_node_that_is_offline_during_the_playbook_catches_up_without_another_run(remote_laptop, next_package):
     process = pod_process()
+    NODE.run("systemctl stop edgekube-agent")
+    remote_laptop.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{NODE.name}", "--timeout=180s")
     run = remote_laptop.play("upgrade", *THROUGH_TUNNEL, airgap_dir=next_package.parent, edgekube_timeout=60)
-    assert "were skipped: kiosk" in " ".join(run.output.split())
+    assert "catch up when they are online and not pinned: shop" in " ".join(run.output.split())
+    NODE.run("systemctl start edgekube-agent")
+    SERVER.run("edgekube rollout status daemonset/kube-system/host-changes")
     assert version_of(NODE) == "100"
     assert pod_process() == process
     assert "UpgradeRolledBack" not in NODE.run("edgekube status --local")

@@ -168,12 +168,45 @@ def test_ansible_derives_the_node_name_from_the_inventory(host, name):
     assert load("filter/node_name")["node_name"](host) == name
 
 
-def test_ansible_facts_name_the_same_cluster_before_and_after_ca_rotations(tmp_path, monkeypatch):
+def load_module(name, monkeypatch):
     # Ansible is not installed for the unit tests.
     for module in ("ansible.module_utils.basic", "ansible.plugins.module_utils.program"):
         monkeypatch.setitem(sys.modules, module, Mock())
-    source = str(COLLECTION / "plugins/modules/board_facts.py")
-    fingerprint = runpy.run_path(source, run_name="ansible.plugins.modules.board_facts")["fingerprint"]
+    source = str(COLLECTION / f"plugins/modules/{name}.py")
+    return runpy.run_path(source, run_name=f"ansible.plugins.modules.{name}")
+
+
+@pytest.mark.parametrize(
+    ("kinds", "phase", "is_needed"),
+    [
+        ([], "", True),
+        (["package"], "Complete", False),
+        (["package"], "Progressing", False),
+        (["package"], "RolledBack", True),
+        (["package", "settings"], "RolledBack", False),
+    ],
+)
+def test_ansible_repeats_an_upgrade_only_after_its_own_rollback(monkeypatch, kinds, phase, is_needed):
+    plan = load_module("upgrade_plan", monkeypatch)["plan"]
+    changes = [{"kind": kind, "name": "2"} for kind in kinds]
+    assert plan("2", changes, phase=phase, node_versions=["1", "2"])["needs_rollout"] == is_needed
+
+
+@pytest.mark.parametrize(
+    ("node", "phase"),
+    [
+        ({"state": "Offline", "reason": "NodeOffline"}, "Complete"),
+        ({"state": "Offline", "reason": "OfflineAfterSwitch"}, "Progressing"),
+        ({"state": "Updated"}, "Progressing"),
+    ],
+)
+def test_ansible_waits_for_a_node_that_the_upgrade_may_have_harmed(monkeypatch, node, phase):
+    status = {"phase": "Progressing", "reason": "WaitingForNodes", "nodes": [node]}
+    assert load_module("upgrade_result", monkeypatch)["phase_of"](status) == phase
+
+
+def test_ansible_facts_name_the_same_cluster_before_and_after_ca_rotations(tmp_path, monkeypatch):
+    fingerprint = load_module("board_facts", monkeypatch)["fingerprint"]
     first, second, third, foreign = (ssl.DER_cert_to_PEM_cert(name) for name in (b"1", b"2", b"3", b"other"))
 
     def cluster_of(current, *history):

@@ -2,27 +2,30 @@
 - name: Install the package
   edgekube.fleet.package:
     bundle: "{{ edgekube_files }}"
-    rollback_timeout: "{{ edgekube_timeout if edgekube_rollback | bool and board_can_be_healthy else 0 }}"
-    # In a larger batch, the next task waits for the slowest upload, so the login could come too late.
-    require_login: "{{ edgekube_tunnel and ansible_play_batch | length == 1 }}"
+    keep_version: "{{ edgekube_is_member }}"
   register: board_package
   notify: Remove the package that check mode unpacked
-  vars:
-    # A stopped server may lack its quorum, and a host that has not joined has no server to reach.
-    board_can_be_healthy: "{{ ansible_facts.edgekube.server_is_running if edgekube_is_server else ansible_facts.edgekube.node_of != '' }}"
 
-- name: Wait until the upgrade has succeeded or was rolled back
-  edgekube.fleet.upgrade_result:
-    timeout: "{{ edgekube_reconnect_seconds }}"
-  when: board_package.upgrading | default(false)
-  register: board_upgrade
-  until: not board_upgrade.awaits_login | default(false)
-  retries: 2
-  delay: 1
-  vars:
-    # The tunnel closes when the agent restarts, and stays closed while a faulty version runs.
-    # The additional time is for installing the package and for rolling it back on a slow board.
-    edgekube_reconnect_seconds: "{{ 2 * edgekube_timeout | int + 1800 }}"
+- name: Report that the host keeps its version
+  ansible.builtin.debug:
+    msg: "This host keeps version {{ ansible_facts.edgekube.version }}. The bundle has {{ edgekube_files.version }}. See edgekube.fleet.upgrade."
+  when: edgekube_is_member and ansible_facts.edgekube.version not in ['', edgekube_files.version]
+
+- name: Install the key that must have signed each upgrade
+  when: edgekube_files.keyring != ''
+  block:
+    - name: Create the key's directory
+      edgekube.fleet.file:
+        path: /var/lib/edgekube-upgrade
+        state: directory
+        mode: "0755"
+
+    - name: Send the key
+      edgekube.fleet.copy:
+        src: "{{ edgekube_files.keyring | expanduser | realpath }}"
+        dest: /var/lib/edgekube-upgrade/keyring.gpg
+        mode: "0644"
+      diff: false
 
 - name: Configure the firmware and the operating system
   edgekube.fleet.prepare:

@@ -8,7 +8,6 @@ edgekube_tunnel: false
 edgekube_skip_offline: "{{ edgekube_tunnel }}"
 edgekube_program: edgekube
 edgekube_timeout: 300
-edgekube_rollback: true
 edgekube_replace: false
 edgekube_abandon_volumes: false
 edgekube_drain: false

@@ -13,7 +13,7 @@ argument_specs:
       edgekube_keyring:
         description: >-
           The absolute path of a public OpenPGP key on the control node. If it is set, O(airgap_dir) must be a release
-          or a bundle that was signed with this key.
+          or a bundle that was signed with this key. The hosts then accept only upgrades that this key has signed.
         type: str
       edgekube_version:
         description: The version to install. It is required only if the bundle contains several versions.
@@ -78,15 +78,10 @@ argument_specs:
         default: 300
       edgekube_skip_offline:
         description: >-
-          Skip an agent that is offline, and list it at the end. The default is true in the playbook C(upgrade),
-          and for hosts that are reached through their agents.
+          Skip an agent that is offline, and list it at the end. The default is true for hosts that are reached through their agents.
         type: bool
-      edgekube_rollback:
-        description: Let a host return to its previous version unless a new version becomes healthy and reaches the server.
-        type: bool
-        default: true
       edgekube_batch:
-        description: How many running agents to change or reboot at once, in the format of C(serial). The default is one, then 25%.
+        description: How many running agents to configure or reboot at once, in the format of C(serial). The default is one, then 25%.
         type: raw
       edgekube_replace:
         description: Let a freshly flashed host take over the existing Node with its name, including labels, taints and pods.

@@ -21,13 +21,13 @@
 - name: Install settings and services
   edgekube.fleet.services:
     program: "{{ board_package.program | default(omit) }}"
-    settings: "{{ edgekube_merged.settings }}"
+    settings: "{{ edgekube_merged.settings | combine(edgekube_cluster_settings) }}"
     change_id: "ansible-{{ 1000000000000 | random }}"
     token: "{{ edgekube_token.stdout | default(edgekube_check_mode_token if edgekube_token_flags else omit) }}"
   vars:
     # The role derives these settings from the inventory's addresses, which a remote site may be unable to reach.
     edgekube_derived: "{{ ['role', 'server', 'tls-san', 'node-name'] if edgekube_kept_settings else [] }}"
-    edgekube_base: "{{ edgekube_role_settings | dict2items | rejectattr('key', 'in', edgekube_derived) | items2dict }}"
+    edgekube_base: "{{ edgekube_role_settings | dict2items | rejectattr('key', 'in', edgekube_derived + edgekube_cluster_keys) | items2dict }}"
     edgekube_merged: "{{ ([edgekube_base] + edgekube_sources) | edgekube.fleet.settings(kept=edgekube_kept_settings) }}"
     edgekube_reconnect_seconds: "{{ edgekube_timeout if edgekube_tunnel else 0 }}"
     # Check mode creates no token. This one names the cluster's first CA, if there is one yet, and contains no secret.

@@ -64,7 +64,11 @@
     edgekube_next: "{{ (edgekube_sources | edgekube.fleet.settings(kept=edgekube_kept_settings)).settings }}"
     edgekube_next_ports: "{{ edgekube_next['ssh-ports'] | default('none' if edgekube_next.profile | default('') == 'hardened' else 22) }}"
     edgekube_ssh_port: "{{ ansible_port | default(22) | string }}"
+    edgekube_conflicts: "{{ edgekube_cluster_keys | select('in', edgekube_given.settings) | list }}"
     edgekube_problems:
+      - >-
+        {{ '`edgekube node config` has changed these settings, so remove them from the inventory of this host: '
+           ~ edgekube_conflicts | join(', ') if edgekube_conflicts else '' }}
       - >-
         {{ 'This host belongs to a different cluster than ' ~ edgekube_primary ~ '. Run edgekube.fleet.reset on it first.'
            if edgekube_clusters | select | unique | length > 1 else '' }}

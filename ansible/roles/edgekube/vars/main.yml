@@ -1,6 +1,7 @@
 ---
 edgekube_servers: "{{ groups | edgekube.fleet.members('server') }}"
 edgekube_is_server: "{{ inventory_hostname in edgekube_servers }}"
+edgekube_is_member: "{{ ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_of != '' }}"
 edgekube_is_optional: "{{ edgekube_skip_offline | bool and not edgekube_is_server }}"
 edgekube_needs_etcd: "{{ edgekube_is_server and (edgekube_servers | length > 1 or apiserver_endpoint is defined) }}"
 edgekube_installed_servers: >-
@@ -30,6 +31,9 @@ edgekube_present_settings: "{{ ansible_facts.edgekube.config | from_yaml or {} }
 # An agent that becomes a server cannot keep its settings, because they would leave it an agent.
 edgekube_keeps_role: "{{ edgekube_is_server == (edgekube_present_settings.role | default('agent') != 'agent') }}"
 edgekube_kept_settings: "{{ edgekube_present_settings if edgekube_keep_settings | bool and edgekube_keeps_role else {} }}"
+# These settings belong to `edgekube node config`, so the playbooks never change them.
+edgekube_cluster_keys: "{{ ansible_facts.edgekube.cluster_keys.split() if edgekube_keeps_role else [] }}"
+edgekube_cluster_settings: "{{ edgekube_present_settings | dict2items | selectattr('key', 'in', edgekube_cluster_keys) | items2dict }}"
 edgekube_runs_agent: "{{ edgekube_given.settings.role | default(edgekube_kept_settings.role) | default('') != 'server' }}"
 edgekube_sources:
   - "{{ {'profile': edgekube_profile} if edgekube_profile is defined else {} }}"

@@ -35,7 +35,6 @@ def change_vault_first(laptop):
 @pytest.mark.parametrize(
     ("playbook", "offline_from", "last_module"),
     [
-        ("upgrade", "package", "services"),
         ("site", "board_facts", "services"),
         ("reboot", "board_facts", "find"),
         ("reboot", "command", "find"),
@@ -47,46 +46,43 @@ def test_playbook_skips_and_lists_an_offline_agent(laptop, playbook, offline_fro
     assert laptop.calls(VAULT, last_module)
 
 
-def test_only_upgrade_skips_an_agent_that_is_reached_directly(laptop):
+def test_agent_that_is_reached_directly_is_not_skipped(laptop):
     (laptop.home / "inventory").write_text(INVENTORY)
     assert not laptop.play("site", shed(offline_from="board_facts"))
     assert "UNREACHABLE" in laptop.output
-    assert laptop.play("upgrade", shed(offline_from="board_facts"))
-    assert SKIPPED in laptop.output
-    assert laptop.calls(VAULT, "services")
 
 
-def test_agent_that_disappears_during_its_upgrade_stops_the_playbook_unless_another_has_finished(laptop):
-    assert not laptop.play("upgrade", shed(offline_from="upgrade_result"), *AGENTS_ONLY)
+def test_agent_that_disappears_during_its_change_stops_the_playbook_unless_another_has_finished(laptop):
+    assert not laptop.play("site", shed(offline_from="services"), *AGENTS_ONLY)
     assert "went offline while the playbook changed them: shed." in laptop.output
-    assert not laptop.calls(VAULT, "package")
+    assert not laptop.calls(VAULT, "services")
 
     change_vault_first(laptop)
-    assert laptop.play("upgrade", shed(offline_from="upgrade_result"), *AGENTS_ONLY)
+    assert laptop.play("site", shed(offline_from="services"), *AGENTS_ONLY)
     assert SKIPPED in laptop.output
-
-
-@pytest.mark.parametrize("is_power_cut", [False, True])
-def test_rollback_stops_the_playbook_unless_a_power_cut_has_caused_it(laptop, is_power_cut):
-    change_vault_first(laptop)
-    result = {"failed": True, "msg": "The upgrade was rolled back.", "offline": is_power_cut}
-    assert laptop.play("upgrade", shed(results={"upgrade_result": [result]}), *AGENTS_ONLY) == is_power_cut
-    assert result["msg"] in laptop.output
-    assert not laptop.calls(SHED, "services")
 
 
 def test_refused_login_and_offline_server_stop_the_playbook(laptop):
-    assert not laptop.play("upgrade", shed(offline_from="board_facts", ssh_error="Permission denied"))
+    assert not laptop.play("site", shed(offline_from="board_facts", ssh_error="Permission denied"))
     assert "[shed]: UNREACHABLE" in laptop.output
-    assert not laptop.play("upgrade", shed(), server={"offline_from": "board_facts"})
+    assert not laptop.play("site", shed(), server={"offline_from": "board_facts"})
     assert "[pi0]: UNREACHABLE" in laptop.output
-    assert not laptop.calls(VAULT, "package")
+    assert not laptop.calls(VAULT, "services")
 
 
-def test_playbook_logs_in_again_to_confirm_an_upgrade(laptop):
-    assert laptop.play("upgrade", shed(results={"upgrade_result": [{"awaits_login": True}]}), "--limit=shed")
-    assert laptop.calls(SHED, "package")[0]["require_login"] is True
-    assert len(laptop.calls(SHED, "upgrade_result")) == 2
+def test_upgrade_needs_no_agent_but_refuses_unsigned_packages_and_a_limit(laptop):
+    server = {"results": {"upgrade_plan": [{"needs_rollout": True}]}}
+    assert not laptop.play("upgrade", shed(), server=server)
+    assert "is not signed" in laptop.output
+    for name in ("SHA256SUMS", "SHA256SUMS.sig", "edgekube_2_armhf.deb"):
+        (laptop.home / "bundle" / name).touch()
+    assert not laptop.play("upgrade", shed(), "--limit=pi0", server=server)
+    assert "accepts no --limit" in laptop.output
+    assert laptop.play("upgrade", shed(), server=server)
+    assert laptop.server_commands() == [
+        "edgekube node upgrade --timeout=300s edgekube_2_arm64.deb edgekube_2_armhf.deb"
+    ]
+    assert not laptop.calls(SHED, "board_facts")
 
 
 @pytest.mark.parametrize(

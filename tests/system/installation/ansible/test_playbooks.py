@@ -7,7 +7,6 @@ Ansible control node) nor the machines have a default route, and apt has no pack
 import base64
 import json
 import re
-import shutil
 from dataclasses import dataclass, field
 
 import pytest
@@ -111,7 +110,7 @@ def baseline():
 @pytest.fixture(scope="module")
 def laptop(baseline, tmp_path_factory):
     control_node = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
-    bundle_of(previous_package(), control_node.home / "bundle")
+    control_node.signed(bundle_of(previous_package(), control_node.home / "bundle"))
     (control_node.home / ".kube").mkdir()
     (control_node.home / ".kube/config").write_text(yaml.safe_dump(EXISTING_KUBECONFIG))
     web = demo.deployment()
@@ -121,6 +120,7 @@ def laptop(baseline, tmp_path_factory):
         [SERVER],
         [PI1, PI2],
         airgap_dir=str(control_node.home / "bundle"),
+        edgekube_keyring=str(control_node.home / "key.gpg"),
         extra_manifests=["demo.yaml"],
         extra_server_args="--disable traefik --write-kubeconfig-mode 644",
         extra_agent_args="--node-label room=attic",
@@ -183,10 +183,20 @@ def test_second_playbook_run_changes_nothing_and_keeps_other_kubeconfig_contexts
     assert yaml.safe_load((laptop.home / ".kube/config.bak").read_text()) == EXISTING_KUBECONFIG
 
 
+def test_site_playbook_and_check_mode_do_not_install_a_new_version(laptop):
+    assert laptop.play("upgrade").changed == {}
+    old = version_of(SERVER)
+    (laptop.home / "bundle").rename(laptop.home / "previous")
+    laptop.signed(bundle_of(current_package(), laptop.home / "bundle"))
+    assert laptop.play("site").changed == {}
+    assert laptop.play("upgrade", "--check").changed == {SERVER.address: 1}
+    assert {version_of(machine) for machine in MACHINES} == {old}
+    assert "host-changes" not in laptop.kubectl("get", "daemonsets", "--all-namespaces")
+
+
 def test_upgrade_playbook_causes_no_failed_requests_or_container_restarts(laptop):
-    shutil.rmtree(laptop.home / "bundle")
     package = current_package()
-    bundle_of(package, laptop.home / "bundle")
+    laptop.shorten_waves()
     overrides = json.dumps({"spec": {"nodeName": PI1.name, "terminationGracePeriodSeconds": 1}})
     laptop.kubectl(
         "run",
@@ -204,7 +214,7 @@ def test_upgrade_playbook_causes_no_failed_requests_or_container_restarts(laptop
     old = version_of(SERVER)
     services = {(machine, "agent") for machine in MACHINES} | {(SERVER, "server")}
     started = {invocation(*each) for each in services}
-    laptop.play("upgrade")
+    laptop.play("upgrade", edgekube_timeout=60)
     new = package.name.split("_")[1]
     assert {version_of(machine) for machine in MACHINES} == {new} != {old}
     assert not started & {invocation(*each) for each in services}
@@ -214,6 +224,18 @@ def test_upgrade_playbook_causes_no_failed_requests_or_container_restarts(laptop
     assert container_ids(laptop) == before
     laptop.kubectl("delete", "pod", "client", "--wait=false")
     print(f"{old} to {new}: {len(responses)} requests, 0 failed")
+
+
+def test_playbooks_neither_repeat_nor_reverse_the_changes_of_the_cluster(laptop):
+    assert laptop.play("upgrade").changed == {}
+    previous = laptop.home / "previous"
+    assert "downgraded" in laptop.play("upgrade", airgap_dir=previous, fails=True).output
+    SERVER.run("edgekube node config max-pods=33 --node pi1 --timeout 30s")
+    SERVER.run("edgekube rollout status daemonset/kube-system/host-changes")
+    assert laptop.play("site", f"--limit={PI1.address}", airgap_dir=previous).changed == {}
+    refused = laptop.play("site", extra_agent_args="--max-pods 34", fails=True)
+    assert "of this host: max-pods" in " ".join(refused.output.split())
+    assert refused.changed == {}
 
 
 def test_changing_an_agent_setting_with_ansible_restarts_the_agent_but_not_the_server(laptop):

@@ -36,8 +36,8 @@ def laptop(tmp_path_factory):
         for server in SERVERS:
             flash(server)
         control_node = Laptop(LAN, tmp_path_factory.mktemp("laptop"))
-        bundle_of(current_package(), control_node.home / "bundle", included=ETCD)
-        control_node.set_up(SERVERS, [])
+        control_node.signed(bundle_of(current_package(), control_node.home / "bundle", included=ETCD))
+        control_node.set_up(SERVERS, [], edgekube_keyring=str(control_node.home / "key.gpg"))
         yield control_node
 
 
@@ -56,16 +56,18 @@ def last_downtime(server):
 
 
 def test_main_ansible_playbook_creates_three_voting_etcd_members(laptop):
-    laptop.play("site", airgap_dir=bundle_of(previous_package(), laptop.home / "previous", included=ETCD))
+    bundle = bundle_of(previous_package(), laptop.home / "previous", included=ETCD)
+    laptop.play("site", airgap_dir=laptop.signed(bundle))
     assert voters(laptop) == ["s1", "s2", "s3"]
     assert laptop.nodes() == ALL_READY
 
 
 def test_ansible_upgrade_restarts_one_server_at_a_time_and_loses_no_api_write(laptop):
+    laptop.shorten_waves()
     with laptop.popen(
         sys.executable, Path(__file__).with_name("writer.py"), *(each.address for each in SERVERS)
     ) as writer:
-        laptop.play("site")
+        laptop.play("upgrade", edgekube_timeout=60)
         written = json.loads(writer.communicate()[0])
     assert all(
         0 < earlier[0] < earlier[1] < later[0] for earlier, later in pairwise(map(last_downtime, SERVERS))
@@ -78,7 +80,8 @@ def test_ansible_upgrade_restarts_one_server_at_a_time_and_loses_no_api_write(la
 def test_upgrade_to_broken_version_is_rolled_back_and_stops_after_first_server(laptop, tmp_path):
     before = [(version_of(server), invocation(server, "server")) for server in (SECOND, THIRD)]
     bundle = bundle_of(broken_package(tmp_path), laptop.home / "broken", included=ETCD)
-    laptop.play("upgrade", airgap_dir=bundle, edgekube_timeout=20, fails=True)
+    run = laptop.play("upgrade", airgap_dir=laptop.signed(bundle), edgekube_timeout=20, fails=True)
+    assert "Node s1 failed: The new version did not start" in " ".join(run.output.split())
     assert version_of(FIRST) == version_of(SECOND) != "99"
     assert [(version_of(server), invocation(server, "server")) for server in (SECOND, THIRD)] == before
     laptop.kubectl(f"--server=https://{SECOND.address}:6443", "create", "configmap", "meanwhile")
