@@ -199,6 +199,9 @@ def _clear_node(settings: Settings) -> None:
         with contextlib.suppress(ProvisionError):
             output_of(("umount", NAMESPACES))
     remove_shared_caches()
+    # crun compiles a seccomp profile again if another program needs it.
+    _remove(Path("/run/crun/.cache"))
+    _remove(Path("/run/edgekube-host-change.lock"))
     for folder in SHARED_FOLDERS:
         with contextlib.suppress(OSError):
             Path(folder).rmdir()
