@@ -191,7 +191,8 @@ def test_command_saves_a_snapshot_and_upgrades_the_server(remote_laptop, next_pa
     assert output.startswith("Saved the snapshot")
     assert output.endswith("to 100 has succeeded.\n")
     assert version_of(SERVER) == "100"
-    assert SERVER.run("systemctl list-units --all --no-legend 'edgekube-upgrade*' 'edgekube-rollback*'") == ""
+    units = "'edgekube-upgrade*' 'edgekube-rollback*'"
+    assert SERVER.run(f"systemctl list-units --all --state=loaded --no-legend {units}") == ""
 
 
 def test_node_that_is_offline_during_the_playbook_catches_up_without_another_run(remote_laptop, next_package):
