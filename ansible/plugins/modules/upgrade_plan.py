@@ -23,7 +23,7 @@ CARRIER = [PROGRAM, "get", "daemonset/host-changes", "-n", "kube-system", "--ign
 def plan(version, changes, *, phase, node_versions):
     """Return the module's result, given the cluster's host changes and the phase of the last one."""
     upgrades = [each for each in changes if each["kind"] == "package"]
-    if not upgrades or upgrades[-1]["name"] != version:
+    if not upgrades or version not in upgrades[-1]["name"].split():
         return {"needs_rollout": any(each != version for each in node_versions), "is_last_change": False}
     is_last_change = upgrades[-1] is changes[-1]
     return {"needs_rollout": is_last_change and phase == "RolledBack", "is_last_change": is_last_change}

@@ -39,12 +39,15 @@ def select(folder, architecture, *, release, version=""):
             f"{folder} has no {repository}. Create it with `edgekube admin bundle --release {release}`"
         )
     images = {value: str(folder / name) for name, value in sums.items() if name.startswith("images/")}
+    # Another architecture can have another Debian revision.
+    release_files = folder.glob(f"edgekube_{matching[0].partition('-')[0]}[-_]*.deb")
+    others = {file.name for file in release_files} - set(packages.values())
     return {
         "folder": str(folder),
         "digest": digest,
         "version": matching[0],
         "package": packages[matching[0]],
-        "all_packages": sorted(file.name for file in folder.glob(f"edgekube_{matching[0]}_*.deb")),
+        "all_packages": sorted({packages[matching[0]], *others}),
         "repository": repository,
         "images": images,
         "included": (folder / repository / "included").read_text().split() if repository else [],

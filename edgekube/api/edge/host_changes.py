@@ -36,7 +36,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nodes: tuple[str, ...] = ()
     """The nodes that get the change. The default is all nodes."""
     name: str = ""
-    """The version of a package, or the file name of a network profile."""
+    """The file name of a network profile, or the versions of the packages with spaces between them."""
     settings: Mapping[str, tuple[str, ...]] = {}
     """The values of each setting, as on a command line. A setting without values is removed."""
 

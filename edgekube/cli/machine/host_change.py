@@ -132,14 +132,15 @@ def _arguments(step: Apply | Reboot | Undo, container: Path, *, folder: Path) ->
 def _prepare_upgrade(step: Apply, folder: Path) -> Path | None:
     """Return the package to install, on a server after a snapshot, or None if the version is not newer."""
     installed = package_version()
-    version = step.change.name
+    versions = step.change.name.split()
+    # The signature covers the file's name, so an old package cannot pass as one of these versions.
+    found = ((each, file) for each in versions for file in folder.glob("*.deb") if f"_{each}_" in file.name)
+    version, package = next(found, (versions[0], None))
     comparison = ("dpkg", "--compare-versions", installed, "ge", version)
     if subprocess.run(comparison, check=False).returncode == 0:  # noqa: S603 - no shell
         if step.is_new and installed != version:
             raise ProvisionError(f"The machine has version {installed}, and is not downgraded to {version}.")
         return None
-    # The signature covers the file's name, so an old package cannot pass as this version.
-    package = next((each for each in folder.glob("*.deb") if f"_{version}_" in each.name), None)
     if package is None:
         raise ProvisionError("The upgrade has no package for this machine's architecture.")
     save_snapshot()

@@ -68,14 +68,14 @@ def run(session: Session, options: argparse.Namespace) -> None:
         return
     if change.nodes:
         raise UsageError("all nodes get a new version. To hold one back, use `edgekube rollout pin`")
-    version, packages = _read_packages(options.packages)
+    versions, packages = _read_packages(options.packages)
     _check_fleet(session, packages, are_servers_upgraded=options.servers_upgraded)
-    summary = f"Upgrade to {version}"
-    host_changes.submit(session, replace(change, name=version), summary=summary, packages=packages)
+    summary = f"Upgrade to {' and '.join(versions.split())}"
+    host_changes.submit(session, replace(change, name=versions), summary=summary, packages=packages)
 
 
 def _read_packages(files: Sequence[Path]) -> tuple[str, dict[str, Path]]:
-    """Return the version, and the package of each architecture. Only the nodes verify the signature."""
+    """Return the versions, and the package of each architecture. Only the nodes verify the signature."""
     versions = set()
     packages = {}
     for file in files:
@@ -87,11 +87,14 @@ def _read_packages(files: Sequence[Path]) -> tuple[str, dict[str, Path]]:
             raise UsageError(f"{file} is not signed. SHA256SUMS and SHA256SUMS.sig must be next to it")
         if line.encode() not in file.with_name("SHA256SUMS").read_bytes().splitlines():
             raise UsageError(f"{file} does not match SHA256SUMS. Download it again")
+        if ARCHITECTURES[match[2]] in packages:
+            raise UsageError(f"there are several packages for {match[2]}. Pass only one of them")
         versions.add(match[1])
         packages[ARCHITECTURES[match[2]]] = file
-    if len(versions) > 1:
+    # The Debian revision depends on the libraries that each architecture bundles.
+    if len({each.partition("-")[0] for each in versions}) > 1:
         raise UsageError(f"the packages must have one version, but have {', '.join(sorted(versions))}")
-    return versions.pop(), packages
+    return " ".join(sorted(versions)), packages
 
 
 def _check_fleet(session: Session, packages: Mapping[str, Path], *, are_servers_upgraded: bool) -> None:

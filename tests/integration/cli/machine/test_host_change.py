@@ -44,7 +44,7 @@ def apply(tmp_path, monkeypatch):
 
 
 def test_upgrade_starts_once_after_a_snapshot_and_requires_a_signature(apply):
-    assert apply(kind="package", name="3") == "snapshot\nstart signature=1 confirmation=1\n"
+    assert apply(kind="package", name="3-9 3") == "snapshot\nstart signature=1 confirmation=1\n"
 
 
 @pytest.mark.parametrize(("has_just_joined", "text"), [(True, "has all"), (False, "is not downgraded")])

@@ -83,6 +83,19 @@ async def test_unsafe_changes_are_refused_before_any_write(cluster, edgekube, tm
     assert not (await cluster.client.list(DAEMON_SETS)).items
 
 
+async def test_architectures_of_one_release_may_have_different_revisions(cluster, edgekube, tmp_path):
+    files = [tmp_path / f"edgekube_{name}.deb" for name in ("2-7_arm64", "2-9_armhf", "3-7_amd64")]
+    for file in (*files, tmp_path / "SHA256SUMS.sig"):
+        file.touch()
+    sums = (f"{hashlib.sha256().hexdigest()}  {file.name}\n" for file in files)
+    (tmp_path / "SHA256SUMS").write_text("".join(sums))
+    with pytest.raises(UsageError, match="must have one version"):
+        await edgekube("node", "upgrade", *files)
+    await edgekube("node", "upgrade", *files[:2], "--servers-upgraded")
+    carrier = await cluster.client.get(DAEMON_SETS, Key(NAMESPACE, NAME))
+    assert request_of(carrier.spec.template.metadata).changes[0].name == "2-7 2-9"
+
+
 @pytest.mark.parametrize("has_agent", [False, True])
 async def test_security_updates_warn_of_a_server_that_they_cannot_reach(cluster, edgekube, capsys, has_agent):
     labels = {"node-role.kubernetes.io/control-plane": "true"} if has_agent else {}
