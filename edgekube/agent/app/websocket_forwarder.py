@@ -61,11 +61,13 @@ def forwarding_for_join(url: str, problems: Problems) -> Iterator[None]:
 
 async def keep_forwarding(url: str, *, address_for_pods: str, is_connected: Callable[[], bool]) -> None:
     """Forward all ports until canceled. While the node is offline, report why the last attempt failed."""
-    latest: Sequence[Problem] = ()
+    # The connection can also fail inside a WebSocket that has opened.
+    unexplained = [Problem(reason=REASON, message=f"The agent has no connection to the server at {url}.")]
+    latest: Sequence[Problem] = unexplained
 
     def record(found: Sequence[Problem]) -> None:
         nonlocal latest
-        latest = found
+        latest = found or unexplained
 
     forwarder = WebSocketForwarder(url, os.environ, report=record)
     with (

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import ANNOTATION, NAME, NAMESPACE, UPDATES, Change, Request
-from edgekube.api.errors import AlreadyExists
+from edgekube.api.errors import AlreadyExists, Invalid
 from edgekube.cli.names import Name, node_name, select
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after
 from edgekube.cli.progress import Progress, poll
@@ -26,6 +26,7 @@ CARRIER = Name("daemonset", NAMESPACE, NAME)
 SECRETS = f"/api/v1/namespaces/{NAMESPACE}/secrets"
 SELECTOR = f"{manifests.LABEL}={NAME}"
 EXCLUSION_HINT = f"To leave a node out, run: kubectl label node NODE {manifests.EXCLUSION_LABEL}=true"
+REQUEST_PATH = f"/spec/template/metadata/annotations/{ANNOTATION.replace('/', '~1')}"
 START_SECONDS = 180.0
 COPY_SECONDS = 600.0
 
@@ -80,7 +81,7 @@ def submit(
         profile: The content of a network profile.
     """
     _create_carrier(session)
-    generation, stable = _stable_template(session)
+    latest, stable = _stable_template(session)
     request = msgspec.json.decode(stable["metadata"]["annotations"][ANNOTATION], type=Request)
     _await_pods(session, change, must_be_ready=not request.changes)
     image = (
@@ -93,19 +94,23 @@ def submit(
     request = replace(request, changes=(*kept, change))
     review = session.client.send("POST", "/apis/authentication.k8s.io/v1/selfsubjectreviews", {})
     values = {
-        f"/spec/template/metadata/annotations/{ANNOTATION.replace('/', '~1')}": request.encode(),
+        REQUEST_PATH: request.encode(),
         "/spec/template/spec/containers/0/image": image,
         f"/metadata/annotations/{workloads.CHANGE_CAUSE.replace('/', '~1')}": (
             f"{summary}, by {review['status']['userInfo']['username']}"
         ),
     }
     patch = [
-        {"op": "test", "path": "/metadata/generation", "value": generation},
+        # The generation is no sign of another command, because the server also changes the template.
+        {"op": "test", "path": REQUEST_PATH, "value": latest},
         *({"op": "add", "path": path, "value": value} for path, value in values.items()),
     ]
-    session.client.send(
-        "PATCH", workloads.path_of(CARRIER), patch, content_type="application/json-patch+json"
-    )
+    try:
+        session.client.send(
+            "PATCH", workloads.path_of(CARRIER), patch, content_type="application/json-patch+json"
+        )
+    except Invalid as error:
+        raise UsageError(f"nothing was changed. Another change may have just begun: {error}") from error
     _store_profiles(session, request, profile=profile)
     print(f"The change has begun. To follow it, run: edgekube rollout status {CARRIER}")
 
@@ -127,8 +132,8 @@ def _create_carrier(session: Session) -> None:
             session.client.send("POST", path, body)
 
 
-def _stable_template(session: Session) -> tuple[int | None, dict[str, Any]]:
-    """Return the carrier's generation and its stable pod template. Raise UsageError during a rollout."""
+def _stable_template(session: Session) -> tuple[str, dict[str, Any]]:
+    """Return the carrier's latest request and its stable template. Raise UsageError during a rollout."""
     target = workloads.read(session, CARRIER)
     if target.rollout is None:
         raise UsageError(f"{CARRIER} names no RolloutPolicy, so it would change all nodes at once")
@@ -139,7 +144,8 @@ def _stable_template(session: Session) -> tuple[int | None, dict[str, Any]]:
             f"Wait for it, or run: edgekube rollout abort {CARRIER}"
         )
     templates = {each.hash: each.template for each in workloads.revisions_of(session, target)}
-    return target.workload.metadata.generation, templates[status.stable_revision]
+    meta = target.workload.spec.template.metadata
+    return meta.annotations.get(ANNOTATION, "") if meta else "", templates[status.stable_revision]
 
 
 def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> None:

@@ -3,11 +3,12 @@
 import asyncio
 import hashlib
 import json
+from contextlib import nullcontext
 
 import pytest
 
 from edgekube.api.edge import pod_rollouts
-from edgekube.api.edge.host_changes import NAME, NAMESPACE, request_of
+from edgekube.api.edge.host_changes import ANNOTATION, NAME, NAMESPACE, request_of
 from edgekube.api.edge.pod_config import config_of
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS
@@ -94,6 +95,17 @@ async def test_architectures_of_one_release_may_have_different_revisions(cluster
     await edgekube("node", "upgrade", *files[:2], "--servers-upgraded")
     carrier = await cluster.client.get(DAEMON_SETS, Key(NAMESPACE, NAME))
     assert request_of(carrier.spec.template.metadata).changes[0].name == "2-7 2-9"
+
+
+@pytest.mark.parametrize("key", [ANNOTATION, "stamp"])
+async def test_only_another_change_interrupts_the_command(edgekube, monkeypatch, key):
+    def edit(session, *_arguments, **_options):
+        patch = {"spec": {"template": {"metadata": {"annotations": {key: "{}"}}}}}
+        session.patch(DAEMON_SETS.path(NAMESPACE, NAME), patch)
+
+    monkeypatch.setattr(host_changes, "_await_pods", edit)
+    with pytest.raises(UsageError, match="Another change") if key == ANNOTATION else nullcontext():
+        await edgekube("node", "config", "max-pods=5")
 
 
 @pytest.mark.parametrize("has_agent", [False, True])

@@ -5,7 +5,7 @@ import contextlib
 import os
 import socket
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import aiomqtt
 import pytest
@@ -91,3 +91,13 @@ async def test_mqtt_handshake_waits_until_the_forwarder_has_connected(monkeypatc
         async with MqttClient("127.0.0.1", port, tls_context=Mock(wrap_socket=Mock(side_effect=OSError))):
             pass
     assert (sock.settimeout.call_args.args[0] > FORWARDING_SECONDS) == (port == FORWARDED_BROKER)
+
+
+async def test_offline_node_has_a_problem_even_if_its_websockets_open(monkeypatch):
+    monkeypatch.setattr(websocket_forwarder, "WebSocketForwarder", forwarder := MagicMock())
+    monkeypatch.setattr(websocket_forwarder, "keep_reporting", reporting := AsyncMock())
+    is_connected = Mock(side_effect=[False, True])
+    await websocket_forwarder.keep_forwarding("wss://hq", address_for_pods="", is_connected=is_connected)
+    forwarder.call_args.kwargs["report"]([])
+    (find,) = reporting.call_args.args
+    assert [len(find()), len(find())] == [1, 0]
