@@ -18,6 +18,7 @@ from edgekube.agent.network.sites.coordinator import SiteEffects, Sites
 from edgekube.agent.network.sites.neighbors import NeighborTable
 from edgekube.agent.network.sites.tunnel import TunnelAccess
 from edgekube.agent.state.reporter import node_warning
+from edgekube.api.edge.reserved_ports import FORWARDED_BROKER
 from edgekube.host.network.base import NetworkError, Peer
 from edgekube.host.network.netlink.rtnetlink import Rtnetlink
 from edgekube.host.network.pods.linux import LinuxPodNetwork
@@ -140,6 +141,11 @@ class SiteRoutes:
             )
 
     def _open_tunnel(self) -> AbstractAsyncContextManager[Tunnel]:
+        if any(port == FORWARDED_BROKER for _, port in self._parts.transport.brokers()):
+            raise NetworkError(
+                "a node that uses wss:// has no tunnel to other sites. Keep each Service's traffic "
+                "at its site with `trafficDistribution: PreferSameZone`"
+            )
         from edgekube.host.network.wireguard.linux import open_tunnel  # noqa: PLC0415 - most clusters have one site
 
         return open_tunnel(self._network.config.gateways)
