@@ -40,6 +40,8 @@ from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
 from edgekube.protocol.websocket import API, BROKER, WebSocket
 
 REASON = "WebSocketFailing"
+BUFFER_BYTES = 64 << 10
+"""The limit on each queue of unsent data. With long queues, a client takes a slow uplink for a dead one."""
 MAX_CLIENTS = 64
 """The limit on connections for each listening socket. The local users or the pods share it fairly."""
 REPORT_DELAY_SECONDS = 15.0
@@ -113,6 +115,7 @@ class WebSocketForwarder:
             components = []
             for port, target in targets.items():
                 (listener,) = listen_on((address,), port)
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
                 work = partial(self._serve, stack.enter_context(listener), target)
                 components.append(Component(f"websocket-{target}", work))
             stop, stopped = map(stack.enter_context, socket.socketpair())
@@ -167,6 +170,9 @@ class WebSocketForwarder:
                     streams = await asyncio.open_connection(host, port, ssl=self._context)
                     connection = ClientConnection(*streams)
                 stack.callback(abort, connection.writer.transport)
+                connection.writer.transport.set_write_buffer_limits(BUFFER_BYTES)
+                outer = connection.writer.get_extra_info("socket")
+                outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BUFFER_BYTES)
                 return await self._upgrade(connection, target)
         except OSError as error:
             route = f"through the proxy {proxy.host} port {proxy.port}" if proxy else "without a proxy"
