@@ -22,7 +22,7 @@ class OsUpdates(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, r
     count: Annotated[int, msgspec.Meta(ge=0, le=99_999)] | None = None
     """The number of installed packages that have a newer version in the node's security lists."""
     manual: Annotated[int, msgspec.Meta(ge=0, le=99_999)] = 0
-    """How many of those packages `edgekube node upgrade --security` leaves to the owner."""
+    """The number of those packages that `edgekube node upgrade --security` leaves to the owner."""
     lists_time: Annotated[int, msgspec.Meta(ge=0, le=1 << 33)] = 0
     """The Unix time at which the archive published those lists, or 0 if the node has none."""
     reboot_required: bool | None = None

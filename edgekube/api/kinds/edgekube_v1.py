@@ -87,7 +87,7 @@ class Board(_Value, frozen=True, kw_only=True):
     security_updates: int | None = None
     """The number of packages with a pending security update, or None if it is unknown or out of date."""
     manual_updates: int = 0
-    """How many of those packages need a manual update, such as a held package or a Raspberry Pi's kernel."""
+    """The number of those packages that need a manual update, such as a Raspberry Pi's kernel."""
     package_lists_time: str = ""
     """The time at which the node's lists of security updates were published."""
     reboot_required: bool | None = None

@@ -18,7 +18,7 @@ REBOOT_MARGIN_SECONDS = 15
 
 
 class Replaced(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a machine had before a change. `upgrade.sh` keeps the package itself, and network profiles."""
+    """The state of a machine before a change. `upgrade.sh` keeps the package itself, and network profiles."""
 
     version: str = ""
     settings: Mapping[str, Any] = {}
@@ -183,9 +183,16 @@ def plan(journal: Journal, request: Request, *, pod: str) -> Apply | Undo | Fail
     # A later change may be the owner's repair, so a failed undo does not hold it up.
     if isinstance(reversal, Undo) or not missing:
         return reversal
-    for change in missing:
-        if (entry := journal.entries.get(change.id)) and entry.pod == pod and entry.state != "applied":
-            return Fail(entry.reason)
+    failures = {
+        change.id: entry.reason
+        for change in missing
+        if (entry := journal.entries.get(change.id)) and entry.pod == pod and entry.state != "applied"
+    }
+    if failures:
+        # Only security updates are independent of the earlier changes.
+        missing = [each for each in missing if each.kind == UPDATES and each.id not in failures]
+        if not missing:
+            return Fail(next(iter(failures.values())))
     change = missing[0]
     return Apply(change, is_new=change.id == request.changes[-1].id and change.id not in journal.inherited)
 

@@ -167,3 +167,9 @@ def test_setting_that_a_withdrawn_change_had_replaced_is_applied():
 
 def test_new_package_comes_last_so_that_it_can_be_undone():
     assert [each.change for each in steps(journal(), request(SETTING, PACKAGE))] == [SETTING, PACKAGE]
+
+
+def test_failed_setting_does_not_keep_security_updates_from_a_machine():
+    wanted = Request(series="first", changes=(SETTING, PACKAGE, UPDATES), may_reboot=True)
+    assert plan(journal(setting="failed"), wanted, pod="pod") == Apply(UPDATES, is_new=True)
+    assert isinstance(plan(journal(setting="failed", updates="applied"), wanted, pod="pod"), Fail)
