@@ -170,7 +170,12 @@ class WebSocketRelay:
         reads = itertools.count(1)
 
         def admit_if_authenticated() -> None:
-            if next(reads) == AUTHENTICATED_READS and self._pending.pop(owner, sock):
+            if not self._pending.pop(owner, sock):
+                return
+            if next(reads) < AUTHENTICATED_READS:
+                # As the newest entry, a handshake must outlast a flood for only one more round trip.
+                self._pending.add(owner, sock, sock)
+            else:
                 self._admitted[target].add(owner, sock, sock)
                 self._node_networks[owner] = self._node_networks.pop(owner, None)
                 if len(self._node_networks) > MAX_ADMITTED:

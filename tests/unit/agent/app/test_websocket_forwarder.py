@@ -9,6 +9,8 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import aiomqtt
 import pytest
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection
 
 from edgekube.agent.app import websocket_forwarder
 from edgekube.agent.app.websocket_forwarder import WebSocketForwarder
@@ -101,3 +103,21 @@ async def test_offline_node_has_a_problem_even_if_its_websockets_open(monkeypatc
     forwarder.call_args.kwargs["report"]([])
     (find,) = reporting.call_args.args
     assert [len(find()), len(find())] == [1, 0]
+
+
+def test_forwarder_queues_little_data_for_a_slow_uplink(monkeypatch):
+    monkeypatch.setattr(websocket_forwarder, "unverified_context", lambda: None)
+    port = free_port()
+    with contextlib.ExitStack() as stack:
+        relay = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        forwarder = WebSocketForwarder(f"wss://127.0.0.1:{relay.getsockname()[1]}", {}, report=Mock())
+        stack.enter_context(forwarder.forwarding("127.0.0.1", {port: "api"}))
+        client = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+        uplink = stack.enter_context(relay.accept()[0])
+        handshake = WSConnection(ConnectionType.SERVER)
+        handshake.receive_data(uplink.recv(4096))
+        uplink.sendall(handshake.send(AcceptConnection()))
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
+        client.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            client.sendall(bytes(1 << 20))

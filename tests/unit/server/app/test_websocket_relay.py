@@ -145,3 +145,13 @@ async def test_client_that_does_not_read_holds_little_data_and_is_dropped(monkey
         await relay.open("203.0.113.1", target="/api")
         # This includes the buffers of the client and of the target.
         assert 0 < await total < 2 << 20
+
+
+@pytest.mark.parametrize("attacker", ["198.51.100.{}", "203.0.113.1"], ids=["many networks", "same network"])
+async def test_silent_clients_do_not_displace_a_handshake_that_makes_progress(monkeypatch, attacker):
+    monkeypatch.setattr(websocket_relay, "MAX_PENDING", 4)
+    async with echo_relay() as relay:
+        node, _ = await relay.open("203.0.113.1")
+        for number in range(10):
+            await relay.open(attacker.format(number))
+            assert await echoes(node)
