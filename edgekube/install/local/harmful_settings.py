@@ -19,6 +19,7 @@ from edgekube.config.paths import AgentPaths
 from edgekube.host.board.linux import LinuxBoard
 from edgekube.host.runtime import docker
 from edgekube.host.runtime.cgroups import Cgroups
+from edgekube.host.runtime.registry.registries_yaml import find_mistakes
 from edgekube.install.service_settings import agent_options
 from edgekube.install.settings import AGENT, Settings
 from edgekube.install.steps import ProvisionError
@@ -45,7 +46,7 @@ def check(before: Settings, after: Settings) -> None:
         *_crossed_thresholds(old.node.eviction, new.node.eviction, observed=observed),
         *_excessive_reservations(old.node, new.node, observed=observed, cpus=facts.cpus),
         *_conflicts_with_pods(old, new, pod_pids=list(_pids_of_running_pods(old.cgroup_root))),
-        *_missing_files(old, new),
+        *_unusable_files(old, new),
     ]
     if harms:
         raise ProvisionError(". ".join([*harms, "Nothing was changed"]), problem_reason="InvalidSettings")
@@ -106,10 +107,13 @@ def _conflicts_with_pods(old: AgentOptions, new: AgentOptions, *, pod_pids: Sequ
         yield "runtime: the pods would run twice. Stop them with `sudo systemctl stop edgekube-pods`"
 
 
-def _missing_files(old: AgentOptions, new: AgentOptions) -> Iterator[str]:
+def _unusable_files(old: AgentOptions, new: AgentOptions) -> Iterator[str]:
     file = new.node.kubelet.get("resolv_conf")
     if file and file != old.node.kubelet.get("resolv_conf") and not Path(file).exists():
         yield f"resolv-conf: {file} does not exist, so pods would lose their name servers"
+    registries = new.node.private_registry
+    if registries != old.node.private_registry and registries.exists():
+        yield from (f"private-registry: {each}" for each in find_mistakes(registries))
     folder = new.node.manifests
     previous = old.node.manifests or old.data_dir / "manifests"
     if folder and not folder.is_dir() and any(previous.glob("[!.]*")):

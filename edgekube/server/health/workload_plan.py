@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import is_carrier
+from edgekube.api.edge.host_changes import NAME, failure_of, is_carrier
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import (
@@ -218,6 +218,8 @@ def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
 
 def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]:
     """Return why a pod has no node, why its containers fail, or else what it is waiting for."""
+    if (cause := failure_of(pod.metadata, pod.status)) and not_ready_since(pod):
+        return [_host_failure(pod, cause)]
     unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
     failures = running_failures(pod, now=workload.now)
     delay = unplaced or _delay(workload, pod, failing={each.values["container"] for each in failures})
@@ -233,6 +235,16 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
         for each in found
         if each
     ]
+
+
+def _host_failure(pod: core_v1.Pod, cause: str) -> Problem:
+    return Problem(
+        reason="RolloutBlocked",
+        message=f"Node {pod.spec.node_name} cannot apply a change: {cause}",
+        since=pod.metadata.creation_timestamp,
+        values={"rollout": rollout_name("DaemonSet", NAME)},
+        nodes=(pod.spec.node_name,),
+    )
 
 
 def _in_context(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Problem) -> Problem:

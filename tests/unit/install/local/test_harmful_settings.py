@@ -39,6 +39,7 @@ def node(tmp_path, monkeypatch):
         ("pod-max-pids", 1, -1),
         ("runtime", "docker://", ""),
         ("resolv-conf", "/missing", "/dev/null"),
+        ("private-registry", "/etc/os-release", "/dev/null"),
         ("pod-manifest-path", "/missing", "/usr"),
     ],
 )

@@ -875,3 +875,11 @@ async def test_expensive_diagnosis_is_stopped_and_reported(pods, reason, monkeyp
     controller = controller_with_missing_claim("a" * 40 + "b" * 20, claims, pods=pods)
     await controller.reconcile(Subject("StatefulSet", "shop", "web"))
     assert [each.reason for each in controller.check().find()] == [reason]
+
+
+def test_failed_host_change_names_the_node_and_the_machines_own_reason():
+    last = exited(code=1)
+    last["terminated"]["message"] = "No key."
+    carrier = pod(restartCount=1, state=running(1), lastState=last)
+    carrier["metadata"] |= {"namespace": "kube-system", "annotations": {"edgekube.io/host-changes": "{}"}}
+    assert "Node n1 cannot apply a change: No key." in diagnose(carrier).message
