@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "2969cf463e2a937dcb9d7f11962731b645b01de3"
+BASELINE = "46e95ab2955416c9554c8d19d6a2de60b3e6271a"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
