@@ -207,6 +207,20 @@ try_profile() {
     [ -z "$(nmcli --get-values connection.permissions connection show uuid "$uuid")" ] ||
         fail "the profile is restricted to a user, so it would not be active after a boot. Remove the key permissions"
     nmcli --wait "$(field seconds)" connection up uuid "$uuid"
+    activate_as_at_boot
+}
+
+# Let NetworkManager choose the device's profile by itself. After a real boot, a fault would look like an outage.
+activate_as_at_boot() {
+    # Among profiles of equal priority, it prefers the one that was active last, and it counts whole seconds.
+    sleep 2
+    nmcli device disconnect $(nmcli --get-values GENERAL.DEVICES connection show uuid "$uuid")
+    systemctl restart NetworkManager.service
+    for _ in $(seq "$(field seconds)"); do
+        ! active_profiles | grep -qxF "$uuid" || return 0
+        sleep 1
+    done
+    fail "NetworkManager does not choose it, so it would not be active after a boot. Raise its autoconnect-priority"
 }
 
 keep_profile() {

@@ -36,7 +36,10 @@ case $* in
 *FILENAME*) echo u:$(ls /run/NetworkManager/*/* 2>/dev/null) ;;
 *autoconnect*) echo yes ;;
 *permissions*) sed -n s/^permissions=//p /run/NetworkManager/*/* ;;
-*--active) echo u ;;
+*--active) [ -e /mnt/inactive ] || echo u ;;
+*GENERAL.DEVICES*) echo eth0 ;;
+*"connection up"*) rm -f /mnt/inactive ;;
+"device disconnect eth0") ! grep -q priority=-1 /run/NetworkManager/*/* || touch /mnt/inactive ;;
 esac
 """
 ADDED_LIBRARY = f"{PREFIX}/lib/site-packages/libcloud.py"
@@ -316,6 +319,7 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
     assert "needs NetworkManager" in machine.change(start)
     machine.path("proc/sys/kernel/random/uuid").write_text("u\n")
     machine.add_program("nmcli", NMCLI)
+    machine.add_program("sleep", "")
     machine.path(f"{UNITS}/edgekube-server.service").touch()
     assert "a server reaches itself" in machine.change(start)
     machine.path(f"{UNITS}/edgekube-server.service").unlink()
@@ -324,6 +328,10 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
 
     file.write_text("[connection]\npermissions=user:pi\n")
     assert "restricted to a user" in machine.change(start)
+
+    file.write_text("[connection]\nautoconnect-priority=-1\n")
+    assert "would not be active after a boot" in machine.change(start.replace("600", "1"))
+    assert not saved.exists()
 
     file.write_text("[connection]\npsk=hunter2\n")
     set_gate(machine, "grep -rl psk /etc/NetworkManager /run/NetworkManager 2>/dev/null; exit 1")

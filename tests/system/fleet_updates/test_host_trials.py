@@ -190,9 +190,19 @@ def test_wrong_profile_is_rolled_back_and_a_working_one_is_saved_and_can_be_undo
     NODE.path(file).write_text(profile(f"{NETWORK}.12/24,{LAPTOP}"))
     NODE.run(f"EDGEKUBE_CHANGE_ID=move edgekube config network {file} --timeout {2 * SECONDS}s")
     assert NODE.run(observe).count(f"{NETWORK}.12/24") == 2
+    cut_power()
+    wait_until_node_works()
+    assert NODE.run(observe).count(f"{NETWORK}.12/24") == 2
     NODE.run(f"sh /{SCRIPT} start-undo move {2 * SECONDS}")
     assert_result("succeeded")
     assert NODE.run(observe) == before
+
+
+def test_profile_that_a_boot_would_not_choose_is_rolled_back():
+    text = profile(f"{NETWORK}.12/24,{LAPTOP}").replace("[ipv4]", "autoconnect-priority=-1\n[ipv4]")
+    NODE.path("/srv/spare.nmconnection").write_text(text)
+    NODE.run(f"sh /{SCRIPT} start-network /srv/spare.nmconnection {SECONDS}")
+    assert_result("rolled-back", "autoconnect-priority")
 
 
 def test_wrong_profile_does_not_survive_a_power_cut():
