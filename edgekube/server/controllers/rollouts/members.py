@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
-from edgekube.api.edge.host_changes import failure_of, needs_trial
+from edgekube.api.edge.host_changes import failure_of, is_carrier, needs_trial
+from edgekube.api.edge.os_updates import read_os_updates
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
@@ -217,6 +218,7 @@ def _member(
         or (absence is not None and is_testing and _had_switched(before, status.revision))
         or (is_offline and is_testing and _has_left_with_change(workload, before, status=status))
         or (is_offline and is_testing and _has_equal_trial(workload, replicas))
+        or (is_offline and is_testing and _has_left_before_reboot(observed, before))
     )
     doubt = None
     if is_testing and has_switched and failure is None:
@@ -330,6 +332,15 @@ def _has_left_with_change(workload: Workload, before: NodeProgress, *, status: S
             has_images(workload, revision, images=images_of(workload, revision))
             or keeps_changed_setting(workload, revision, stable=status.stable_revision, node=before.name)
         )
+    )
+
+
+def _has_left_before_reboot(observed: ObservedRollout, before: NodeProgress) -> bool:
+    """Return whether a power cut may have booted security updates whose trial was postponed."""
+    return (
+        is_carrier(observed.workload.owner.metadata)
+        and before.state in {"Downloading", "Waiting", "Switching"}
+        and bool(read_os_updates(observed.nodes[before.name].metadata.annotations).reboot_required)
     )
 
 

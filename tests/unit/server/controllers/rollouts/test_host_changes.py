@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
+from edgekube.api.edge.os_updates import OS_UPDATES_ANNOTATION
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
@@ -183,6 +184,25 @@ def test_trial_that_misses_the_window_is_canceled_without_a_failure(state, exit_
     pods = [carrier(announced("b", "OutsideWindow")), carrier(successor("b", state), exit_code=exit_code)]
     result = plan(observed(pods, "updates", nodes={}))
     assert (result.status.phase, actions(result)) == (phase, expected)
+
+
+@pytest.mark.parametrize(
+    ("before", "needs_reboot", "expected"),
+    [
+        ("Waiting", "true", {}),
+        ("Waiting", "false", {"c": "DOWNLOAD"}),
+        ("Pending", "true", {"c": "DOWNLOAD"}),
+    ],
+)
+def test_canary_that_goes_offline_before_its_reboot_is_not_replaced(before, needs_reboot, expected):
+    report = {"annotations": {OS_UPDATES_ANNOTATION: f'{{"rebootRequired": {needs_reboot}}}'}}
+    state = observed([pod("b"), pod("c")], "updates", nodes={"b": OFFLINE | report})
+    status = replace(plan(state).status, nodes=(NodeProgress(name="b", state=before, wave="canary"),))
+    for _ in range(2):
+        result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status)))
+        status = result.status
+        assert actions(result) == expected
+        assert (status.reason == "NodeLost") is (not expected)
 
 
 def test_only_a_carrier_that_had_a_trial_proves_security_updates():
