@@ -83,11 +83,12 @@ def fingerprint(path):
 def cluster_keys():
     """Return the names of the settings that the cluster has changed on this host, separated by spaces."""
     try:
-        entries = json.loads(read("/var/lib/edgekube-upgrade/host-changes.json"))["entries"].values()
+        journal = json.loads(read("/var/lib/edgekube-upgrade/host-changes.json"))
+        entries = journal["entries"].values()
     except (ValueError, KeyError):
         return ""
     keys = {key for each in entries if each["state"] != "failed" for key in each.get("keys", ())}
-    return " ".join(sorted(keys))
+    return " ".join(sorted(keys.union(journal.get("earlier_keys", ()))))
 
 
 def main():

@@ -51,6 +51,8 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     entries: Mapping[str, Entry] = {}
     inherited: tuple[str, ...] = ()
     """The changes that are older than the machine's first pod, for example because it joined later."""
+    earlier_keys: tuple[str, ...] = ()
+    """The settings that earlier carriers have changed. The Ansible role must still leave them alone."""
 
     def with_entry(self, change_id: str, entry: Entry | None) -> "Journal":
         """Return the journal with a new last entry for a change, or without the change."""
@@ -124,7 +126,12 @@ def with_start(journal: Journal, step: Apply | Reboot | Undo, *, pod: str, boot_
 def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | None) -> Journal:
     """Return the journal with the result of the machine's last change, which must have ended."""
     if journal.series != request.series:
-        return Journal(series=request.series, inherited=tuple(each.id for each in request.changes))
+        keys = {key for each in journal.entries.values() if each.state != "failed" for key in each.keys}
+        return Journal(
+            series=request.series,
+            inherited=tuple(each.id for each in request.changes),
+            earlier_keys=tuple(sorted(keys.union(journal.earlier_keys))),
+        )
     for change_id, entry in journal.entries.items():
         if status is not None and status.change_id == run_id(change_id, entry):
             failure = "" if status.state == SUCCEEDED else status.reason or status.describe()

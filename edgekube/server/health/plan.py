@@ -21,6 +21,7 @@ from edgekube.api.edge.board_annotations import (
     VERSION_ANNOTATION,
 )
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, read_budgets
+from edgekube.api.edge.host_changes import MISSED_ANNOTATION
 from edgekube.api.edge.labels import BOARD_MODEL
 from edgekube.api.edge.node_conditions import (
     AGENT_PROBLEM_PREFIX,
@@ -244,6 +245,13 @@ def _problems(
             yield other.with_values(condition=printable(kind))
     yield from (problem("PodmanUntested", message) for message in _untested_runtime(node))
     yield from _failed_reboot(node, subject)
+    yield from _missed_changes(node, subject)
+
+
+def _missed_changes(node: core_v1.Node, subject: Subject) -> Iterator[Problem]:
+    if MISSED_ANNOTATION in node.metadata.annotations:
+        message = "A restore of the server removed the changes that it was waiting for."
+        yield Problem(reason="HostChangesMissed", message=message, subject=subject)
 
 
 def is_reboot_requested(node: core_v1.Node) -> bool:

@@ -14,6 +14,7 @@ The changes are part of the restored store, so no controller and no node ever re
 | Backups that are due for pruning | The retention was extended. | Pruning waits for its schedule. |
 | The taint out-of-service | The node runs pods again. | It is removed. |
 | The list of host changes | The machines have received or undone changes. | It is removed. |
+| A node that lacks host changes | It may have caught up. | It gets an annotation, which `status` reports. |
 """
 
 import logging
@@ -25,13 +26,15 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import is_carrier
+from edgekube.api.edge.host_changes import MISSED_ANNOTATION, NAME, NAMESPACE, is_carrier
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, VolumeReview
+from edgekube.api.edge.staged_rollouts import rollout_name
 from edgekube.api.edge.volume_inventories import VolumeInventory, VolumeInventoryStatus, owned_by
 from edgekube.api.helpers.persistent_volumes import Volume, is_bound_to_claim, is_deleted_and_unbound
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
 from edgekube.api.types import core_v1, meta_v1
@@ -102,7 +105,7 @@ def mark_restored(
     replaced = VolumeObjects(previous)
     lost = {key for key in snapshot.volumes if snapshot.is_deleted(key) and not replaced.is_deleted(key)}
     changes = (
-        *_node_changes(snapshot, replaced),
+        *_node_changes(snapshot, replaced, outdated=_outdated_nodes(records, previous)),
         *_volume_changes(snapshot, replaced, lost=lost, former_server=former_server),
         *_inventory_changes(snapshot, replaced, lost=lost),
         *_carrier_changes(records),
@@ -150,15 +153,38 @@ def _carrier_changes(records: Sequence[Record]) -> Iterator[_Change]:
             yield DAEMON_SETS, key, None
 
 
+def _outdated_nodes(records: Sequence[Record], previous: Sequence[Record]) -> set[str]:
+    """Return the nodes that lack a host change, according to the newest store that has their rollout."""
+    rollouts = _decoded(records, STAGED_ROLLOUTS) | _decoded(previous, STAGED_ROLLOUTS)
+    rollout = rollouts.get(Key(NAMESPACE, rollout_name("DaemonSet", NAME)))
+    if rollout is None:
+        return set()
+    status = rollout.status
+    wanted = status.stable_revision if status.phase == "RolledBack" else status.revision
+    return {
+        node.name
+        for node in status.nodes
+        if node.state != "Updated" and not (node.has_run and node.fallback_revision == wanted)
+    }
+
+
 def _has_out_of_service_taint(node: core_v1.Node | None) -> bool:
     return node is not None and any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints)
 
 
-def _node_changes(snapshot: VolumeObjects, replaced: VolumeObjects) -> Iterator[_Change]:
-    for key, node in snapshot.nodes.items():
+def _node_changes(
+    snapshot: VolumeObjects, replaced: VolumeObjects, *, outdated: set[str]
+) -> Iterator[_Change]:
+    for key, saved in snapshot.nodes.items():
+        node = saved
         if _has_out_of_service_taint(node) and not _has_out_of_service_taint(replaced.nodes.get(key)):
             taints = tuple(taint for taint in node.spec.taints if taint.key != OUT_OF_SERVICE)
-            yield core.NODES, key, replace(node, spec=replace(node.spec, taints=taints))
+            node = replace(node, spec=replace(node.spec, taints=taints))
+        if key.name in outdated:
+            annotations = {**node.metadata.annotations, MISSED_ANNOTATION: "true"}
+            node = replace(node, metadata=replace(node.metadata, annotations=annotations))
+        if node != saved:
+            yield core.NODES, key, node
 
 
 def _volume_changes(

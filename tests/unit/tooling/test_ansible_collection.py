@@ -10,13 +10,16 @@ import sys
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 import yaml
 
 import edgekube
+from edgekube.api.edge.host_changes import Request
 from edgekube.config.joining.authority_history import history_file
 from edgekube.install import service_settings
 from edgekube.install.bundle import write_checksums
+from edgekube.install.host_changes.plan import Entry, Journal, with_result
 from tests.support.paths import REPO_ROOT
 
 COLLECTION = REPO_ROOT / "ansible"
@@ -223,6 +226,16 @@ def test_ansible_facts_name_the_same_cluster_before_and_after_ca_rotations(tmp_p
     assert cluster_of(third, third, second, first) == cluster
     assert cluster_of(second, third, second, first) == cluster, "a power cut can leave the history ahead"
     assert cluster_of(foreign, second, first) == hashlib.sha256(b"other").hexdigest()
+
+
+def test_settings_from_the_cluster_stay_known_after_its_restore(monkeypatch):
+    cluster_keys = load_module("board_facts", monkeypatch)["cluster_keys"]
+    entries = {"1": Entry(state="applied", keys=("max-pods",)), "2": Entry(state="failed", keys=("server",))}
+    journal = Journal(series="first", entries=entries)
+    monkeypatch.setitem(cluster_keys.__globals__, "read", lambda _: msgspec.json.encode(journal))
+    for series in ("first", "second", "third"):
+        journal = with_result(journal, Request(series=series), status=None)
+        assert cluster_keys() == "max-pods"
 
 
 @pytest.mark.attack("stolen board", "returns false data to Ansible")

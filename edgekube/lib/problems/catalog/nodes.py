@@ -251,6 +251,14 @@ ENTRIES = {
         command="kubectl annotate node {name} edgekube.io/reboot-",
         docs="nodes.md#a-node-does-not-reboot",
     ),
+    "HostChangesMissed": Entry(
+        severity="Warning",
+        title="Changes missed",
+        summary="may have missed an upgrade or a setting",
+        remedy="Repeat your last upgrades and changes of settings, and then remove this warning:",
+        command="kubectl annotate nodes --all edgekube.io/missed-host-changes-",
+        docs="nodes.md#a-node-has-missed-changes",
+    ),
     "OtherCondition": Entry(
         severity="Warning",
         title="Other condition",

@@ -10,6 +10,7 @@ from edgekube.api.edge.host_changes import Request
 from edgekube.api.edge.volume_inventories import HeldData, VolumeInventory, VolumeInventoryStatus
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, NodeProgress, StagedRolloutStatus
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES, VOLUME_INVENTORIES
 from edgekube.api.resource import key_of
 from edgekube.api.types import meta_v1
@@ -18,6 +19,7 @@ from edgekube.apiserver.store.base import Record
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
 from edgekube.install.host_changes import manifests
+from edgekube.server.health.plan import plan_board
 from edgekube.server.snapshots.restore import Admitted, OpenedSnapshot, restore_snapshot
 from edgekube.server.snapshots.restored_records import mark_restored
 from tests.support.controllers.local_volumes import CLAIM, TIME, WRITTEN_OFF, node, persistent_volume, volume
@@ -32,6 +34,7 @@ RESOURCES = {
         VOLUME_INVENTORIES,
         PODS,
         DAEMON_SETS,
+        STAGED_ROLLOUTS,
     )
 }
 BOUND = (CLAIM, persistent_volume())
@@ -92,6 +95,28 @@ def test_restore_asks_no_machine_for_its_earlier_version_or_settings(caplog):
     assert not caplog.text
     assert not mark_restored(records(carrier("kube-system")))
     assert "repeat `edgekube node upgrade`" in caplog.text
+
+
+def test_status_reports_the_nodes_that_a_restore_keeps_from_catching_up():
+    def rollout(phase, fallback):
+        progress = NodeProgress(name="a", state="Offline", has_run=True, fallback_revision=fallback)
+        stable = "new" if phase == "Complete" else "old"
+        return STAGED_ROLLOUTS.type(
+            metadata=meta_v1.ObjectMeta(namespace="kube-system", name="daemonset-host-changes"),
+            status=StagedRolloutStatus(
+                phase=phase, revision="new", stable_revision=stable, nodes=(progress,)
+            ),
+        )
+
+    def reasons(*saved, previous=()):
+        found = msgspec.convert(restored(node("a"), *saved, previous=previous)["nodes"], NODES.type)
+        board = plan_board(found, (), sample=None, before=None, now=0, is_zone_offline=False)
+        return [each.reason for each in board.problems]
+
+    assert reasons(rollout("Complete", "old")) == ["HostChangesMissed"]
+    assert reasons(previous=[rollout("Progressing", "old")]) == ["HostChangesMissed"]
+    assert not reasons(rollout("RolledBack", "old"))
+    assert not reasons(rollout("Progressing", "old"), previous=[rollout("Complete", "new")])
 
 
 def test_deletion_continues_only_if_the_replaced_store_confirms_it():
