@@ -296,6 +296,7 @@ def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
         health.disk_check(agent.options.data_dir),
         health.runtime_check(agent.runtime),
         health.pod_check(agent.kubelet),
+        health.ssh_check(agent.kubelet, agent.config),
         health.connection_check(
             agent.link, agent.transport, brokers=joined_brokers(agent.options, agent.member)
         ),

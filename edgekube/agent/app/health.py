@@ -208,6 +208,24 @@ def pod_check(kubelet: Kubelet) -> HealthCheck:
     return HealthCheck(run=check, problem=problem, is_gate_only=True)
 
 
+def ssh_check(kubelet: Kubelet, config: KubeletConfig) -> HealthCheck:
+    """Return the check that this agent can serve SSH streams, unless they are turned off."""
+    is_needed = bool(config.ssh_ports)
+
+    async def check() -> str:
+        nonlocal is_needed
+        if is_needed:
+            from edgekube.agent.kubelet.gate_ssh import find_ssh_fault  # noqa: PLC0415 - only for a trial
+
+            if cause := await find_ssh_fault(kubelet.stream_handler, config):
+                return cause
+            is_needed = False  # The code of this process does not change, and each stream is logged.
+        return ""
+
+    problem = Problem(reason="SshFailing", message="The agent cannot serve an SSH stream.")
+    return HealthCheck(run=check, problem=problem, is_gate_only=True)
+
+
 def dns_check(address: str, domain: str, *, port: int = 53) -> HealthCheck:
     """Return the check that the cluster DNS responds at the address that pods use.
 

@@ -27,6 +27,7 @@ SERVICE_FAULTS = frozenset(
         "InvalidSettings",
         "PodNetworkSetupFailed",
         "DnsFailing",
+        "SshFailing",
     }
 )
 OTHER_CAUSES = frozenset(

@@ -32,6 +32,7 @@ WRONG_BROKER = (
     "assembly.joined_brokers = lambda *_: ('mqtts://127.0.0.1:1',)\n"
     "assembly.BrokerList.set_joined = lambda *_: None\n"
 )
+NO_SSH = "import edgekube.agent.kubelet.ssh\nedgekube.agent.kubelet.ssh._read_host_keys = lambda _: []\n"
 
 
 @pytest.fixture(scope="module")
@@ -139,8 +140,9 @@ def test_node_behind_nat_is_reachable_only_through_the_tunnel(remote_laptop):
         ("91", CRASH, "The new version did not start"),
         ("92", HANG, "The time limit has expired"),
         ("93", WRONG_BROKER, "FAIL ServerUnreachable"),
+        ("94", NO_SSH, "FAIL SshFailing"),
     ],
-    ids=["crashes", "hangs", "cannot connect"],
+    ids=["crashes", "hangs", "cannot connect", "breaks SSH"],
 )
 def test_node_returns_from_a_faulty_version_while_its_pod_keeps_running(
     remote_laptop, tmp_path, version, code, reason

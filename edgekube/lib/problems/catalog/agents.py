@@ -89,6 +89,12 @@ ENTRIES = {
         command=LOG_COMMAND,
         docs="network.md#dns-does-not-work-in-pods",
     ),
+    "SshFailing": Entry(
+        summary="cannot relay SSH connections",
+        remedy=READ_LOG,
+        command=LOG_COMMAND,
+        docs="installation.md#an-upgrade-was-rolled-back",
+    ),
     "KubeletPortUnavailable": Entry(
         is_external=True,
         summary="cannot open the port for its metrics",

@@ -19,7 +19,7 @@ async def run_gate(harness):
     agent = MagicMock(kubelet=harness.kubelet)
     agent.member.facts = MagicMock(cluster_dns="127.0.0.1", cluster_domain="cluster.local")
     with patch.object(assembly, "joined_brokers"):
-        (check,) = (each for each in assembly.health_checks(agent) if each.is_gate_only)
+        check, _ssh_check = (each for each in assembly.health_checks(agent) if each.is_gate_only)
     return await health_checks._run(check)
 
 

@@ -13,6 +13,7 @@ ETCD_SERVER = Settings("both", {"cluster-init": True})
     ("reasons", "installed", "expected"),
     [
         ({"Exited"}, NODE, True),
+        ({"SshFailing"}, NODE, True),
         ({"RuntimeFailing", "NotConnected"}, NODE, True),
         ({"NotConnected", "TunnelFailing"}, NODE, False),
         ({"NotStarted", "ServiceStopped"}, NODE, False),
