@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from edgekube.api.edge import host_changes
 from edgekube.api.edge.backups import (
     CONFIGURATION_PATH,
     IMAGES_PATH,
@@ -136,7 +137,10 @@ def _add_nodes(report: StatusReport, boards: Sequence[Board]) -> None:
 
 
 def _add_workloads(report: StatusReport, is_ready: dict[Subject, bool], *, namespace: str) -> None:
-    # Jobs and single pods count only while they have a problem.
+    # Jobs and single pods count only while they have a problem. So does the carrier of host changes, which
+    # would otherwise seem to be starting for as long as any node is offline.
+    carrier = Subject(DAEMON_SETS.kind, host_changes.NAMESPACE, host_changes.NAME)
+    is_ready = {each: ready for each, ready in is_ready.items() if each != carrier}
     troubled = {each.subject for each in report.problems if "desired" in each.values}
     starting = [each for each, ready in is_ready.items() if not ready and each not in troubled]
     total = len(troubled | is_ready.keys())

@@ -33,6 +33,7 @@ from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import suggestion
 from edgekube.lib.problems import Problem
 from edgekube.server.health.claim_failures import binding_failure
+from edgekube.server.health.plan import status_of
 from edgekube.server.health.pod_failures import GRACE_SECONDS, cause_of_event, known_cause, restated
 
 DEFAULT_SCHEDULER = "default-scheduler"
@@ -81,10 +82,19 @@ def scheduling_failure(pod: core_v1.Pod, cluster: ObservedCluster) -> Problem | 
         values={"pod": pod.metadata.name},
     )
     if refusal is not None:
-        return _claim_failure(pod, cluster, failure=failure) or _node_failure(pod, cluster, failure=failure)
+        return (
+            _claim_failure(pod, cluster, failure=failure)
+            or _joining_failure(pod, cluster, failure=failure)
+            or _node_failure(pod, cluster, failure=failure)
+        )
     if cluster.now - parse_time(failure.since) < GRACE_SECONDS:
         return None
     return _unattempted(pod, cluster, failure=failure) or _claim_failure(pod, cluster, failure=failure)
+
+
+def has_reported(node: core_v1.Node) -> bool:
+    """Return whether a node has sent its status. Joining creates the Node without any resources."""
+    return bool(node.status.allocatable) or status_of(node)[0] != "Joining"
 
 
 def _unattempted(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem | None:
@@ -147,6 +157,18 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
         if event or cause != "ClaimUnbound":
             break
     return waiting
+
+
+def _joining_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem | None:
+    """Return a failure if a pod selects only nodes whose resources are still unknown."""
+    joining = ""
+    for node in cluster.nodes:
+        if matches_node(pod.spec, node.metadata.name, node.metadata.labels):
+            if has_reported(node):
+                return None
+            joining = node.metadata.name
+    message = f"Node {joining} has not reported yet."
+    return restated(failure, "NodesUnavailable", message, node=joining) if joining else None
 
 
 def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem:
@@ -298,7 +320,7 @@ def _unavailability(spec: core_v1.PodSpec, node: core_v1.Node) -> str:
     }
     if any(not key.startswith(FAULT_TAINT_PREFIXES) for key in keys):
         return "UntoleratedTaint"
-    if keys - {cordon.key}:
+    if keys - {cordon.key} or not has_reported(node):
         return "NodesUnavailable"
     return "NodesCordoned" if keys else ""
 

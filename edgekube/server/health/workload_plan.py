@@ -56,7 +56,12 @@ from edgekube.server.health.pod_failures import (
     service_selects,
     without_parked_pods,
 )
-from edgekube.server.health.scheduling_failures import ObservedCluster, scheduling_failure, selection_failure
+from edgekube.server.health.scheduling_failures import (
+    ObservedCluster,
+    has_reported,
+    scheduling_failure,
+    selection_failure,
+)
 from edgekube.server.health.setbacks import Setback
 
 ReplicaSet = apps_v1.ReplicaSet | core_v1.ReplicationController
@@ -221,6 +226,8 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
     if (cause := failure_of(pod.metadata, pod.status)) and not_ready_since(pod):
         return [_host_failure(pod, cause)]
     unplaced = None if pod.spec.node_name else scheduling_failure(pod, workload)
+    if unplaced and _awaits_new_node(workload, pod, failure=unplaced):
+        return []
     failures = running_failures(pod, now=workload.now)
     delay = unplaced or _delay(workload, pod, failing={each.values["container"] for each in failures})
     since = workload.failing_probes.get(pod.metadata.uid)
@@ -235,6 +242,14 @@ def _pod_problems(workload: ObservedWorkload, pod: core_v1.Pod) -> list[Problem]
         for each in found
         if each
     ]
+
+
+def _awaits_new_node(workload: ObservedWorkload, pod: core_v1.Pod, *, failure: Problem) -> bool:
+    """Return whether a DaemonSet only lacks the pod of a joining node, which has its own problem."""
+    node = workload.nodes.get(Key("", failure.values.get("node", "")))
+    if workload.key.kind != "DaemonSet" or node is None or has_reported(node):
+        return False
+    return is_carrier(pod.metadata) or not _is_down(workload)
 
 
 def _host_failure(pod: core_v1.Pod, cause: str) -> Problem:

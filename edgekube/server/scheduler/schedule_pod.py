@@ -271,9 +271,10 @@ def _closest_cause(found: _FeasibleNodes, plugins: Plugins) -> str:
     """Return the cause for the node that passed the most filters, among those that suit the pod."""
     order = {plugin.name: position for position, plugin in enumerate(plugins.filters)}
     ranked = []
-    for _, plugin, reasons in found.rejected:
+    for node, plugin, reasons in found.rejected:
         causes = [reason.cause if isinstance(reason, Reason) else "" for reason in reasons]
-        if all(causes):
+        # A node that has not reported yet only seems to lack resources and features.
+        if all(causes) and node.node.status.allocatable:
             ranked.append((-order[plugin.name], _is_unresolvable(plugin, reasons), min(causes)))
     return min(ranked)[-1] if ranked else ""
 

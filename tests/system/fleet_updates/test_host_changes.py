@@ -228,6 +228,7 @@ def test_security_update_waits_for_the_window_and_its_reboot_loses_no_node(fleet
         interval=3,
     )
     print(report := fleet.output("status"))
+    assert "host-changes" not in report
     assert not any(each in report for each in ("RolloutBlocked", "RolledBack", "UpdatesFailed", "CrashLoop"))
     fleet.set_policy()
     fleet.finish("Complete")

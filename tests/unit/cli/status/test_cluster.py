@@ -1,4 +1,4 @@
-"""Tests what `edgekube status` promises about a takeover."""
+"""Tests what `edgekube status` promises about a takeover, and which workloads it counts."""
 
 from unittest.mock import Mock
 
@@ -6,7 +6,9 @@ import pytest
 
 from edgekube.api.edge.backups import CONFIGURATION_PATH, IMAGES_PATH, NODE_COPIES_PATH
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
-from edgekube.cli.status.cluster import read_recovery
+from edgekube.cli.status.cluster import _add_workloads, read_recovery
+from edgekube.cli.status.report import StatusReport
+from edgekube.lib.problems import Subject
 
 
 @pytest.mark.parametrize(
@@ -33,3 +35,11 @@ def test_recovery_names_the_images_that_are_lost_with_the_server(url, stored, un
         PUSHED_IMAGES.path(): {"items": [image]},
     }
     assert read_recovery(Mock(get=responses.get)) == f"b can replace the server{warning}"
+
+
+@pytest.mark.parametrize(("namespace", "is_starting"), [("kube-system", False), ("shop", True)])
+def test_carrier_of_host_changes_is_never_listed_as_starting(namespace, is_starting):
+    report = StatusReport()
+    _add_workloads(report, {Subject("DaemonSet", namespace, "host-changes"): False}, namespace="")
+    assert ("Starting" in report.rows) is is_starting
+    assert report.is_settled is not is_starting

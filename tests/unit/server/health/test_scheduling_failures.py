@@ -109,6 +109,7 @@ def diagnose(pending, objects, *, message=None, cause="", event=("", "")):
 
 A = node("a")
 B = node("b")
+UNREPORTED = core_v1.Node(metadata=B.metadata)
 LIMIT = {"resources": {"limits": {"memory": "1Mi"}}}
 RESTART_ALL = {"restartPolicy": "Never", "restartPolicyRules": [{"action": "RestartAllContainers"}]}
 APART = affinity("podAntiAffinity")
@@ -120,6 +121,14 @@ CASES = [
     ("NodesUnavailable", pod(), [node("a", taints=OFFLINE)]),
     ("NodesUnavailable", pod(needs=CAMERA), [A, node("b", has=CAMERA, taints=OFFLINE)]),
     ("NodesUnavailable", pod(needs={"memory": "4Gi"}), [A, node("b", has={"memory": "8Gi"}, taints=OFFLINE)]),
+    ("NodesUnavailable", pod(), [UNREPORTED]),
+    ("NodesUnavailable", pod(needs={"memory": "1Mi"}, nodeSelector={HOST: "b"}), [A, UNREPORTED]),
+    ("NodesUnavailable", pod(needs=CAMERA), [UNREPORTED]),
+    ("NodesUnavailable", pod(container=RESTART_ALL), [UNREPORTED]),
+    ("NodesUnavailable", pod(container=PORT), [A, pod("a", container=PORT), UNREPORTED]),
+    ("NodesCordoned", pod(), [node("a", unschedulable=True), UNREPORTED]),
+    ("InsufficientCPU", pod(needs={"cpu": "3"}), [UNREPORTED, A, pod("a", needs={"cpu": "3"})]),
+    ("VolumeNodeUnavailable", pod(volumes=DATA), [A, UNREPORTED, claim(), volume("b")]),
     ("UntoleratedTaint", pod(), [node("a", taints=RESERVED)]),
     ("NoMatchingNode", pod(nodeSelector={"room": "barn"}), [A, node("b", unschedulable=True)]),
     (

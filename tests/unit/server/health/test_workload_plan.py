@@ -1,9 +1,11 @@
-"""Tests that the carrier of host changes raises no alarm while it does its work."""
+"""Tests that neither a joining node nor the work of the carrier of host changes raises a false alarm."""
 
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.host_changes import ANNOTATION
+from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Subject
@@ -26,3 +28,42 @@ def test_carrier_may_be_unready_and_reboot_its_node(namespace, is_online, reason
         **{name: ObjectCache() for name in ("claims", "volumes", "classes", "images", "cron_jobs")},
     )
     assert [each.reason for each in plan_problems(workload)] == ([reason] if namespace == "default" else [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "namespace", "has_reported", "ready_pods", "reasons"),
+    [
+        ("DaemonSet", "default", False, 1, []),
+        ("DaemonSet", "kube-system", False, 0, []),
+        ("DaemonSet", "default", False, 0, ["NodesUnavailable"]),
+        ("Deployment", "default", False, 1, ["NodesUnavailable"]),
+        ("DaemonSet", "kube-system", True, 1, ["TooManyPods"]),
+    ],
+)
+def test_daemon_set_may_wait_for_the_first_report_of_a_node(
+    kind, namespace, has_reported, ready_pods, reasons
+):
+    new = node("b", labels={"name": "b"})
+    pending = pod(
+        "b",
+        ready=False,
+        conditions=[
+            {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"},
+            {"type": CAUSE, "status": "True", "reason": "TooManyPods"},
+        ],
+        spec={"nodeName": "", "nodeSelector": {"name": "b"}},
+        annotations={ANNOTATION: "{}"},
+        creation_timestamp=TIME,
+    )
+    pending = replace(pending, metadata=replace(pending.metadata, namespace=namespace))
+    workload = ObservedWorkload(
+        key=Subject(kind, namespace, "host-changes"),
+        owner=owner(kind),
+        pods=[pending, *[pod("a")] * ready_pods],
+        nodes=ObjectCache([node("a"), new if has_reported else core_v1.Node(metadata=new.metadata)]),
+        warnings=lambda _uid: (),
+        now=parse_time(TIME) + 600,
+        unreported_since=parse_time(TIME),
+        **{name: ObjectCache() for name in ("claims", "volumes", "classes", "images", "cron_jobs")},
+    )
+    assert [each.reason for each in plan_problems(workload)] == reasons
