@@ -256,6 +256,26 @@ def test_only_a_conclusive_failure_at_boot_undoes_a_change_and_only_until_a_good
     assert machine.path(CONFIG).read_text() == "key: a"
 
 
+def test_version_that_crashes_after_its_trial_is_undone_unless_the_disk_is_full(machine):
+    old = machine.installation()
+    machine.upgrade(build_package(machine.packages, "2"))
+    start_agent = f"$(sed -n 's/^ExecStart=//p' /{UNITS}/edgekube-agent.service.wants/*)"
+    assert "edgekube upgrade" in machine.run(start_agent)
+    assert machine.status().state == "succeeded"
+
+    set_gate(machine, "exit 1")
+    machine.add_program("df", "echo 2047")  # The package needs 2048 KiB.
+    assert "of free space" in machine.run(f"! {start_agent}")
+    assert machine.status().state == "succeeded"
+    assert not machine.path(upgrade_status.ROLLBACK_LINK).is_symlink()
+
+    machine.path("usr/local/sbin/df").unlink()
+    output = machine.run(f"{start_agent}; {RUN_ROLLBACK_UNIT}")
+    assert outcome(machine) == ("rolled-back", "1", "2"), output
+    assert "after a restart" in machine.status().reason
+    assert machine.installation() == old
+
+
 @pytest.mark.extended
 def test_version_that_fails_at_boot_is_undone_despite_other_changes_before_that_boot(machine):
     old = machine.installation()
@@ -282,6 +302,14 @@ def test_change_by_the_owner_is_never_overwritten(machine, command):
     if command.startswith("dpkg"):
         assert "was changed after b" in machine.change("start-undo b 600")
     assert machine.path(CONFIG).read_text() == expected
+
+
+def test_undo_installs_the_previous_package_without_a_signature(machine):
+    machine.change(f"start {build_package(machine.packages, '2')} 600", variables="EDGEKUBE_CHANGE_ID=b")
+    assert "not the last successful change" in machine.change("start-undo a 600")
+    output = machine.change("start-undo b 600", variables="EDGEKUBE_REQUIRE_SIGNATURE=1")
+    assert outcome(machine) == ("succeeded", "2", "1"), output
+    assert machine.installation()["status"] == "install ok installed 1"
 
 
 @pytest.mark.extended
@@ -386,6 +414,24 @@ def test_updates_succeed_only_with_a_mirror_and_a_healthy_machine(machine):
     assert machine.status().state == "rebooting"
     assert "edgekube upgrade" in machine.boot()
     assert machine.status().state == "succeeded"
+
+
+def test_failed_source_stops_updates_unless_it_is_known_to_belong_to_a_vendor(machine):
+    machine.path(upgrade_status.FOLDER / "work").mkdir(parents=True)
+    machine.path(f"{PREFIX}/bin").mkdir()
+    machine.path(f"{PREFIX}/bin/python3").symlink_to("/usr/bin/true")
+    machine.path("etc/apt/apt.conf.d/retries").write_text('Acquire::Retries "0";')
+    sources = "deb http://127.0.0.1:1/ stable main\ndeb [trusted=yes] copy:/mnt ./"
+    machine.path("etc/apt/sources.list").write_text(sources)
+    download = f"sh /{SCRIPT} download_lists"
+    assert "127.0.0.1:1" in machine.run(f"! {download}"), "no origin is known yet"
+
+    index = b"Package: a\nVersion: 1\nArchitecture: all\n"
+    release = f"Origin: Debian\nSHA256:\n {hashlib.sha256(index).hexdigest()} {len(index)} Packages\n"
+    (machine.packages / "Packages").write_bytes(index)
+    (machine.packages / "Release").write_text(release)
+    assert "E: The repository 'http://127.0.0.1:1" in machine.run(download)
+    assert "Failed to stat" in machine.run(f"rm /mnt/Packages /mnt/Release; ! {download}")
 
 
 @pytest.mark.extended
