@@ -1,9 +1,12 @@
 """Runs the container runtime contract tests against a real dockerd, plus Docker-specific tests."""
 
+import asyncio
 import subprocess
+from unittest.mock import AsyncMock
 
 import pytest
 
+from edgekube.host.network.base import Attachment
 from edgekube.host.runtime import docker
 from edgekube.host.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
 from edgekube.host.runtime.docker.translate import LOG_PATH
@@ -11,6 +14,7 @@ from edgekube.host.runtime.image_archive import write_archive
 from edgekube.host.runtime.spec import ContainerSecurityContext, Mount
 from tests.contract.test_runtime import *  # noqa: F403 - runs the contract tests here
 from tests.contract.test_runtime import RuntimeHarness, records, service_harness, until
+from tests.support.kubelet.podman_harness import PodmanKubeletHarness
 from tests.support.runtime.machine import IMAGE, make_image
 from tests.system.platforms.adapters.dockerd import DockerMachine
 
@@ -138,3 +142,27 @@ async def test_image_can_be_pulled_by_tag_and_by_digest(harness: RuntimeHarness,
     await images.remove(found.id)
     with pytest.raises(ImagePullError, match="not found"):
         await images.pull(name + "0")
+
+
+async def test_gate_pod_runs_only_with_a_pod_network_and_leaves_nothing(harness: RuntimeHarness, machine):
+    subprocess.run([*machine.enter, "ip", "netns", "add", "gate"], check=True)
+    node = PodmanKubeletHarness(machine.root / "node")
+    node.folder.mkdir(exist_ok=True)
+    node.runtime_wrapper = lambda _fake: harness.runtime
+    node.cgroup = machine.cgroup
+
+    async def run_gate(netns):
+        attachment = Attachment("", netns, "127.8.0.2", "")
+        node.network.reserve = node.network.attach = AsyncMock(return_value=attachment)
+        async with asyncio.timeout(100):
+            cause = await node.kubelet.run_gate_pod()
+        await node.until(lambda: not node.kubelet.workers)
+        return cause
+
+    node.start()
+    try:
+        assert "cannot enter" in await run_gate("/etc/passwd")
+        assert await run_gate("/run/netns/gate") == ""
+    finally:
+        await node.stop()
+    assert "edgekube-gate" not in machine.docker("ps", "--all") + machine.docker("images")
