@@ -371,6 +371,11 @@ def common_name(certificate: bytes) -> str:
     return "".join(_attributes(x509.load_pem_x509_certificate(certificate).subject, NameOID.COMMON_NAME))
 
 
+def user_uid(certificate: bytes) -> str:
+    """Return the UID of a client certificate's user, or "". As in `parse_request`, the last one counts."""
+    return next(reversed(_attributes(x509.load_pem_x509_certificate(certificate).subject, USER_UID)), "")
+
+
 def first_certificate(pem: bytes) -> bytes:
     """Return only the first certificate in PEM data. Raise ValueError if there is no valid one."""
     try:

@@ -3,6 +3,10 @@
 Binary messages contain the connection's bytes, which are the node's own TLS. A text message means that the
 sender has no more data. The last segment of the URL's path selects the API server or the MQTT broker.
 
+A node that has joined adds a proof of membership to its request, which is its API client certificate. It
+sends that certificate only to its servers, whereas any host on its LAN can obtain the one for the broker. The
+proof selects which limits apply to the connection, and authenticates nothing.
+
 The two ends are `edgekube.agent.app.websocket_forwarder` and `edgekube.server.app.websocket_relay`.
 """
 
@@ -22,6 +26,8 @@ from edgekube.lib.time_budget import TimeBudget
 
 API = "api"
 BROKER = "broker"
+PROOF_HEADER = b"edgekube-node"
+"""The request header with the proof of membership, as base64-encoded PEM."""
 READ_BYTES = 16 << 10
 HEARTBEAT_SECONDS = 20.0
 """The interval at which each end sends a frame, because proxies close idle connections."""
@@ -81,21 +87,17 @@ class WebSocket:
             raise NotWebSocket("the peer does not use the WebSocket protocol") from error
         return event
 
-    async def carry(
-        self, sock: socket.socket, budget: TimeBudget, *, on_read: Callable[[], None] = lambda: None
-    ) -> None:
+    async def carry(self, sock: socket.socket, budget: TimeBudget) -> None:
         """Copy data to and from a non-blocking socket, until the server's side has no more data.
 
         Args:
             budget: Is shared by all connections, so that together they cannot block the event loop.
-            on_read: Is called whenever data has arrived on `sock`.
         """
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await race(self._copy_to(sock, budget), self._copy_from(sock, on_read), self._send_heartbeats())
+        await race(self._copy_to(sock, budget), self._copy_from(sock), self._send_heartbeats())
 
-    async def _copy_from(self, sock: socket.socket, on_read: Callable[[], None]) -> None:
+    async def _copy_from(self, sock: socket.socket) -> None:
         while data := await asyncio.get_running_loop().sock_recv(sock, READ_BYTES):
-            on_read()
             await self.send(BytesMessage(data))
             await asyncio.sleep(0)  # Neither call suspends while data keeps flowing.
         await self.send(TextMessage("end"))

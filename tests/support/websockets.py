@@ -6,28 +6,34 @@ import contextlib
 from wsproto import ConnectionType
 from wsproto.events import BytesMessage, Request
 
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.config.listeners import listen_on
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.protocol.websocket import WebSocket
+from edgekube.protocol.websocket import PROOF_HEADER, WebSocket
 from edgekube.server.app.websocket_relay import WebSocketRelay
 
 
 class EchoRelay:
     """Plays the reverse proxy in front of the relay, and the server behind it."""
 
-    def __init__(self, port, stack):
+    def __init__(self, port, stack, *, host="127.0.0.1"):
+        self.host = host
         self.port = port
         self.clients = {}
         self.sources = []
+        self.api_limits = ConnectionLimits(4)
         self._stack = stack
 
     async def echo(self, reader, writer):
         self.sources.append(writer.get_extra_info("peername"))
         await copy(reader, writer)
 
-    async def open(self, client, *, target="/broker", proxy="127.0.0.1"):
-        """Return a WebSocket and the response to its request. `client` is sent as X-Forwarded-For."""
-        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, local_addr=(proxy, 0))
+    async def open(self, client, *, target="/broker", proxy="127.0.0.1", node=""):
+        """Return a WebSocket and the response to its request. `client` is sent as X-Forwarded-For.
+
+        `node` is the proof of membership. `echo_relay` accepts any name as a proof.
+        """
+        reader, writer = await asyncio.open_connection(self.host, self.port, local_addr=(proxy, 0))
         self._stack.callback(writer.close)
 
         async def write(data):
@@ -35,6 +41,7 @@ class EchoRelay:
 
         websocket = WebSocket(ConnectionType.CLIENT, read=reader.read, write=write)
         headers = [(b"X-Forwarded-For", client.encode())] if client else []
+        headers += [(PROOF_HEADER, node.encode())] if node else []
         await websocket.send(Request("example.com", target, extra_headers=headers))
         return websocket, await websocket.receive()
 
@@ -61,6 +68,12 @@ async def echo_relay():
         stack.push_async_callback(asyncio.sleep, 0.01)  # The echo tasks end when their connections close.
         stack.callback(server.close)
         targets = dict.fromkeys(("api", "broker"), server.sockets[0].getsockname())
-        relay = WebSocketRelay(targets, proxies=("127.0.0.1/32",), clients=harness.clients)
+        relay = WebSocketRelay(
+            targets,
+            proxies=("127.0.0.1/32",),
+            clients=harness.clients,
+            node_sources=harness.api_limits.relayed_nodes,
+            identify=bytes.decode,
+        )
         stack.push_async_callback(cancel_and_wait, asyncio.create_task(relay.run(listeners)))
         yield harness

@@ -93,7 +93,9 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
             from edgekube.agent.app.websocket_forwarder import forwarding_for_join  # noqa: PLC0415 - few nodes need it
 
             options = replace(options, server=FORWARDED_API_URL, websocket_url=options.server)
-            stack.enter_context(forwarding_for_join(options.websocket_url, problems))
+            stack.enter_context(
+                forwarding_for_join(options.websocket_url, problems, certificate=paths.api_certificate)
+            )
         member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
     _set_oom_score_adj(options.node.oom_score_adj)
@@ -152,6 +154,7 @@ def _websocket_components(agent: Agent) -> tuple[Component, ...]:
     forward = partial(
         keep_forwarding,
         agent.options.websocket_url,
+        certificate=AgentPaths(agent.options.data_dir).api_certificate,
         address_for_pods=agent.member.facts.cluster_dns,
         is_connected=lambda: agent.link.connected,
     )

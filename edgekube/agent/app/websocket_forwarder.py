@@ -9,6 +9,7 @@ ends, and this way a wrong clock or a firewall that inspects TLS cannot keep a n
 """
 
 import asyncio
+import base64
 import os
 import socket
 import threading
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from wsproto import ConnectionType
@@ -27,6 +29,7 @@ from edgekube.config.listeners import listen_on
 from edgekube.host.network.netlink.socket_owner import peer_user
 from edgekube.host.runtime.registry.http_proxy import ProxySettings
 from edgekube.lib.aio import abort, race, wait_until_readable
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnectionLimit
 from edgekube.lib.net.hosts import is_loopback
@@ -37,7 +40,7 @@ from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
-from edgekube.protocol.websocket import API, BROKER, WebSocket
+from edgekube.protocol.websocket import API, BROKER, PROOF_HEADER, WebSocket
 
 REASON = "WebSocketFailing"
 BUFFER_BYTES = 64 << 10
@@ -53,15 +56,17 @@ REMEDIES: Mapping[int, str] = {
 
 
 @contextmanager
-def forwarding_for_join(url: str, problems: Problems) -> Iterator[None]:
+def forwarding_for_join(url: str, problems: Problems, *, certificate: Path) -> Iterator[None]:
     """Forward the API port before the agent's event loop starts, and report each failure at once."""
     forwarder = WebSocketForwarder(url, os.environ, report=partial(problems.update, REASON))
-    with forwarder.forwarding("127.0.0.1", {FORWARDED_API: API}):
+    with forwarder.forwarding("127.0.0.1", {FORWARDED_API: API}, certificate=certificate):
         yield
     problems.update(REASON, ())
 
 
-async def keep_forwarding(url: str, *, address_for_pods: str, is_connected: Callable[[], bool]) -> None:
+async def keep_forwarding(
+    url: str, *, certificate: Path, address_for_pods: str, is_connected: Callable[[], bool]
+) -> None:
     """Forward all ports until canceled. While the node is offline, report why the last attempt failed."""
     # The connection can also fail inside a WebSocket that has opened.
     unexplained = [Problem(reason=REASON, message=f"The agent has no connection to the server at {url}.")]
@@ -73,7 +78,9 @@ async def keep_forwarding(url: str, *, address_for_pods: str, is_connected: Call
 
     forwarder = WebSocketForwarder(url, os.environ, report=record)
     with (
-        forwarder.forwarding("127.0.0.1", {FORWARDED_API: API, FORWARDED_BROKER: BROKER}),
+        forwarder.forwarding(
+            "127.0.0.1", {FORWARDED_API: API, FORWARDED_BROKER: BROKER}, certificate=certificate
+        ),
         forwarder.forwarding(address_for_pods, {FORWARDED_API: API}),
     ):
         await keep_reporting(lambda: () if is_connected() else latest, grace_seconds=REPORT_DELAY_SECONDS)
@@ -85,6 +92,14 @@ def _owner_of(client: socket.socket) -> str:
         return f"user {user}"
     address: str = client.getpeername()[0]
     return "" if is_loopback(address) else address
+
+
+def _proof_for(client: socket.socket, certificate: Path | None) -> bytes:
+    """Return the node's proof of membership, or b"". Other users must not use up the node's connections."""
+    if certificate and peer_user(client) == os.geteuid():
+        with suppress(OSError, DamagedFile):
+            return base64.b64encode(read_checked_mirror(certificate))
+    return b""
 
 
 class WebSocketForwarder:
@@ -105,8 +120,13 @@ class WebSocketForwarder:
         self._context = unverified_context()
 
     @contextmanager
-    def forwarding(self, address: str, targets: Mapping[int, str]) -> Iterator[None]:
+    def forwarding(
+        self, address: str, targets: Mapping[int, str], *, certificate: Path | None = None
+    ) -> Iterator[None]:
         """Forward each port of a local address to its target, for the duration of the block.
+
+        Args:
+            certificate: The file with the node's API client certificate, or None to send no proof.
 
         Raises:
             OSError: A port is in use.
@@ -116,7 +136,7 @@ class WebSocketForwarder:
             for port, target in targets.items():
                 (listener,) = listen_on((address,), port)
                 listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_BYTES)
-                work = partial(self._serve, stack.enter_context(listener), target)
+                work = partial(self._serve, stack.enter_context(listener), target, certificate=certificate)
                 components.append(Component(f"websocket-{target}", work))
             stop, stopped = map(stack.enter_context, socket.socketpair())
             serve = race(supervise(*components), wait_until_readable(stopped))
@@ -126,22 +146,23 @@ class WebSocketForwarder:
             stack.callback(stop.shutdown, socket.SHUT_WR)
             yield
 
-    async def _serve(self, listener: socket.socket, target: str) -> None:
+    async def _serve(self, listener: socket.socket, target: str, *, certificate: Path | None) -> None:
         budget = TimeBudget()
         handlers = ConnectionHandlers()
         limit = FairConnectionLimit(MAX_CLIENTS, close=handlers.cancel)
 
         async def forward(client: socket.socket) -> None:
             limit.add(_owner_of(client), client, client)
-            await handlers.run(client, self._forward(target, client, budget=budget))
+            proof = _proof_for(client, certificate)
+            await handlers.run(client, self._forward(target, client, proof=proof, budget=budget))
 
         # The extra connection is the one that displaces another.
         await serve_tcp(listener, forward, max_clients=MAX_CLIENTS + 1)
 
-    async def _forward(self, target: str, client: socket.socket, *, budget: TimeBudget) -> None:
+    async def _forward(self, target: str, client: socket.socket, *, proof: bytes, budget: TimeBudget) -> None:
         with ExitStack() as stack:
             try:
-                websocket = await self._open(target, stack)
+                websocket = await self._open(target, stack, proof=proof)
             except ConnectionError as error:
                 self._report([Problem(reason=REASON, message=str(error))])
             else:
@@ -154,7 +175,7 @@ class WebSocketForwarder:
                 if not await asyncio.get_running_loop().sock_recv(client, 1):
                     await asyncio.Future()
 
-    async def _open(self, target: str, stack: ExitStack) -> WebSocket:
+    async def _open(self, target: str, stack: ExitStack, *, proof: bytes) -> WebSocket:
         """Open a WebSocket that `stack` closes. Raise ConnectionError with a message for the user."""
         host = self._url.hostname or ""
         port = self._url.port or 443
@@ -173,19 +194,21 @@ class WebSocketForwarder:
                 connection.writer.transport.set_write_buffer_limits(BUFFER_BYTES)
                 outer = connection.writer.get_extra_info("socket")
                 outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BUFFER_BYTES)
-                return await self._upgrade(connection, target)
+                return await self._upgrade(connection, target, proof=proof)
         except OSError as error:
             route = f"through the proxy {proxy.host} port {proxy.port}" if proxy else "without a proxy"
             cause = str(error) or "no response"
             raise ConnectionError(f"Cannot connect to {self._url.geturl()} {route}: {cause}") from error
 
-    async def _upgrade(self, connection: ClientConnection, target: str) -> WebSocket:
+    async def _upgrade(self, connection: ClientConnection, target: str, *, proof: bytes) -> WebSocket:
         async def write(data: bytes) -> None:
             connection.writer.write(data)
             await connection.writer.drain()
 
         websocket = WebSocket(ConnectionType.CLIENT, read=connection.reader.read, write=write)
-        await websocket.send(Request(self._url.netloc, f"{self._url.path.rstrip('/')}/{target}"))
+        path = f"{self._url.path.rstrip('/')}/{target}"
+        headers = [(PROOF_HEADER, proof)] if proof else []
+        await websocket.send(Request(self._url.netloc, path, extra_headers=headers))
         if isinstance(response := await websocket.receive(), RejectConnection):
             status = response.status_code
             remedy = REMEDIES.get(status, "It must forward this URL to a running server's websocket-port")

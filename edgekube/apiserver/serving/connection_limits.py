@@ -39,6 +39,12 @@ class ConnectionLimits:
     def __init__(self, max_unauthenticated: int = MAX_UNAUTHENTICATED_CONNECTIONS) -> None:
         self._known_addresses: dict[str, None] = {}
         self.unauthenticated = FairConnectionLimit(max_unauthenticated, preferred=self._known_addresses)
+        self.relayed_nodes: set[tuple[str, int]] = set()
+        """The source address and port of each connection that the WebSocket relay has admitted for a node.
+
+        They have a separate limit until they are authenticated, so that other clients cannot displace them.
+        """
+        self._of_relayed_nodes = FairConnectionLimit(max_unauthenticated)
         self._bulky: dict[socket.socket, int] = {}
         """The number of consecutive sweeps in which each connection was bulky."""
         self._timer: asyncio.TimerHandle | None = None
@@ -55,7 +61,8 @@ class ConnectionLimits:
         if key is None:
             return ""
         owner = key[0] if key[0] in self._known_addresses else network_of(key[0])
-        self.unauthenticated.add(owner, key, sock)
+        limit = self._of_relayed_nodes if key in self.relayed_nodes else self.unauthenticated
+        limit.add(owner, key, sock)
         self._sweep_later()
         return owner
 
@@ -87,7 +94,11 @@ class ConnectionLimits:
         key = _peer_key(transport.get_extra_info("peername")) if transport else None
         if key is None or user.name == ANONYMOUS.name:
             return
-        sock = self.unauthenticated.pop(key[0], key) or self.unauthenticated.pop(network_of(key[0]), key)
+        sock = (
+            self.unauthenticated.pop(key[0], key)
+            or self.unauthenticated.pop(network_of(key[0]), key)
+            or self._of_relayed_nodes.pop(key[0], key)
+        )
         if sock is not None:
             self.users.add(user.name, key, sock)
             self._known_addresses[key[0]] = self._known_addresses.pop(key[0], None)

@@ -401,9 +401,15 @@ class ControlPlane:
 
     async def _relay_websockets(self) -> None:
         if self.options.websocket_port:
-            from edgekube.server.app.websocket_relay import serve  # noqa: PLC0415 - few servers need it
+            from edgekube.server.app.websocket_relay import proven_node, serve  # noqa: PLC0415 - few servers need it
 
-            await serve(self.options, self.api.http.relayed_clients)
+            authorities = self.secret.accepted("client")
+            await serve(
+                self.options,
+                self.api.http.relayed_clients,
+                node_sources=self.api.http.limits.relayed_nodes,
+                identify=lambda proof: proven_node(proof, authorities, nodes=self.broker.boards),
+            )
 
     async def _serve_discovery(self) -> None:
         await serve_discovery(self.joining, lambda: self._renewal.options, api=self.api.handler.answer)

@@ -16,6 +16,7 @@ from edgekube.agent.app import websocket_forwarder
 from edgekube.agent.app.websocket_forwarder import WebSocketForwarder
 from edgekube.api.edge.reserved_ports import FORWARDED_BROKER, FORWARDING_SECONDS
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.filesystem.checked import write_checked_mirror
 from edgekube.protocol.failover import probe
 from edgekube.protocol.mqtt_client import MqttClient
 from tests.support.ports import free_port
@@ -99,7 +100,9 @@ async def test_offline_node_has_a_problem_even_if_its_websockets_open(monkeypatc
     monkeypatch.setattr(websocket_forwarder, "WebSocketForwarder", forwarder := MagicMock())
     monkeypatch.setattr(websocket_forwarder, "keep_reporting", reporting := AsyncMock())
     is_connected = Mock(side_effect=[False, True])
-    await websocket_forwarder.keep_forwarding("wss://hq", address_for_pods="", is_connected=is_connected)
+    await websocket_forwarder.keep_forwarding(
+        "wss://hq", certificate=None, address_for_pods="", is_connected=is_connected
+    )
     forwarder.call_args.kwargs["report"]([])
     (find,) = reporting.call_args.args
     assert [len(find()), len(find())] == [1, 0]
@@ -121,3 +124,26 @@ def test_forwarder_queues_little_data_for_a_slow_uplink(monkeypatch):
         client.settimeout(0.5)
         with pytest.raises(TimeoutError):
             client.sendall(bytes(1 << 20))
+
+
+def test_only_the_user_of_the_agent_sends_the_current_proof(monkeypatch, tmp_path):
+    monkeypatch.setattr(websocket_forwarder, "unverified_context", lambda: None)
+    certificate = tmp_path / "tls" / "client.crt"
+    certificate.parent.mkdir()
+    port = free_port()
+
+    def next_request():
+        with socket.create_connection(("127.0.0.1", port)), relay.accept()[0] as uplink:
+            return uplink.recv(4096)
+
+    with socket.create_server(("127.0.0.1", 0)) as relay:
+        forwarder = WebSocketForwarder(f"wss://127.0.0.1:{relay.getsockname()[1]}", {}, report=Mock())
+        with forwarder.forwarding("127.0.0.1", {port: "api"}, certificate=certificate):
+            assert b"edgekube-node" not in next_request()
+            certificate.write_bytes(b"damaged")
+            assert b"edgekube-node" not in next_request()
+            write_checked_mirror(certificate, b"xx\n")
+            assert b"edgekube-node: eHgK\r\n" in next_request()
+            for user in (os.geteuid() + 1, None):
+                monkeypatch.setattr(websocket_forwarder, "peer_user", Mock(return_value=user))
+                assert b"edgekube-node" not in next_request()

@@ -1,16 +1,22 @@
 """Tests what the WebSocket relay lets a client reach, claim and consume."""
 
 import asyncio
+import base64
 import contextlib
 import socket
+from datetime import UTC, datetime
 from ipaddress import ip_address, ip_network
+from unittest.mock import Mock
 
 import pytest
 from wsproto.events import BytesMessage, Pong, TextMessage
 
+from edgekube.apiserver.base.user import User
+from edgekube.lib import pki
 from edgekube.protocol import websocket as framing
 from edgekube.server.app import websocket_relay
-from tests.support.websockets import EchoRelay, echo_relay, echoes
+from edgekube.server.app.signing import board_signer
+from tests.support.websockets import EchoRelay, copy, echo_relay, echoes
 
 
 @pytest.mark.parametrize(
@@ -54,12 +60,12 @@ async def test_each_client_network_has_its_own_source_address():
 async def test_flood_from_many_addresses_is_bounded_and_displaces_no_node(monkeypatch):
     monkeypatch.setattr(websocket_relay, "MAX_PENDING", 4)
     async with echo_relay() as relay:
-        node, _ = await relay.open("203.0.113.1")
+        node, _ = await relay.open("203.0.113.1", node="a")
         for _ in range(10):
             assert await echoes(node)
-        reconnecting, _ = await relay.open("203.0.113.1")
+        reconnecting, _ = await relay.open("203.0.113.1", node="a")
         flood = [(await relay.open(f"198.51.100.{number}"))[0] for number in range(12)]
-        assert sum([await echoes(each) for each in flood]) == 3
+        assert sum([await echoes(each) for each in flood]) == 4
         assert await echoes(node)
         assert await echoes(reconnecting)
 
@@ -104,7 +110,7 @@ async def test_displaced_client_loses_its_upstream_connection_while_the_relay_is
 async def test_api_connections_do_not_displace_a_node_from_the_broker(monkeypatch):
     monkeypatch.setattr(websocket_relay, "MAX_ADMITTED", 4)
     async with echo_relay() as relay:
-        node, _ = await relay.open("203.0.113.1")
+        node, _ = await relay.open("203.0.113.1", node="a")
         for _ in range(10):
             assert await echoes(node)
         flood = [(await relay.open(f"198.51.100.{number}", target="/api"))[0] for number in range(12)]
@@ -147,11 +153,70 @@ async def test_client_that_does_not_read_holds_little_data_and_is_dropped(monkey
         assert 0 < await total < 2 << 20
 
 
+@pytest.mark.parametrize("target", ["/broker", "/api"])
+@pytest.mark.parametrize("thief", ["", "stolen"], ids=["no proof", "stolen board"])
 @pytest.mark.parametrize("attacker", ["198.51.100.{}", "203.0.113.1"], ids=["many networks", "same network"])
-async def test_silent_clients_do_not_displace_a_handshake_that_makes_progress(monkeypatch, attacker):
+async def test_flood_does_not_displace_the_first_handshake_of_a_node(monkeypatch, attacker, thief, target):
+    for limit in ("MAX_PENDING", "MAX_ADMITTED", "MAX_PER_NODE"):
+        monkeypatch.setattr(websocket_relay, limit, 4)
+    async with echo_relay() as relay:
+        node, _ = await relay.open("203.0.113.1", target=target, node="a")
+        flood = [
+            (await relay.open(attacker.format(each), target=target, node=thief))[0] for each in range(12)
+        ]
+        assert await echoes(node)
+        assert sum([await echoes(each) for each in flood]) == 4
+    own, *others = (address for address, _ in relay.sources)
+    assert own not in others
+
+
+async def test_flood_does_not_displace_a_connection_whose_request_is_late(monkeypatch):
     monkeypatch.setattr(websocket_relay, "MAX_PENDING", 4)
     async with echo_relay() as relay:
-        node, _ = await relay.open("203.0.113.1")
-        for number in range(10):
-            await relay.open(attacker.format(number))
-            assert await echoes(node)
+        reader, writer = await asyncio.open_connection("127.0.0.1", relay.port)
+        with contextlib.closing(writer):
+            for number in range(12):
+                await relay.open(f"198.51.100.{number}")
+            writer.write(b"GET /api HTTP/1.0\r\n\r\n")
+            assert (await reader.read()).startswith(b"HTTP/1.1 426 ")
+
+
+@pytest.mark.parametrize("thief", ["", "stolen"], ids=["no proof", "stolen board"])
+async def test_flood_does_not_displace_a_node_inside_the_api_server(monkeypatch, thief):
+    transports = []
+
+    async def count_and_echo(relay, reader, writer):
+        transports.append(writer.transport)
+        relay.api_limits.accepted(writer.get_extra_info("socket"), writer.get_extra_info("peername"))
+        await copy(reader, writer)
+
+    monkeypatch.setattr(EchoRelay, "echo", count_and_echo)
+    async with echo_relay() as relay:
+        node, _ = await relay.open("203.0.113.1", target="/api", node="a")
+        flood = [(await relay.open(f"198.51.100.{each}", target="/api", node=thief))[0] for each in range(12)]
+        assert not await echoes(flood[0])
+        assert await echoes(node)
+        relay.api_limits.authenticated(transports[0], User("system:node:a", ()))
+        relay.api_limits.users.close_all("system:node:a")
+        assert not await echoes(node)
+    assert not relay.api_limits.relayed_nodes
+
+
+def test_only_the_api_certificate_of_a_registered_node_proves_membership():
+    long_ago = datetime(2020, 1, 1, tzinfo=UTC)
+    client, broker, rotated = (pki.new_authority("ca", long_ago) for _ in range(3))
+    request = pki.request(pki.new_key(), pki.Subject(name="pi"))
+    both = board_signer(Mock(client=client, broker=broker))("pi", "a1", request)
+    for_api = pki.first_certificate(both)
+
+    def node_of(certificate, *, authorities=(rotated, client), nodes=("a1",)):
+        return websocket_relay.proven_node(base64.b64encode(certificate), authorities, nodes=nodes)
+
+    assert node_of(for_api) == "a1"
+    assert node_of(pki.issue(client, pki.Subject(name="expired", uid="a1"), long_ago).certificate) == "a1"
+    assert not node_of(for_api, nodes=("b2",))
+    assert not node_of(for_api, authorities=(rotated,))
+    assert not node_of(both.removeprefix(for_api))
+    assert not node_of(pki.issue(client, pki.Subject(name="a1"), long_ago).certificate)
+    for malformed in (b"", b"x", b"\xff", b"eHh4"):
+        assert not websocket_relay.proven_node(malformed, (client,), nodes=("a1",))
