@@ -27,6 +27,11 @@ OPEN_FOR_BACKUP = "open-for-backup"
 """Creates the repository if necessary. The status 409 means that the node must wait and try again."""
 OPEN_FOR_RESTORE = "open-for-restore"
 """Selects the backup that `spec.source` names. Send it to the volume that the backup was taken from."""
+PROGRESS_SECONDS = 20.0
+"""The interval at which the gateway sends `102 Processing` while an upload keeps arriving.
+
+A node cannot measure this progress itself, because its sockets and its proxies can buffer a whole file.
+"""
 PACK_SIZE_MIB = 4
 """The value of restic's `--pack-size`. Small packs limit the memory of nodes and servers."""
 

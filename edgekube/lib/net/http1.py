@@ -130,8 +130,15 @@ class _Connection:
 class ClientConnection(_Connection):
     """The client side of an HTTP connection, which carries one request."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        *,
+        max_informational: int = MAX_INFORMATIONAL,
+    ) -> None:
         super().__init__(reader, writer, h11.CLIENT)
+        self._max_informational = max_informational
 
     async def _read_head(self) -> bytes:
         """Read one line of the response headers.
@@ -173,7 +180,7 @@ class ClientConnection(_Connection):
                     await self.writer.drain()
             self._write(h11.EndOfMessage())
             await self.writer.drain()
-        for _ in range(MAX_INFORMATIONAL + 1):
+        for _ in range(self._max_informational + 1):
             event = await self._next_head()
             if not isinstance(event, h11.Response | h11.InformationalResponse):
                 raise HttpError("the server closed the connection without a response")

@@ -4,6 +4,7 @@ A node can read a repository only while it takes or restores a backup. It can wr
 volume is requested, and it can never change or delete a file of an earlier backup.
 """
 
+import asyncio
 import hashlib
 import re
 from collections.abc import AsyncIterator
@@ -13,7 +14,13 @@ import msgspec
 from aiohttp import web
 
 from edgekube.api import names
-from edgekube.api.edge.backups import OPEN_FOR_BACKUP, OPEN_FOR_RESTORE, RepositoryAccess, is_backup_requested
+from edgekube.api.edge.backups import (
+    OPEN_FOR_BACKUP,
+    OPEN_FOR_RESTORE,
+    PROGRESS_SECONDS,
+    RepositoryAccess,
+    is_backup_requested,
+)
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeBackupStatus, VolumeSource, primary_of
 from edgekube.api.errors import BadRequest, Conflict, Expired, Forbidden, StatusError, Timeout
 from edgekube.api.resource import Key, key_of
@@ -222,7 +229,7 @@ class BackupGateway:
             held = request.body
             digest = hashlib.sha256(held)
             try:
-                while chunk := await _receive(raw):
+                async for chunk in _chunks(raw):
                     yield held
                     held = chunk
                     digest.update(chunk)
@@ -251,6 +258,17 @@ class BackupGateway:
             except BackupError as error:
                 # aiohttp reports an error in the body as a failed connection.
                 raise (refusals[0] if refusals else error) from None
+
+
+async def _chunks(raw: web.BaseRequest) -> AsyncIterator[bytes]:
+    """Yield the rest of a request's body, and report the progress to the node."""
+    loop = asyncio.get_running_loop()
+    reported_at = loop.time()
+    while chunk := await _receive(raw):
+        if loop.time() - reported_at >= PROGRESS_SECONDS and raw.transport is not None:
+            raw.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n")
+            reported_at = loop.time()
+        yield chunk
 
 
 async def _receive(raw: web.BaseRequest) -> bytes:

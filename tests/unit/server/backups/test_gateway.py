@@ -4,7 +4,7 @@ import asyncio
 import json
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ class Server:
     def __init__(self, monkeypatch):
         self.disk = MemoryDestination(monkeypatch)
         self.live = volume()
+        self.transport = Mock()
         self.patch = AsyncMock()
         self.cache = ObjectCache([self.live])
         self.cache.synced.set()
@@ -52,7 +53,11 @@ class Server:
             return chunks.pop(0)
 
         raw = SimpleNamespace(
-            method=method, headers={}, content_length=size, content=SimpleNamespace(readany=read)
+            method=method,
+            headers={},
+            content_length=size,
+            content=SimpleNamespace(readany=read),
+            transport=self.transport,
         )
         request = Request(
             method=method, path=gateway_path(name) + path, user=User(user, ("system:nodes",)), body=b"con"
@@ -272,3 +277,10 @@ async def test_one_volume_cannot_take_all_the_room_that_other_backups_leave(serv
     server.live = volume()
     server.disk.settings.current = lambda: CONFIGURATION
     await server.send("POST", f"index/{NAME}")
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("seconds", "reports"), [(1, []), (30, [b"HTTP/1.1 102 Processing\r\n\r\n"])])
+async def test_progress_of_a_slow_upload_is_reported_to_the_node(server, seconds, reports):
+    await server.send("POST", PACK, during=lambda: asyncio.sleep(seconds))
+    assert [each.args[0] for each in server.transport.write.call_args_list] == reports

@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
-from edgekube.api.edge.backups import RepositoryAccess, gateway_path
+from edgekube.api.edge.backups import PROGRESS_SECONDS, RepositoryAccess, gateway_path
 from edgekube.api.types import meta_v1
 from edgekube.host.runtime.base import ClusterServers
 from edgekube.host.runtime.registry.cluster_servers import client_context
@@ -26,6 +26,7 @@ SILENCE_SECONDS = 120
 """A server that loses power closes no connection, and the request would delay all backups of this node."""
 REQUEST_SECONDS = 900.0
 """The time limit for one request. It is enough for a pack file at 100 kbit/s."""
+MAX_PROGRESS_REPORTS = int(REQUEST_SECONDS / PROGRESS_SECONDS)
 MAX_MESSAGE_BYTES = 1 << 16
 
 
@@ -45,6 +46,18 @@ class Refused(BackupError):
         self.status = status
 
 
+class _ObservedProtocol(asyncio.StreamReaderProtocol):
+    """Calls a function whenever data arrives, even while no task reads the stream."""
+
+    def __init__(self, reader: asyncio.StreamReader, on_data: Callable[[], None]) -> None:
+        super().__init__(reader)
+        self._on_data = on_data
+
+    def data_received(self, data: bytes) -> None:
+        self._on_data()
+        super().data_received(data)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gateway:
     """The repository of one volume on one server."""
@@ -62,8 +75,12 @@ class Gateway:
         *,
         headers: Mapping[str, str] | None = None,
         body: bytes | AsyncIterator[bytes] = b"",
+        on_progress: Callable[[], None] = lambda: None,
     ) -> AsyncIterator[tuple[Response, ClientConnection]]:
         """Send a request for a path in the repository, and provide the response and its connection.
+
+        Args:
+            on_progress: Is called whenever the server sends data, which it also does during a slow upload.
 
         Raises:
             Refused: The response is an error.
@@ -71,10 +88,18 @@ class Gateway:
         """
         url = urlsplit(self.server)
         fields = {"Host": url.netloc, "Connection": "close", **(headers or {})}
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader()
         try:
             async with time_limit(CONNECT_SECONDS):
-                streams = await asyncio.open_connection(url.hostname, url.port, ssl=self.tls)
-            client = ClientConnection(*streams)
+                transport, protocol = await loop.create_connection(
+                    lambda: _ObservedProtocol(reader, on_progress),
+                    url.hostname or "",
+                    url.port or 443,
+                    ssl=self.tls,
+                )
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+            client = ClientConnection(reader, writer, max_informational=MAX_PROGRESS_REPORTS)
             try:
                 for option in socket_options(SILENCE_SECONDS):
                     client.writer.get_extra_info("socket").setsockopt(*option)

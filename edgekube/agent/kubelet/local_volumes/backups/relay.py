@@ -40,6 +40,8 @@ class Relay:
         self.error = ""
         """The reason why the last failed request has failed, which restic does not print."""
         self.has_failed = asyncio.Event()
+        self.progress = 0
+        """A counter that grows while the server receives or sends the repository's files."""
 
     async def serve(self, listener: socket.socket) -> None:
         """Accept connections until canceled."""
@@ -84,9 +86,15 @@ class Relay:
             await self._forward(client, request, path=path)
 
     async def _forward(self, client: ServerConnection, request: Request, *, path: str) -> None:
+        def count_progress() -> None:
+            if not path.startswith("locks/"):  # A stalled restic still renews its lock.
+                self.progress += 1
+
         headers = {name: value for name, value in request.headers.items() if name in _HEADERS}
         body = client.body() if request.method == "POST" else b""
-        exchange = self._gateway.request(request.method, path, headers=headers, body=body)
+        exchange = self._gateway.request(
+            request.method, path, headers=headers, body=body, on_progress=count_progress
+        )
         async with exchange as (response, server):
             fields = (each for each in response.headers.items() if each[0] in _HEADERS)
             await client.start_response(response.status, (*_CLOSE, *fields))

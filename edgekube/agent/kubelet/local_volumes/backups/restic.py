@@ -84,7 +84,7 @@ class Restic:
         try:
             reading = run_until_event(self.relay.has_failed, first_errors(process))
             errors, _ = await race(
-                unless_hung(process.pid, reading, name="restic"), _report_stall(process.pid)
+                unless_hung(process.pid, reading, name="restic"), _report_stall(process.pid, self.relay)
             )
         except CommandHung as error:
             raise BackupError(str(error)) from error
@@ -141,15 +141,18 @@ async def open_restic(repository: Repository, directory: Path, *, is_writable: b
             await cancel_and_wait(serving)
 
 
-async def _report_stall(pid: int) -> NoReturn:
+async def _report_stall(pid: int, relay: Relay) -> NoReturn:
     """Report a restic that transfers nothing. It is not killed, because the destination may only be slow."""
     transferred = 0
+    progress = relay.progress
 
     def find() -> Iterator[Problem]:
-        nonlocal transferred
+        nonlocal transferred, progress
         previous = transferred
         transferred = transferred_bytes(pid)
-        if 0 < previous <= transferred < previous + IDLE_BYTES and thread_states(pid) == {SLEEPING}:
+        if progress != relay.progress:
+            progress = relay.progress
+        elif 0 < previous <= transferred < previous + IDLE_BYTES and thread_states(pid) == {SLEEPING}:
             yield Problem(reason="BackupStalled", message="restic has transferred no data for over a minute.")
 
     await keep_reporting(find, grace_seconds=STALL_SECONDS)

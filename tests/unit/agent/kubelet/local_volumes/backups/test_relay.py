@@ -79,3 +79,28 @@ async def test_request_notices_a_server_that_has_lost_power():
         gateway = Gateway(server=f"http://127.0.0.1:{server.port}", volume="pv", tls=None)
         async with gateway.request("GET", "config") as (_, client):
             assert client.writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
+async def test_renewal_of_a_lock_is_no_progress(server):
+    await server.send("POST", f"locks/{NAME}")
+    assert not server.relay.progress
+    await server.send("POST", f"data/{NAME}")
+    assert server.relay.progress
+
+
+async def test_progress_reports_are_noticed_before_the_upload_has_been_sent():
+    noticed = asyncio.Event()
+
+    async def handle(request):
+        request.transport.write(b"HTTP/1.1 102 Processing\r\n\r\n" * 40)
+        await request.read()
+        return web.Response()
+
+    async def body():
+        await noticed.wait()
+        yield b"x"
+
+    async with RawTestServer(handle) as server, asyncio.timeout(20):
+        gateway = Gateway(server=f"http://127.0.0.1:{server.port}", volume="pv", tls=None)
+        async with gateway.request("POST", "data", body=body(), on_progress=noticed.set) as (response, _):
+            assert response.status == 200

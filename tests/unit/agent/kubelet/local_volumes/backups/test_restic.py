@@ -114,6 +114,21 @@ async def test_restic_that_neither_transfers_nor_computes_is_reported(monkeypatc
     monkeypatch.setattr(f"{_report_stall.__module__}.transferred_bytes", lambda _: next(counter))
     monkeypatch.setattr(f"{_report_stall.__module__}.thread_states", lambda _: {state})
     with Supervisor(problems := Problems()).supervising():
-        async with running(_report_stall(0)):
+        async with running(_report_stall(0, Relay(None))):
             await asyncio.sleep(100)
             assert problems.has("BackupStalled") == is_stalled
+
+
+@pytest.mark.looptime
+async def test_waiting_restic_is_not_reported_while_its_upload_makes_progress(monkeypatch):
+    monkeypatch.setattr(restic, "transferred_bytes", lambda _: 1)
+    monkeypatch.setattr(restic, "thread_states", lambda _: {"S"})
+    relay = Relay(None)
+    with Supervisor(problems := Problems()).supervising():
+        async with running(_report_stall(0, relay)):
+            for _ in range(10):
+                await asyncio.sleep(40)
+                assert not problems.has("BackupStalled")
+                relay.progress += 1
+            await asyncio.sleep(110)
+            assert problems.has("BackupStalled")
