@@ -52,6 +52,7 @@ from edgekube.api.edge.board_annotations import (
     CONNECTION_ANNOTATION,
     EXTERNAL_RUNTIME_LABEL,
     SNAPSHOT_HOLDER_LABEL,
+    WEBSOCKET_LABEL,
 )
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.api.edge.offline_policy import FENCING_LABEL
@@ -424,6 +425,8 @@ def _kubelet_config(
         **node.kubelet,
     )
     config = replace(config, labels={**config.labels, SNAPSHOT_HOLDER_LABEL: "true"})
+    if options.websocket_url:
+        config = replace(config, labels={**config.labels, WEBSOCKET_LABEL: "true"})
     if options.runtime:
         config = replace(
             config, labels={**config.labels, EXTERNAL_RUNTIME_LABEL: options.runtime.partition(":")[0]}

@@ -62,6 +62,8 @@ SNAPSHOT_HOLDER_LABEL = "edgekube.io/accepts-snapshots"
 """The label of a Node whose agent can store the server's snapshot."""
 EXTERNAL_RUNTIME_LABEL = "edgekube.io/external-runtime"
 """The label of a Node whose agent does not start its own podman. The value is `docker` or `podman`."""
+WEBSOCKET_LABEL = "edgekube.io/websocket"
+"""The label of a Node whose agent connects through a reverse proxy, with `--server wss://...`."""
 CONNECTION_ANNOTATION = "edgekube.io/connection"
 """The Node annotation that describes the node's connection.
 

@@ -19,6 +19,7 @@ from edgekube.api.edge.board_annotations import (
     REBOOT_TIME_ANNOTATION,
     SERIAL_ANNOTATION,
     VERSION_ANNOTATION,
+    WEBSOCKET_LABEL,
 )
 from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, read_budgets
 from edgekube.api.edge.host_changes import MISSED_ANNOTATION
@@ -223,12 +224,7 @@ def _problems(
 
     if status in OFFLINE_MESSAGES:
         kind = _outage(node, is_zone_offline=is_zone_offline) if status == "Offline" else status
-        message = OFFLINE_MESSAGES[kind]
-        if kind == "Offline" and "UnderVoltage" in active:
-            message = "Its supply voltage was too low before it went offline."
-        elif kind == "Offline" and reported:
-            message = f"It stopped responding. Before that, it reported {reported[0].reason}."
-        yield problem(kind, message)
+        yield problem(kind, _offline_message(kind, _variant(node, kind, active=active), reported=reported))
         return
     causes = [each for each in reported if each.reason in NOT_READY_CAUSES]
     if status == "NotReady" and (ready := _ready(node)):
@@ -252,6 +248,16 @@ def _missed_changes(node: core_v1.Node, subject: Subject) -> Iterator[Problem]:
     if MISSED_ANNOTATION in node.metadata.annotations:
         message = "A restore of the server removed the changes that it was waiting for."
         yield Problem(reason="HostChangesMissed", message=message, subject=subject)
+
+
+def _offline_message(kind: str, variant: str, *, reported: Sequence[Problem]) -> str:
+    if variant == "OfflineAfterUnderVoltage":
+        return "Its supply voltage was too low before it went offline."
+    if kind == "Offline" and reported:
+        return f"It stopped responding. Before that, it reported {reported[0].reason}."
+    if variant == "BehindReverseProxy":
+        return "Either the server's reverse proxy is down, or the node has lost its network or power."
+    return OFFLINE_MESSAGES[kind]
 
 
 def is_reboot_requested(node: core_v1.Node) -> bool:
@@ -302,6 +308,8 @@ def _variant(node: core_v1.Node, kind: str, *, active: Mapping[str, core_v1.Node
     message = active[kind].message if kind in active else ""
     causes = {
         ("Offline", "OfflineAfterUnderVoltage"): "UnderVoltage" in active,
+        ("Offline", "BehindReverseProxy"): WEBSOCKET_LABEL in node.metadata.labels,
+        ("ZoneOffline", "BehindReverseProxy"): WEBSOCKET_LABEL in node.metadata.labels,
         ("Stopped", "AgentStopped"): ready.message == AGENT_STOPPED,
         ("Stopped", "ShutDown"): ready.reason == KUBELET_STOPPED,
         ("NotReady", "UnstableConnection"): ready.reason == CONNECTION_FLAPPING,

@@ -8,6 +8,12 @@ _CHECK_DISK = Fix(
     "sudo dmesg --level=crit,err | tail",
 )
 
+_CHECK_REVERSE_PROXY = Fix(
+    "If all nodes that use the reverse proxy are offline, check that proxy. Otherwise, check the power and "
+    "the network at the site. List these nodes:",
+    "kubectl get nodes -l edgekube.io/websocket",
+)
+
 ENTRIES = {
     "Offline": Entry(
         title="Offline",
@@ -17,7 +23,8 @@ ENTRIES = {
         variants={
             "OfflineAfterUnderVoltage": Fix(
                 "Replace the power supply or its cable. The board needs {supply}."
-            )
+            ),
+            "BehindReverseProxy": _CHECK_REVERSE_PROXY,
         },
     ),
     "ExpectedOffline": Entry(
@@ -31,6 +38,7 @@ ENTRIES = {
         summary="is unreachable",
         remedy="Check the power and the router at the site. Nodes that have power keep running their pods.",
         docs="nodes.md#a-node-is-offline",
+        variants={"BehindReverseProxy": _CHECK_REVERSE_PROXY},
     ),
     "Stopped": Entry(
         title="Stopped",

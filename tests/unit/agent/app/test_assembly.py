@@ -36,3 +36,10 @@ async def test_trial_requires_a_response_and_a_new_connection(tmp_path, monkeypa
         monkeypatch.setattr(agent.transport, "can_reconnect", AsyncMock(return_value=can_reconnect))
         results.append(await reaches_server())
     assert results == [True, False, False]
+
+
+def test_only_a_node_with_a_websocket_has_its_label(tmp_path):
+    for url in ("", "wss://hq"):
+        options = AgentOptions(data_dir=tmp_path, run_dir=tmp_path / "run", websocket_url=url)
+        config = assembly._kubelet_config(options, FACTS, "pi", ("127.0.0.1", ""))
+        assert ("edgekube.io/websocket" in config.labels) == bool(url)

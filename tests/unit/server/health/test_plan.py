@@ -70,3 +70,15 @@ def test_failed_reboot_is_listed_until_the_next_boot_or_request(boot, requested,
     assert [(each.reason, each.message) for each in board.problems] == [
         ("RebootFailed", "Cannot reboot")
     ] * is_listed
+
+
+@pytest.mark.parametrize("is_zone_offline", [False, True])
+@pytest.mark.parametrize("labels", [{}, {"edgekube.io/websocket": "true"}])
+def test_outage_names_the_reverse_proxy_if_the_node_uses_it(labels, is_zone_offline):
+    offline = core_v1.Node(
+        metadata=replace(node("a").metadata, labels=labels),
+        status=core_v1.NodeStatus(conditions=(core_v1.NodeCondition(type="Ready", status="Unknown"),)),
+    )
+    board = plan_board(offline, (), sample=None, before=None, now=0, is_zone_offline=is_zone_offline)
+    (problem,) = board.problems
+    assert ("reverse proxy" in problem.message) == ("reverse proxy" in problem.remedy) == bool(labels)
