@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "46e95ab2955416c9554c8d19d6a2de60b3e6271a"
+BASELINE = "771d9d409b9a2aa022ffbb74c683fafced2ccb8e"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
