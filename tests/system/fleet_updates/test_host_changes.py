@@ -314,6 +314,7 @@ def test_network_profile_is_kept_only_if_it_works(fleet, tmp_path):
     ],
     ids=["creates no containers", "connects no pods", "makes no further change"],
 )
+@pytest.mark.expected_logs("'NoneType' object is not callable")
 def test_faulty_package_stays_on_the_first_machine(fleet, tmp_path, additions, reason):
     before = (version_of(SERVER), invocation(CANARY, "agent"))
     fleet.change("upgrade", fleet.signed(changed_package(tmp_path, "101", additions=additions)))

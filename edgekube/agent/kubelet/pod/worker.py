@@ -369,6 +369,7 @@ class PodWorker:
             return self._backoff.next("pod")
         except Exception as error:  # noqa: BLE001 - one bad pod must not stop the others
             self._errors.report(self.pod, error, component="kubelet")
+            self.state.unexpected_error = type(error).__name__
             return self._backoff.next("pod")
         self.runtime_error = ""
         self._backoff.forget("pod")

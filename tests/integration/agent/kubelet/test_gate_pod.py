@@ -26,3 +26,10 @@ async def test_pod_runs_only_if_the_limits_of_pods_allow_it(node):
         await node.until(lambda: not node.kubelet.workers)
         assert not list(node.folder.rglob("*gate*"))
         await node.stop()
+
+
+async def test_bug_in_the_agent_is_named_as_the_cause(node):
+    node.network.reserve = node.network.attach = AsyncMock(side_effect=TypeError("injected"))
+    node.start()
+    async with asyncio.timeout(50):
+        assert "unexpected TypeError" in await node.kubelet.run_gate_pod()
