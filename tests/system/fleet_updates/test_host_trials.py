@@ -179,7 +179,7 @@ def test_package_that_fails_only_after_its_trial_is_rolled_back_then(tmp_path, e
 
 @pytest.mark.parametrize("name", ["lan", "second"])
 def test_wrong_profile_is_rolled_back_and_a_working_one_is_saved_and_can_be_undone(name):
-    observe = "grep -r address /etc/NetworkManager/system-connections; ip -4 -brief address show eth0"
+    observe = "grep -r address /etc/NetworkManager/system-connections; ip -4 address show eth0 | grep inet"
     before = NODE.run(observe)
     file = f"/srv/{name}.nmconnection"
     NODE.path(file).write_text(profile("10.61.0.11/24"))
