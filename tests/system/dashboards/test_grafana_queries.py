@@ -54,7 +54,7 @@ async def wait_for_result(prometheus, query):
 async def test_every_grafana_dashboard_query_returns_data(fleet, prometheus):
     await fleet.add("barn", zone="Farm", FlashWorn="93 %")
     await fleet.add("greenhouse", ready="Unknown")
-    await fleet.add("boat", ready="Unknown", annotations={"edgekube.io/connection": "metered"})
+    await fleet.add("boat", ready="Unknown", annotations={"edgekube.io/connection": "intermittent"})
     fleet.measure("barn", temperatureCelsius=50, flashWearPercent=93, flashWrittenBytes=1, wifiSignalDbm=-60)
     await fleet.deploy("web")
     stall = {"type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded"}

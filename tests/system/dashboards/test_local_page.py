@@ -147,7 +147,7 @@ async def test_dashboard_pages_have_correct_headings_and_pass_accessibility_chec
             "boat",
             zone="Harbor",
             model="raspberry-pi-zero-2-w",
-            annotations={"edgekube.io/connection": "metered", "edgekube.io/data-budget": "50M"},
+            annotations={"edgekube.io/connection": "intermittent", "edgekube.io/data-budget": "50M"},
         )
         fleet.measure("boat", temperatureCelsius=31, wifiSignalDbm=-66, received=12_300_000)
         await navigate(page, "/board/boat", "boat")

@@ -197,7 +197,11 @@ async def test_dashboard_escapes_html_in_conditions_events_and_logs(cluster, bro
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(event))
 
     def set_condition(status):
-        patch = {"status": {"conditions": [{"type": MARKUP, "status": status, "message": MARKUP}]}}
+        # The overview shows the message only for an urgent problem, which needs a known type.
+        conditions = [
+            {"type": each, "status": status, "message": MARKUP} for each in (MARKUP, "RebootFailed")
+        ]
+        patch = {"status": {"conditions": conditions}}
         cluster.kubectl("patch", "node/node1", "--subresource=status", "-p", json.dumps(patch))
 
     set_condition("True")
