@@ -28,6 +28,8 @@ API = "api"
 BROKER = "broker"
 PROOF_HEADER = b"edgekube-node"
 """The request header with the proof of membership, as base64-encoded PEM."""
+NO_PROOF = b"none"
+"""The header's value for a client without a proof. A request without the header reveals a faulty proxy."""
 READ_BYTES = 16 << 10
 HEARTBEAT_SECONDS = 20.0
 """The interval at which each end sends a frame, because proxies close idle connections."""

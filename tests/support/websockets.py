@@ -9,7 +9,7 @@ from wsproto.events import BytesMessage, Request
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.config.listeners import listen_on
 from edgekube.lib.aio import cancel_and_wait
-from edgekube.protocol.websocket import PROOF_HEADER, WebSocket
+from edgekube.protocol.websocket import NO_PROOF, PROOF_HEADER, WebSocket
 from edgekube.server.app.websocket_relay import WebSocketRelay
 
 
@@ -31,7 +31,7 @@ class EchoRelay:
     async def open(self, client, *, target="/broker", proxy="127.0.0.1", node=""):
         """Return a WebSocket and the response to its request. `client` is sent as X-Forwarded-For.
 
-        `node` is the proof of membership. `echo_relay` accepts any name as a proof.
+        `node` is the proof of membership, and None omits its header. `echo_relay` accepts any name.
         """
         reader, writer = await asyncio.open_connection(self.host, self.port, local_addr=(proxy, 0))
         self._stack.callback(writer.close)
@@ -41,7 +41,7 @@ class EchoRelay:
 
         websocket = WebSocket(ConnectionType.CLIENT, read=reader.read, write=write)
         headers = [(b"X-Forwarded-For", client.encode())] if client else []
-        headers += [(PROOF_HEADER, node.encode())] if node else []
+        headers += [] if node is None else [(PROOF_HEADER, node.encode() or NO_PROOF)]
         await websocket.send(Request("example.com", target, extra_headers=headers))
         return websocket, await websocket.receive()
 

@@ -40,7 +40,7 @@ from edgekube.lib.supervisor import Component, supervise
 from edgekube.lib.tasks import time_limit
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.protocol.mqtt import PROBE_TIMEOUT_SECONDS
-from edgekube.protocol.websocket import API, BROKER, PROOF_HEADER, WebSocket
+from edgekube.protocol.websocket import API, BROKER, NO_PROOF, PROOF_HEADER, WebSocket
 
 REASON = "WebSocketFailing"
 BUFFER_BYTES = 64 << 10
@@ -50,7 +50,9 @@ MAX_CLIENTS = 64
 REPORT_DELAY_SECONDS = 15.0
 REMEDIES: Mapping[int, str] = {
     HTTPStatus.UPGRADE_REQUIRED: "It must use HTTP/1.1, and pass on the headers Upgrade and Connection",
-    HTTPStatus.PRECONDITION_REQUIRED: "It must add the client's address to X-Forwarded-For",
+    HTTPStatus.PRECONDITION_REQUIRED: (
+        "It must add the client's address to X-Forwarded-For, and pass on the header Edgekube-Node"
+    ),
     HTTPStatus.BAD_GATEWAY: "The server must be running, and websocket-proxies must list the reverse proxy",
 }
 
@@ -207,7 +209,7 @@ class WebSocketForwarder:
 
         websocket = WebSocket(ConnectionType.CLIENT, read=connection.reader.read, write=write)
         path = f"{self._url.path.rstrip('/')}/{target}"
-        headers = [(PROOF_HEADER, proof)] if proof else []
+        headers = [(PROOF_HEADER, proof or NO_PROOF)]
         await websocket.send(Request(self._url.netloc, path, extra_headers=headers))
         if isinstance(response := await websocket.receive(), RejectConnection):
             status = response.status_code

@@ -34,7 +34,15 @@ from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnection
 from edgekube.lib.net.hosts import local_address
 from edgekube.lib.tasks import TaskGroup, time_limit
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.protocol.websocket import API, BROKER, PROOF_HEADER, READ_BYTES, NotWebSocket, WebSocket
+from edgekube.protocol.websocket import (
+    API,
+    BROKER,
+    NO_PROOF,
+    PROOF_HEADER,
+    READ_BYTES,
+    NotWebSocket,
+    WebSocket,
+)
 
 MAX_PENDING = 256
 """The limit on connections without a proof in each stage. Those to the broker never leave their stage."""
@@ -79,7 +87,7 @@ def proven_node(proof: bytes, authorities: Sequence[pki.KeyPair], *, nodes: Cont
         nodes: The board identities of the registered nodes.
     """
     try:
-        certificate = base64.b64decode(proof[:MAX_PROOF_BYTES])
+        certificate = base64.b64decode(proof)
     except ValueError:
         return ""
     if not any(pki.is_intact_certificate(certificate, each.certificate) for each in authorities):
@@ -196,15 +204,17 @@ class WebSocketRelay:
             self._before_request.pop("", sock)
             assert isinstance(request, Request)
             client = client_address(_header(request, b"x-forwarded-for").decode("latin-1"), self._proxies)
-            node = self._identify(_header(request, PROOF_HEADER))
+            proof = _header(request, PROOF_HEADER)[:MAX_PROOF_BYTES]
             target = request.target.rpartition("/")[2]
             del request  # Parsed headers take many times their size.
             if target not in self._targets:
                 await websocket.send(RejectConnection(HTTPStatus.NOT_FOUND))
-            elif not client:
-                # A proxy that adds no header would pass on forged ones, so it must not appear to work.
+            elif not client or not proof:
+                # Such a proxy must not appear to work. It would pass on forged addresses, or limit the
+                # cluster to MAX_PENDING nodes.
                 await websocket.send(RejectConnection(HTTPStatus.PRECONDITION_REQUIRED))
             else:
+                node = "" if proof == NO_PROOF else self._identify(proof)
                 await self._relay(websocket, sock, target=target, client=client, node=node)
 
     async def _relay(

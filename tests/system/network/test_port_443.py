@@ -36,7 +36,7 @@ FLOOD = """
 import select, socket, sys, wsproto, wsproto.events
 sockets = []
 for number in range(600):
-    headers = [("X-Forwarded-For", f"2001:db8:{number}::1")]
+    headers = [("X-Forwarded-For", f"2001:db8:{number}::1"), ("Edgekube-Node", "none")]
     request = wsproto.events.Request("example.com", "/broker", extra_headers=headers)
     sockets.append(socket.create_connection((sys.argv[1], 6480), 10))
     sockets[-1].send(wsproto.WSConnection(wsproto.ConnectionType.CLIENT).send(request))

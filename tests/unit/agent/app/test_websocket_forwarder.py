@@ -139,11 +139,11 @@ def test_only_the_user_of_the_agent_sends_the_current_proof(monkeypatch, tmp_pat
     with socket.create_server(("127.0.0.1", 0)) as relay:
         forwarder = WebSocketForwarder(f"wss://127.0.0.1:{relay.getsockname()[1]}", {}, report=Mock())
         with forwarder.forwarding("127.0.0.1", {port: "api"}, certificate=certificate):
-            assert b"edgekube-node" not in next_request()
+            assert b"edgekube-node: none\r\n" in next_request()
             certificate.write_bytes(b"damaged")
-            assert b"edgekube-node" not in next_request()
+            assert b"edgekube-node: none\r\n" in next_request()
             write_checked_mirror(certificate, b"xx\n")
             assert b"edgekube-node: eHgK\r\n" in next_request()
             for user in (os.geteuid() + 1, None):
                 monkeypatch.setattr(websocket_forwarder, "peer_user", Mock(return_value=user))
-                assert b"edgekube-node" not in next_request()
+                assert b"edgekube-node: none\r\n" in next_request()

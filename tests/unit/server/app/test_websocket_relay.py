@@ -36,6 +36,7 @@ async def test_relay_requires_a_known_target_a_known_proxy_and_a_client_address(
     async with echo_relay() as relay:
         assert (await relay.open("203.0.113.1", target="/127.0.0.1:22"))[1].status_code == 404
         assert (await relay.open(""))[1].status_code == 428
+        assert (await relay.open("203.0.113.1", node=None))[1].status_code == 428
         with pytest.raises(ConnectionError):
             await relay.open("203.0.113.1", proxy="127.0.0.2")
         with contextlib.suppress(ConnectionError):  # The unread rest of the request causes a reset.
