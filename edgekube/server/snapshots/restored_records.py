@@ -180,7 +180,8 @@ def _node_changes(
         if _has_out_of_service_taint(node) and not _has_out_of_service_taint(replaced.nodes.get(key)):
             taints = tuple(taint for taint in node.spec.taints if taint.key != OUT_OF_SERVICE)
             node = replace(node, spec=replace(node.spec, taints=taints))
-        if key.name in outdated:
+        later = replaced.nodes.get(key)
+        if key.name in outdated or (later and MISSED_ANNOTATION in later.metadata.annotations):
             annotations = {**node.metadata.annotations, MISSED_ANNOTATION: "true"}
             node = replace(node, metadata=replace(node.metadata, annotations=annotations))
         if node != saved:

@@ -263,8 +263,8 @@ ENTRIES = {
         severity="Warning",
         title="Changes missed",
         summary="may have missed an upgrade or a setting",
-        remedy="Repeat your last upgrades and changes of settings, and then remove this warning:",
-        command="kubectl annotate nodes --all edgekube.io/missed-host-changes-",
+        remedy="Repeat your last upgrades and changes of settings. When it has them, remove this warning:",
+        command="kubectl annotate node {name} edgekube.io/missed-host-changes-",
         docs="nodes.md#a-node-has-missed-changes",
     ),
     "OtherCondition": Entry(

@@ -115,6 +115,8 @@ def test_status_reports_the_nodes_that_a_restore_keeps_from_catching_up():
 
     assert reasons(rollout("Complete", "old")) == ["HostChangesMissed"]
     assert reasons(previous=[rollout("Progressing", "old")]) == ["HostChangesMissed"]
+    first = msgspec.convert(restored(node("a"), rollout("Complete", "old"))["nodes"], NODES.type)
+    assert reasons(previous=[first]) == ["HostChangesMissed"]
     assert not reasons(rollout("RolledBack", "old"))
     assert not reasons(rollout("Progressing", "old"), previous=[rollout("Complete", "new")])
 
