@@ -337,10 +337,12 @@ def _has_left_with_change(workload: Workload, before: NodeProgress, *, status: S
 
 def _has_left_before_reboot(observed: ObservedRollout, before: NodeProgress) -> bool:
     """Return whether a power cut may have booted security updates whose trial was postponed."""
+    # The node's report can be a minute late, but it also covers the updates of an earlier rollout.
+    report = read_os_updates(observed.nodes[before.name].metadata.annotations)
     return (
         is_carrier(observed.workload.owner.metadata)
         and before.state in {"Downloading", "Waiting", "Switching"}
-        and bool(read_os_updates(observed.nodes[before.name].metadata.annotations).reboot_required)
+        and (before.was_postponed or bool(report.reboot_required))
     )
 
 

@@ -5,6 +5,7 @@ The functions in this module do no I/O.
 
 from collections.abc import Mapping
 
+from edgekube.api.edge.host_changes import is_postponed
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_BLOCKED, DOWNLOAD_FAILED, ROLLED_BACK
 from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -76,6 +77,7 @@ def node_progress(
         if {goal.revision, *revisions} == {member.fallback}
         else _settled_boot(observed, member),
         was_down=member.was_down,
+        was_postponed=not has_soaked and _was_postponed(member),
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),
     )
@@ -84,6 +86,11 @@ def node_progress(
 def is_soak_over(observed: ObservedRollout, member: Member) -> bool:
     """Return whether a node passes its soak as soon as it has responded to a ping."""
     return member.is_testing and member.is_ready_for(observed.soak_seconds)
+
+
+def _was_postponed(member: Member) -> bool:
+    pods = (pod for replica in member.replicas for pod in (replica.pod, *replica.successors))
+    return member.before.was_postponed or any(map(is_postponed, pods))
 
 
 def _settled_boot(observed: ObservedRollout, member: Member) -> str:

@@ -205,6 +205,17 @@ def test_canary_that_goes_offline_before_its_reboot_is_not_replaced(before, need
         assert (status.reason == "NodeLost") is (not expected)
 
 
+def test_postponed_canary_is_not_replaced_even_before_it_reports_the_need_for_a_reboot():
+    postponed = carrier(successor("b", "Trial"), exit_code=75)
+    pods = [carrier(announced("b", "OutsideWindow")), postponed, pod("c")]
+    status = plan(observed(pods, "updates", nodes={})).status
+    for nodes in ({}, {"b": OFFLINE}):
+        state = observed([pod("b"), pod("c")], "updates", nodes=nodes)
+        result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status)))
+        status = result.status
+    assert (status.reason, actions(result)) == ("NodeLost", {})
+
+
 def test_only_a_carrier_that_had_a_trial_proves_security_updates():
     def outcome(present):
         result = plan(observed([present], "updates", nodes={}))
