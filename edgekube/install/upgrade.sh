@@ -234,8 +234,12 @@ keep_profile() {
 restore_profile() {
     rm -f $TRIAL_PROFILE
     cmp -s $BEFORE/profile/* "$(saved_profile $BEFORE)" || replace_file $BEFORE/profile/* "$(saved_profile $BEFORE)"
-    # Early in a boot, NetworkManager does not run yet. It then starts with the saved profiles.
-    nmcli connection reload || return 0
+    # NetworkManager does not run early in a boot, or if the profile has crashed it. It starts with the saved profiles.
+    if ! nmcli connection reload; then
+        systemctl reset-failed NetworkManager.service || true
+        systemctl start --no-block NetworkManager.service || true
+        return 0
+    fi
     grep -qxFf $WORK/uuid $WORK/active || nmcli connection down uuid "$(cat $WORK/uuid)" || true
     for uuid in $(cat $WORK/active); do
         if [ "$uuid" = "$(cat $WORK/uuid)" ] || ! active_profiles | grep -qxF "$uuid"; then

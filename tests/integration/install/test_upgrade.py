@@ -32,6 +32,7 @@ pytestmark = pytest.mark.root
 UNHEALTHY = "echo 'no camera'; false"
 CONFIG = "etc/edgekube/config.yaml"
 NMCLI = """
+[ ! -e /mnt/network-manager-stopped ] || exit 8
 case $* in
 *FILENAME*) echo u:$(ls /run/NetworkManager/*/* 2>/dev/null) ;;
 *autoconnect*) echo yes ;;
@@ -39,7 +40,18 @@ case $* in
 *--active) [ -e /mnt/inactive ] || echo u ;;
 *GENERAL.DEVICES*) echo eth0 ;;
 *"connection up"*) rm -f /mnt/inactive ;;
-"device disconnect eth0") ! grep -q priority=-1 /run/NetworkManager/*/* || touch /mnt/inactive ;;
+"device disconnect eth0") touch /mnt/inactive ;;
+esac
+"""
+SYSTEMCTL_WITH_NETWORK_MANAGER = """
+case $* in
+"restart NetworkManager.service")
+    if grep -q crash /run/NetworkManager/*/*; then
+        touch /mnt/network-manager-stopped
+        exit 1
+    fi
+    grep -q priority=-1 /run/NetworkManager/*/* || rm /mnt/inactive ;;
+"start --no-block NetworkManager.service") rm -f /mnt/network-manager-stopped ;;
 esac
 """
 ADDED_LIBRARY = f"{PREFIX}/lib/site-packages/libcloud.py"
@@ -347,6 +359,7 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
     assert "needs NetworkManager" in machine.change(start)
     machine.path("proc/sys/kernel/random/uuid").write_text("u\n")
     machine.add_program("nmcli", NMCLI)
+    machine.add_program("systemctl", SYSTEMCTL_WITH_NETWORK_MANAGER)
     machine.add_program("sleep", "")
     machine.path(f"{UNITS}/edgekube-server.service").touch()
     assert "a server reaches itself" in machine.change(start)
@@ -360,6 +373,11 @@ def test_profile_is_saved_only_after_the_gate_and_its_key_is_never_printed(machi
     file.write_text("[connection]\nautoconnect-priority=-1\n")
     assert "would not be active after a boot" in machine.change(start.replace("600", "1"))
     assert not saved.exists()
+
+    file.write_text("[connection]\nid=crash\n")
+    machine.change(start)
+    assert not saved.exists()
+    assert not (machine.packages / "network-manager-stopped").exists()
 
     file.write_text("[connection]\npsk=hunter2\n")
     set_gate(machine, "grep -rl psk /etc/NetworkManager /run/NetworkManager 2>/dev/null; exit 1")
