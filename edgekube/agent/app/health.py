@@ -219,7 +219,8 @@ def ssh_check(kubelet: Kubelet, config: KubeletConfig) -> HealthCheck:
 
             if cause := await find_ssh_fault(kubelet.stream_handler, config):
                 return cause
-            is_needed = False  # The code of this process does not change, and each stream is logged.
+            # One proof is enough. The code of this process does not change, and each stream is logged.
+            is_needed = cause is None
         return ""
 
     problem = Problem(reason="SshFailing", message="The agent cannot serve an SSH stream.")

@@ -132,8 +132,8 @@ def _failure(state: WorkerState) -> str:
     """Return why the pod has failed or cannot start, or ""."""
     if failure := state.termination or state.sandbox or next(iter(state.failures.values()), None):
         return failure.message or failure.reason
-    if state.unexpected_error:
-        return f"unexpected {state.unexpected_error}"
+    if state.unhandled_error:
+        return state.unhandled_error
     if state.status is None or state.status.phase != "Failed":
         return ""
     for container in state.status.container_statuses:

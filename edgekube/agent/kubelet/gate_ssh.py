@@ -23,8 +23,11 @@ HOST_KEY = b"ssh-ed25519 AAAA\n"
 GREETING = b"SSH-2.0-gate\r\n"
 
 
-async def find_ssh_fault(handler: StreamHandler, config: KubeletConfig) -> str:
-    """Return or raise the reason why SSH streams do not work, or return "". The caller sets a time limit."""
+async def find_ssh_fault(handler: StreamHandler, config: KubeletConfig) -> str | None:
+    """Return or raise the reason why SSH streams do not work, or return "". The caller sets a time limit.
+
+    Return None if the machine does not allow the test at the moment.
+    """
     # The handler allows only the real ports, so its refusal must prove that requests reach `serve_ssh`.
     stream = _RecordingStream()
     await handler(StreamRequest(kind=NODE_SSH, port=0, user=GATE_NAME), stream)
@@ -34,7 +37,7 @@ async def find_ssh_fault(handler: StreamHandler, config: KubeletConfig) -> str:
         try:
             stand_in = await _start_stand_in(config, stack)
         except OSError:
-            return ""  # A full disk or a firewall on the loopback interface is no fault of the agent.
+            return None  # A full disk or a firewall on the loopback interface is no fault of the agent.
         stream = _RecordingStream()
         request = StreamRequest(kind=NODE_SSH, port=stand_in.ssh_ports[0], user=GATE_NAME)
         await serve_ssh(request, stream, config=stand_in)

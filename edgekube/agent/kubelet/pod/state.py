@@ -116,8 +116,8 @@ class WorkerState:
     volumes_removed: bool = False
     sandbox: Failure | None = None
     """The last failure to set up the network or the volumes."""
-    unexpected_error: str = ""
-    """The type of the last exception that no step has handled."""
+    unhandled_error: str = ""
+    """The last error that no step has handled."""
     failures: dict[str, Failure] = field(default_factory=dict)
     """The last failure to create each container, by container name."""
     start_errors: dict[str, Failure] = field(default_factory=dict)

@@ -362,6 +362,7 @@ class PodWorker:
             with timed(self._timings.syncs):
                 requeue_after = await self._reconcile()
         except EdgekubeError as error:
+            self.state.unhandled_error = "" if isinstance(error, Disconnected) else str(error)
             self.runtime_error = str(error) if isinstance(error, RuntimeUnavailable) else ""
             log.warning(
                 "pod %s: %s", full_name(self.pod), error, extra=expected_if(isinstance(error, Disconnected))
@@ -369,7 +370,7 @@ class PodWorker:
             return self._backoff.next("pod")
         except Exception as error:  # noqa: BLE001 - one bad pod must not stop the others
             self._errors.report(self.pod, error, component="kubelet")
-            self.state.unexpected_error = type(error).__name__
+            self.state.unhandled_error = f"unexpected {type(error).__name__}"
             return self._backoff.next("pod")
         self.runtime_error = ""
         self._backoff.forget("pod")

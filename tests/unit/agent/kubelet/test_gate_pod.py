@@ -60,6 +60,12 @@ async def test_gate_fails_while_the_pod_network_is_broken(harness):
     assert await run_gate(harness) is None
 
 
+async def test_gate_names_an_error_that_no_step_handles(harness):
+    harness.start()
+    with patch("edgekube.agent.kubelet.pod.worker.MAX_CONSECUTIVE_PLANS", 1):
+        assert "did not converge" in (await run_gate(harness)).message
+
+
 async def test_gate_fails_while_the_log_folder_is_broken(harness):
     logs = harness.folder / "file"
     logs.touch()

@@ -48,5 +48,8 @@ async def test_gate_ignores_broken_code_if_ssh_is_turned_off(harness):
 
 
 async def test_gate_passes_if_a_firewall_blocks_the_loopback_interface(harness):
+    check = start_check(harness, (free_port(),))
     with patch("asyncio.open_connection", side_effect=ConnectionRefusedError):
-        assert await health_checks._run(start_check(harness, (free_port(),))) is None
+        assert await health_checks._run(check) is None
+    with patch(f"{KUBELET}.ssh.relay_socket", AsyncMock()):
+        assert await health_checks._run(check), "the skipped test has counted as a proof"
