@@ -16,6 +16,8 @@ from edgekube.api.types import core_v1, meta_v1
 NAMESPACE = "kube-system"
 NAME = "host-changes"
 """The name of the carrier and of its RolloutPolicy."""
+IMAGE_PREFIX = f"localhost/{NAME}:"
+"""The name of the carrier's pushed images, up to the tag."""
 ANNOTATION = "edgekube.io/host-changes"
 """The annotation that holds a `Request` as JSON."""
 MISSED_ANNOTATION = "edgekube.io/missed-host-changes"

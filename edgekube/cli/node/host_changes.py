@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import ANNOTATION, NAME, NAMESPACE, UPDATES, Change, Request
+from edgekube.api.edge.host_changes import ANNOTATION, IMAGE_PREFIX, NAME, NAMESPACE, UPDATES, Change, Request
 from edgekube.api.errors import AlreadyExists, Invalid
 from edgekube.cli.names import Name, node_name, select
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after
@@ -178,7 +178,7 @@ def _push(session: Session, tag: str, *, packages: Mapping[str, Path]) -> str:
     from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
     from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
 
-    image = f"localhost/{NAME}:{tag}"
+    image = IMAGE_PREFIX + tag
     with tempfile.TemporaryDirectory(prefix="edgekube-") as name, Progress("Uploading"):
         archives = manifests.write_images(Path(name), image, packages=packages)
         layout = build_layout(archives, Path(name), image=image)

@@ -67,6 +67,7 @@ def read_recovery(session: Session) -> str:
         return text
     # Images that are marked as unused count too, because that mark can be an hour out of date.
     pushed = msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
+    pushed = [each for each in pushed if not _belongs_to_carrier(each)]
     if not pushed:
         return text
     url = ""
@@ -81,6 +82,13 @@ def read_recovery(session: Session) -> str:
     names = escape_controls(images[0]) if len(images) == 1 else f"{len(images)} images"
     text += f", {'but' if copies.is_key_exported else 'and'} you must then push {names} again"
     return text if missing else f"{text}, or mount {url} there"
+
+
+def _belongs_to_carrier(pushed: PushedImage) -> bool:
+    """Return whether only the carrier of host changes needs an image. A restore removes that carrier."""
+    return pushed.metadata.namespace == host_changes.NAMESPACE and pushed.spec.image.startswith(
+        host_changes.IMAGE_PREFIX
+    )
 
 
 def describe_recovery(copies: NodeCopiesStatus) -> str:

@@ -28,11 +28,16 @@ def test_recovery_names_the_images_that_are_lost_with_the_server(url, stored, un
         "spec": {"image": "till:1", "digest": "new"},
         "status": {"unusedSince": unused_since},
     }
+    # A restore removes the carrier of host changes, so it does not need this image.
+    carrier = {
+        "metadata": {"namespace": "kube-system"},
+        "spec": {"image": "localhost/host-changes:1", "digest": "new"},
+    }
     responses = {
         NODE_COPIES_PATH: {"holders": ["b"], "isCurrent": True, "isKeyExported": True},
         CONFIGURATION_PATH: {"destination": {"url": url}},
         IMAGES_PATH: [["shop", stored], ["other", "new"]],
-        PUSHED_IMAGES.path(): {"items": [image]},
+        PUSHED_IMAGES.path(): {"items": [image, carrier]},
     }
     assert read_recovery(Mock(get=responses.get)) == f"b can replace the server{warning}"
 
