@@ -8,22 +8,24 @@ consumed. A slow reader therefore uses bounded memory in the sender, the broker 
 cannot starve each other.
 
 Frames are sent at most once and are never repeated. A lost connection ends all of its streams.
+
+The msgpack package encodes the frames. It needs 0.6 MiB, so a node imports it only for its first stream.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from enum import IntEnum
+from typing import NamedTuple, NoReturn
 
-import msgspec
-
-from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.protocol.base import RESIZE, Message, StreamClosed
 
 WINDOW_BYTES = 256 << 10
 """The maximum amount of data in one direction that is in transit or unread."""
 MAX_FRAME_BYTES = 32 << 10
-"""The maximum amount of data in one frame."""
+"""The maximum amount of data in one DATA frame."""
+MAX_PAYLOAD_BYTES = 4 << 20
+"""The maximum size of any encoded frame. An OPEN frame contains a whole command line."""
 FRAME_OVERHEAD_BYTES = 64
 """The credit that a frame costs in addition to its data, which also limits the number of empty frames."""
 
@@ -47,7 +49,7 @@ class FrameType(IntEnum):
     """Closes the stream. `data` contains the reason, and is empty after a normal end."""
 
 
-class Frame(msgspec.Struct, array_like=True, frozen=True):
+class Frame(NamedTuple):
     """One frame of a log, exec, attach or port-forward stream.
 
     `number` counts the frames in one direction, starting at 1.
@@ -58,10 +60,16 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
     channel: int = 0
     data: bytes = b""
 
+    def encode(self) -> bytes:
+        """Return the payload of the frame's MQTT message."""
+        import msgpack  # noqa: PLC0415 - only for a stream
+
+        return bytes(msgpack.packb(self, buf_size=len(self.data) + FRAME_OVERHEAD_BYTES))
+
 
 def encode_reset(reason: str) -> bytes:
     """Encode a CLOSE frame that the receiver accepts without checking its sequence number."""
-    return msgspec.msgpack.encode(Frame(0, int(FrameType.CLOSE), 0, reason.encode()))
+    return Frame(0, FrameType.CLOSE, 0, reason.encode()).encode()
 
 
 Send = Callable[[str, bytes], Awaitable[None]]
@@ -163,9 +171,7 @@ class FramedStream:
             data: The content, whose meaning depends on `kind`.
         """
         self._last_sent_number += 1
-        await self._send(
-            self._topic, msgspec.msgpack.encode(Frame(self._last_sent_number, int(kind), channel, data))
-        )
+        await self._send(self._topic, Frame(self._last_sent_number, kind, channel, data).encode())
 
     def handle_frame(self, frame: Frame) -> None:
         """Process a frame (data, flow control credit, accept or close) from the stream's other end."""
@@ -223,9 +229,29 @@ class FramedStream:
         self._on_finished()
 
 
+def _reject_array(_items: list[object]) -> NoReturn:
+    """Stop at the first nested array, because a hostile frame could contain millions of them."""
+    raise ValueError("a field of a frame is an array")
+
+
 def decode_frame(message: Message) -> Frame | None:
     """Decode the stream frame in an MQTT message. Return None if the frame is malformed."""
+    import msgpack  # noqa: PLC0415 - only for a stream
+
+    unpacker = msgpack.Unpacker(
+        read_size=MAX_FRAME_BYTES + FRAME_OVERHEAD_BYTES,
+        max_buffer_size=MAX_PAYLOAD_BYTES,
+        max_array_len=len(Frame._fields),
+        list_hook=_reject_array,
+        max_map_len=0,
+        max_str_len=0,
+        max_ext_len=0,
+    )
     try:
-        return decode_msgpack(message.payload, Frame)
-    except MalformedData:
+        unpacker.feed(message.payload)
+        length = unpacker.read_array_header()
+        frame = Frame._make(unpacker.unpack() for _ in Frame._fields)
+    except (msgpack.UnpackException, ValueError):
         return None
+    is_whole = length == len(frame) and unpacker.tell() == len(message.payload)
+    return frame if is_whole and tuple(map(type, frame)) == (int, int, int, bytes) else None

@@ -167,7 +167,7 @@ class NodeStreamGateway(_StreamMultiplexer):
                     request.kind == "log"
                     and not (await asyncio.wait((framed_stream.accepted,), timeout=REOPEN_SECONDS))[0]
                 ):
-                    await self._send(topic, msgspec.msgpack.encode(Frame(1, FrameType.OPEN, 0, raw)))
+                    await self._send(topic, Frame(1, FrameType.OPEN, 0, raw).encode())
                 await asyncio.shield(framed_stream.accepted)
         except StreamClosed as error:
             raise ServiceUnavailable(f"node {node}: {error.reason}") from error

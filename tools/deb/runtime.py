@@ -93,7 +93,7 @@ ARCHITECTURES = {
     "armhf": Architecture(
         machine="armv7l",
         triplet="arm-linux-gnueabihf",
-        compiled=("cffi", "msgspec", "psutil", "pyyaml", "uvloop"),
+        compiled=("cffi", "msgpack", "msgspec", "psutil", "pyyaml", "uvloop"),
         # Debian 13 widened time_t on 32-bit machines, so its libraries can have a different ABI.
         private=("libssl3", "libyaml-0-2"),
     ),

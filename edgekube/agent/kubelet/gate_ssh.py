@@ -16,7 +16,17 @@ from edgekube.agent.kubelet.ssh import serve_ssh
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.lib.net.servers import start_server
 from edgekube.lib.tasks import time_limit
-from edgekube.protocol.base import ERROR, NODE_SSH, STDERR, STDIN, STDOUT, StreamHandler, StreamRequest
+from edgekube.protocol.base import (
+    ERROR,
+    NODE_SSH,
+    STDERR,
+    STDIN,
+    STDOUT,
+    Message,
+    StreamHandler,
+    StreamRequest,
+)
+from edgekube.protocol.framed_stream import Frame, FrameType, decode_frame
 
 CONNECT_SECONDS = 5.0
 HOST_KEY = b"ssh-ed25519 AAAA\n"
@@ -28,6 +38,9 @@ async def find_ssh_fault(handler: StreamHandler, config: KubeletConfig) -> str |
 
     Return None if the machine does not allow the test at the moment.
     """
+    frame = Frame(1, FrameType.DATA, STDIN, GREETING)
+    if decode_frame(Message("", frame.encode())) != frame:
+        return "it cannot read its own frames"
     # The handler allows only the real ports, so its refusal must prove that requests reach `serve_ssh`.
     stream = _RecordingStream()
     await handler(StreamRequest(kind=NODE_SSH, port=0, user=GATE_NAME), stream)

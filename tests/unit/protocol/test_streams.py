@@ -9,7 +9,7 @@ import pytest
 from edgekube.api.errors import ServiceUnavailable, Timeout
 from edgekube.lib.errors import EdgekubeError
 from edgekube.protocol.base import STDIN, STDOUT, Message, StreamClosed, StreamRequest
-from edgekube.protocol.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES, Frame, FrameType
+from edgekube.protocol.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES, Frame, FrameType, decode_frame
 from edgekube.protocol.streams import NodeStreamGateway, StreamServer
 from edgekube.protocol.topics import Topics
 from edgekube.testing.transport import MemoryBroker, MemoryTransport
@@ -190,6 +190,24 @@ async def test_server_closes_a_stream_when_the_node_violates_the_streaming_proto
             pair.broker.route("n1", Message(stream._topic.removesuffix("in") + "out", payload))
         await asyncio.wait_for(stream.ended.wait(), TIMEOUT_SECONDS)
         assert stream._inbox_bytes <= WINDOW_BYTES + MAX_FRAME_BYTES + 64
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        msgspec.msgpack.encode([1, 3, 1, bytes((4 << 20) + 1)]),
+        msgspec.msgpack.encode([1, 3, 1, b"", [[]] * 1000]),
+        msgspec.msgpack.encode([1, 3, 1, "text"]),
+        msgspec.msgpack.encode([1, 3, True, b""]),
+        msgspec.msgpack.encode([1, 3, 1, b""]) + b"\0",
+        b"\x94" * 100_000,
+        b"\x94\x01\x03\x01\xc6\xff\xff\xff\xff",
+        b"",
+    ],
+    ids=["large", "extra-field", "text", "boolean", "trailing-data", "nested", "false-length", "empty"],
+)
+def test_malformed_frame_is_dropped(payload):
+    assert decode_frame(Message("topic", payload)) is None
 
 
 async def test_closing_a_stream_on_the_server_cancels_its_unresponsive_handler_on_the_node(monkeypatch):

@@ -26,6 +26,7 @@ def start_check(harness, ports):
 @pytest.mark.parametrize(
     ("target", "fault", "cause"),
     [
+        ("gate_ssh.Frame.encode", lambda _frame: b"", "cannot read its own frames"),
         ("streams.NODE_SSH", "other", "does not recognize the request"),
         ("ssh._read_host_keys", lambda _folder: [], "does not send the host keys"),
         ("ssh.connect_to_localhost", AsyncMock(side_effect=OSError("injected")), "injected"),
