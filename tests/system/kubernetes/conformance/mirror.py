@@ -1,4 +1,4 @@
-"""A registry that serves image archives to tests whose pull policy is Always.
+"""A registry that serves the images of the tests. A node would never pull an image that it has imported.
 
 It follows the OCI distribution specification. Usage:
 
@@ -65,12 +65,13 @@ def server(address: tuple[str, int], found: Mapping[str, Blob | bytes]) -> Threa
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            item = b"{}" if self.path == "/v2/" else found.get(self.path, b"")
+            path = self.path.partition("?")[0]  # The query `ns` names the original registry.
+            item = b"{}" if path == "/v2/" else found.get(path, b"")
             body = item.read() if isinstance(item, Blob) else item
             self.send_response(200 if body else 404)
             self.send_header(
                 "Content-Type",
-                f"{MEDIA}.manifest.v1+json" if "/manifests/" in self.path else "application/octet-stream",
+                f"{MEDIA}.manifest.v1+json" if "/manifests/" in path else "application/octet-stream",
             )
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -92,4 +93,6 @@ def _digest(data: bytes) -> str:
 
 
 if __name__ == "__main__":
-    server((sys.argv[1], PORT), contents(map(Path, sys.argv[2:]))).serve_forever()
+    listening = server((sys.argv[1], PORT), contents(map(Path, sys.argv[2:])))
+    print("ready", flush=True)
+    listening.serve_forever()

@@ -162,6 +162,7 @@ def main() -> int:
     subprocess.run([REPO_ROOT / "tools/install-packages", *PACKAGES], check=True)
     suite = Suite(options.suite, options.directory)
     reports = options.directory / "reports"
+    archives = suite.archives()
     lab = Lab(
         LabOptions(
             directory=options.directory / "lab",
@@ -170,7 +171,6 @@ def main() -> int:
             port=options.port,
             server_flags=("--external-ip-cidr", EXTERNAL_IPS),
             agent_flags=(f"--private-registry={Path(__file__).with_name('registries.yaml').resolve()}",),
-            images=suite.archives(),
         )
     )
     shutil.rmtree(reports, ignore_errors=True)
@@ -186,7 +186,7 @@ def main() -> int:
         (options.directory / "kubeconfig").write_text(
             text.replace(f"https://127.0.0.1:{options.port}", internal_url)
         )
-        with (options.results / "e2e.log").open("wb") as log, _mirror(lab):
+        with (options.results / "e2e.log").open("wb") as log, _mirror(lab, archives):
             for number, run in enumerate(_runs(options)):
                 # The tests run on the client machine, so their traffic stays inside the lab's namespaces.
                 command = lab.command(lab.clients[0], _command(suite, run, reports / str(number)))
@@ -206,17 +206,21 @@ def main() -> int:
 
 
 @contextmanager
-def _mirror(lab: Lab) -> Iterator[None]:
+def _mirror(lab: Lab, archives: Sequence[Path]) -> Iterator[None]:
     """Run the registry mirror that registries.yaml names. It stops when its machine is powered off."""
     client = lab.clients[0]
     command = [
         sys.executable,
         str(Path(__file__).with_name("mirror.py").resolve()),
         lab.address(client),
-        *map(str, lab.options.images),
+        *map(str, archives),
     ]
-    with subprocess.Popen(lab.command(client, command), stderr=subprocess.DEVNULL):
+    with subprocess.Popen(
+        lab.command(client, command), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+    ) as process:
         try:
+            if not process.stdout.readline():
+                raise SystemExit("the registry mirror did not start")
             yield
         finally:
             lab.cut_power(client)
