@@ -31,6 +31,7 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.controllers.pod_gc import is_out_of_service
 from edgekube.server.controllers.volumes import local_path_provisioner as local_path
+from edgekube.server.controllers.volumes.expander import expansion_obstacle
 from edgekube.server.health.claim_failures import binding_failure, claim_of, is_made_to_measure
 from edgekube.server.health.pod_failures import workload_of
 
@@ -41,10 +42,13 @@ SAME_APPLY_SECONDS = 60.0
 
 
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if a claim has no volume, unless a waiting pod already reports that."""
+    """Yield a problem if a claim cannot grow, or if it has no volume and no waiting pod reports that."""
     if failure := find_condition(claim.status.conditions, "NodeResizeError"):
         yield Problem(reason="ObjectNotReady", message=failure.message, values={"resource": "pvc"})
     if claim.status.phase == "Bound":
+        volume = cluster.of(PERSISTENT_VOLUMES).get(Key("", claim.spec.volume_name))
+        if obstacle := expansion_obstacle(claim, volume):
+            yield Problem(reason="ObjectNotReady", message=obstacle, values={"resource": "pvc"})
         return
     waiting = (pod for pod in cluster.within(PODS, claim.metadata.namespace) if not pod.spec.node_name)
     if any(key == key_of(claim) for pod in waiting for key, _ in pod_claims(pod)):

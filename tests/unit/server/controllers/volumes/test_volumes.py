@@ -4,6 +4,8 @@ Tables cover the pure plans. The remaining tests follow a claim's lifecycle with
 scheduler.
 """
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -18,8 +20,10 @@ from edgekube.api.helpers.persistent_volumes import (
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
+from edgekube.server.checks.states import check_claim
 from edgekube.server.controllers.volumes.local_path_provisioner import (
     needs_finalizer,
     settings_refusal,
@@ -260,6 +264,45 @@ async def test_persistent_volume_claim_is_expanded_while_a_pod_uses_it(control_p
         return "VolumeResizeSuccessful" in {event.reason for event in await control_plane.list(core.EVENTS)}
 
     await control_plane.eventually(has_resize_event)
+
+
+async def test_claim_of_a_static_volume_grows_when_the_owner_has_enlarged_the_volume(control_plane):
+    client = control_plane.client
+    key = Key("default", "data")
+    manual = {"provisioner": "kubernetes.io/no-provisioner", "allowVolumeExpansion": True}
+    await client.post(STORAGE_CLASSES, Key("", ""), "", {"metadata": {"name": "manual"}, **manual})
+    common = {"storageClassName": "manual", "accessModes": ["ReadWriteOnce"]}
+    term = {"matchExpressions": [{"key": "disk", "operator": "Exists"}]}
+    spec = common | {
+        "capacity": {"storage": "1Gi"},
+        "local": {"path": "/mnt/disk"},
+        "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+    }
+    await client.post(core.PERSISTENT_VOLUMES, Key("", ""), "", {"metadata": {"name": "disk"}, "spec": spec})
+    body = {"metadata": {"name": "data"}, "spec": common | {"resources": {"requests": {"storage": "1Gi"}}}}
+    await client.post(core.PERSISTENT_VOLUME_CLAIMS, Key("default", ""), "", body)
+
+    async def has(size):
+        return (await client.get(core.PERSISTENT_VOLUME_CLAIMS, key)).status.capacity == {"storage": size}
+
+    async def warnings():
+        return [each.message for each in await control_plane.list(core.EVENTS) if each.type == "Warning"]
+
+    async def problems():
+        volumes = {Key("", "disk"): await client.get(core.PERSISTENT_VOLUMES, Key("", "disk"))}
+        found = check_claim(await client.get(core.PERSISTENT_VOLUME_CLAIMS, key), Mock(of=lambda _: volumes))
+        return [each.message for each in found]
+
+    await control_plane.eventually(lambda: has("1Gi"))
+    await client.patch(
+        core.PERSISTENT_VOLUME_CLAIMS, key, {"spec": {"resources": {"requests": {"storage": "2Gi"}}}}
+    )
+    (warning,) = await control_plane.eventually(warnings)
+    assert "spec.capacity.storage" in warning
+    assert await problems() == [warning]
+    await client.patch(core.PERSISTENT_VOLUMES, Key("", "disk"), {"spec": {"capacity": {"storage": "3Gi"}}})
+    await control_plane.eventually(lambda: has("3Gi"))
+    assert not await problems()
 
 
 async def test_manually_created_volume_is_bound_and_retained_after_its_claim_is_deleted(control_plane):
