@@ -112,9 +112,10 @@ VOLUME_ARCHIVE = "volumearchive"
 SERVER_SNAPSHOT = "serversnapshot"
 """The kind of stream that stores a server snapshot, with the checksum `uid` and the size `limit_bytes`."""
 NODE_CONFIG = "nodeconfig"
+RUNNING_PODS = "runningpods"
 NODE_OBJECTS = "nodeobjects"
 RESTART = "restart"
-"""This kind of stream, like NODE_CONFIG and NODE_OBJECTS, can be opened only through the node's local API."""
+"""This kind of stream, like NODE_OBJECTS, can be opened only through the node's local API."""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

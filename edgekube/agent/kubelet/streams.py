@@ -39,6 +39,7 @@ from edgekube.protocol.base import (
     NODE_METRICS,
     NODE_SSH,
     RESIZE,
+    RUNNING_PODS,
     STDERR,
     STDIN,
     STDOUT,
@@ -136,6 +137,8 @@ class StreamServer:
                 await stream.send(STDOUT, await asyncio.to_thread(zlib.compress, report))
             elif request.kind == NODE_CONFIG:
                 await _send_config(stream, self._config)
+            elif request.kind == RUNNING_PODS:
+                await _send_json(stream, _running_pods(self._containers))
             elif request.kind == NODE_SSH:
                 from edgekube.agent.kubelet.ssh import serve_ssh  # noqa: PLC0415 - rarely used
 
@@ -310,9 +313,36 @@ async def _send_config(stream: Stream, config: KubeletConfig) -> None:
     """Send `/configz` as an HTTP response."""
     from edgekube.agent.kubelet.status.configz import configz  # noqa: PLC0415 - rarely used
 
+    await _send_json(stream, configz(config))
+
+
+def _running_pods(containers: ContainerCache) -> bytes:
+    """Return the body of `/runningpods/`, a PodList of what the runtime runs, whatever the API wants."""
+    pods: dict[str, JsonObject] = {}
+    for info in containers.all():
+        labels = info.labels
+        if info.phase is not ContainerPhase.RUNNING or not (uid := labels.get(container_labels.POD_UID)):
+            continue
+        metadata = {
+            "name": labels.get(container_labels.POD_NAME),
+            "namespace": labels.get(container_labels.POD_NAMESPACE),
+            "uid": uid,
+        }
+        container = {
+            "name": labels.get(container_labels.CONTAINER_NAME),
+            "image": labels.get(container_labels.IMAGE, info.image),
+        }
+        pod = pods.setdefault(uid, {"metadata": metadata, "spec": {"containers": []}, "status": {}})
+        pod["spec"]["containers"].append(container)
+    return msgspec.json.encode(
+        {"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": [*pods.values()]}
+    )
+
+
+async def _send_json(stream: Stream, body: bytes) -> None:
     head = {"code": 200, "headers": {"Content-Type": "application/json"}}
     await stream.send(STDERR, msgspec.json.encode(head))
-    await stream.send(STDOUT, configz(config))
+    await stream.send(STDOUT, body)
 
 
 async def _send_output(stream: Stream, output: AsyncGenerator[tuple[int, bytes], None]) -> None:

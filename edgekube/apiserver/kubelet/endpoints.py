@@ -62,7 +62,7 @@ class KubeletEndpoints:
         if page not in reports.PAGES:
             raise NotFound(
                 f"kubelet endpoint {path!r} is not supported; supported endpoints: "
-                f"healthz, {', '.join(reports.PAGES)}, pods, configz, logs/"
+                f"healthz, {', '.join(reports.PAGES)}, pods, runningpods, configz, logs/"
             )
         try:
             report = await self._report(stored, page)

@@ -1,4 +1,4 @@
-"""Streams the kubelet endpoints `/logs/` and `/configz` from a node."""
+"""Streams the kubelet endpoints `/logs/`, `/configz` and `/runningpods/` from a node."""
 
 from collections.abc import AsyncIterator
 from http import HTTPStatus
@@ -13,6 +13,7 @@ from edgekube.protocol.base import (
     ERROR,
     NODE_CONFIG,
     NODE_LOGS,
+    RUNNING_PODS,
     STDOUT,
     Stream,
     StreamClosed,
@@ -20,7 +21,7 @@ from edgekube.protocol.base import (
 )
 
 LOGS_PATH = "logs"
-STREAMS = {LOGS_PATH: NODE_LOGS, "configz": NODE_CONFIG}
+STREAMS = {LOGS_PATH: NODE_LOGS, "configz": NODE_CONFIG, "runningpods": RUNNING_PODS}
 """Maps the first segment of a path to the kind of stream that serves it."""
 NODE_HEADERS = ("Content-Type", "Content-Length")
 NO_SCRIPT_HEADERS = {

@@ -23,6 +23,7 @@ from edgekube.protocol.base import (
     NODE_CONFIG,
     NODE_LOGS,
     NODE_METRICS,
+    RUNNING_PODS,
     Stream,
     StreamHandler,
     StreamRequest,
@@ -31,7 +32,7 @@ from edgekube.protocol.base import (
 log = logging.getLogger(__name__)
 
 SERVER_MODULE = "edgekube.agent.app.kubelet_api.server"
-ALLOWED_STREAMS = frozenset({NODE_CONFIG, NODE_LOGS, NODE_METRICS})
+ALLOWED_STREAMS = frozenset({NODE_CONFIG, NODE_LOGS, NODE_METRICS, RUNNING_PODS})
 """The streams that the process may open. It parses network input, so it must not be able to enter pods."""
 ACCEPT_PAUSE_SECONDS = 0.005
 """The pause before each `accept`, which limits the agent's CPU use during a flood of connections."""

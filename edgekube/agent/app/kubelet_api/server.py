@@ -55,6 +55,7 @@ SUBRESOURCES = {
     "metrics": ("metrics",),
     "logs": ("log",),
     "pods": ("pods", "proxy"),
+    "runningpods": ("pods", "proxy"),
     "healthz": ("healthz", "proxy"),
     "configz": ("configz", "proxy"),
 }
@@ -111,7 +112,7 @@ class KubeletApi:
             self._used_at = time.monotonic()
             if request.method != "GET":
                 return Response(status=405, body=b"Method Not Allowed")
-            if (page := path.partition("/")[0]) in {"logs", "configz"}:
+            if (page := path.partition("/")[0]) in node_streams.STREAMS:
                 return await self._stream(request.target, page)
             content_type, body = await self._page(path)
         except StatusError as error:

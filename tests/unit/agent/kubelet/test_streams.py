@@ -36,6 +36,21 @@ async def test_configz_endpoint_returns_the_kubelet_configuration(harness, pod):
     )
 
 
+async def test_runningpods_lists_only_what_the_runtime_runs(harness, pod, pod_factory):
+    spec = {"restartPolicy": "Never", "containers": [{"name": "main", "image": "fake/exit:0"}]}
+    harness.put(pod_factory(spec, name="done", uid="uid-done"))
+    await harness.until(
+        lambda: (
+            "uid-done" in harness.reporter.statuses and harness.reporter.last("uid-done").phase == "Succeeded"
+        )
+    )
+    pipe = Pipe()
+    await serve(harness, pipe, kind="runningpods")
+    (found,) = json.loads(pipe.of(STDOUT))["items"]
+    assert found["metadata"] == {"name": "web", "namespace": "default", "uid": "uid-web"}
+    assert found["spec"]["containers"] == [{"name": "main", "image": pod.spec.containers[0].image}]
+
+
 async def test_exec_sends_output_and_success_status(harness, pod):
     pipe = Pipe()
     await serve(harness, pipe, kind="exec", command=("sh", "-c", "echo out; echo err >&2"))

@@ -87,6 +87,7 @@ async def test_unprivileged_process_serves_pages_and_streams_to_an_authorized_cl
         assert await get("metrics", token="guessed") == "Unauthorized"
         assert "kubelet_running_pods" in await get("metrics")
         assert "kubeletconfig" in await get("configz")
+        assert "PodList" in await get("runningpods/")
         (process,) = (each for each in psutil.Process().children() if SERVER_MODULE in each.cmdline())
         assert process.uids().effective == 65526
     await harness.stop()

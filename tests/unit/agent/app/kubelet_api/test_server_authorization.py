@@ -77,6 +77,7 @@ async def test_only_authorized_users_may_read(kubelet, arguments, status):
         ("/logs/syslog", ["log"]),
         ("/stats/summary", ["stats"]),
         ("/metrics", ["metrics"]),
+        ("/runningpods/", ["pods", "proxy"]),
         ("/configz", ["configz", "proxy"]),
         ("/other", ["proxy"]),
         ("/metrics?/logs", ["metrics"]),
