@@ -6,6 +6,7 @@ without a task or queue in between, so messages keep their order of arrival.
 """
 
 import asyncio
+import errno
 import logging
 import math
 import random
@@ -59,6 +60,12 @@ Otherwise, a message can wait up to 40 ms for the acknowledgment of the previous
 TIMEOUT_SECONDS = 10.0
 STABLE_SECONDS = 30.0
 """The time that a connection must last before the reconnect backoff is reset."""
+BOOT_SECONDS = 180.0
+"""The time after the start in which the server may be booting too, as it is after a power cut."""
+BOOT_RETRY_SECONDS = 1.0
+"""The longest delay in that time. Pods have no tokens until the node connects, even if they reach the API."""
+_NO_LISTENER = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH})
+"""The errors after which another attempt cannot overload a broker."""
 METERED_KEEP_ALIVE_SECONDS = 74
 """The MQTT keep-alive interval on a metered connection.
 
@@ -112,8 +119,10 @@ class MqttTransport:
         """Connect and deliver messages until canceled. After a failure, try the next broker."""
         loop = asyncio.get_running_loop()
         address = self._addresses[0]
+        boot_ends = loop.time() + BOOT_SECONDS
         for attempt in count(1):
             started = loop.time()
+            may_be_booting = False
             _raise_if_cancelled()
             self._reconnect_requested.clear()
             try:
@@ -127,7 +136,9 @@ class MqttTransport:
                 if str(error) != self.last_error:
                     log.info("broker %s: %s", self._options.shown_as or f"{address[1]}:{address[2]}", error)
                 self.last_error = str(error)
-                is_tls = isinstance(error.__context__ or error, ssl.SSLError)
+                cause = error.__context__ or error
+                may_be_booting = started < boot_ends and getattr(cause, "errno", None) in _NO_LISTENER
+                is_tls = isinstance(cause, ssl.SSLError)
                 self.last_cause = "Login" if isinstance(error, MqttConnectError) else "Tls" if is_tls else ""
                 # aiomqtt keeps only the text of the TLS error.
                 if "CERTIFICATE_VERIFY_FAILED" in self.last_error:
@@ -137,6 +148,7 @@ class MqttTransport:
                 self._backoff.forget("connect")
             if attempt % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
                 delay = self._backoff.next("connect")
+                delay = min(delay, BOOT_RETRY_SECONDS) if may_be_booting else delay
                 await wait_for_event(self._reconnect_requested, delay * (0.5 + self._jitter()))
             addresses = self._addresses
             address = addresses[

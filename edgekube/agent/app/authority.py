@@ -24,7 +24,7 @@ MAX_RETRY_SECONDS = 60.0
 
 
 class AuthorityExchange:
-    """Exchanges CA hashes with the hub after each resync.
+    """Exchanges CA hashes with the hub after each resync, and replaces missing or outdated tokens.
 
     Args:
         link: The node's connection to the hub.
@@ -47,6 +47,8 @@ class AuthorityExchange:
             if not self._is_due:
                 await self._link.wait_resynced()
                 self._is_due = True
+            for worker in self._workers.values():
+                worker.retry_tokens()
             signer = await _exchange(self._link, self._paths)
             if signer != self._signer:
                 log.info("the server has new keys, so the ServiceAccount tokens of all pods are renewed")

@@ -521,6 +521,8 @@ class PodExecutor:
         """
         if not isinstance(step, CreateContainer | RunContainer):
             return await self._handlers[type(step)](pod, step)
+        if isinstance(step, RunContainer):
+            await self._volumes.retry_tokens(pod)
         if not await self._volumes.verify(pod):
             return False
         with self._containers.defer_events(pod.metadata.uid):

@@ -271,13 +271,14 @@ class SandboxVolumes:
         if not worker_state.volumes_ready and not await self._prepare_claims(pod):
             return False
         worker_state.volumes_stale = False
+        worker_state.lacks_token = False
         try:
             worker_state.volumes_refresh_at = await self.volumes.make(
                 with_granted_resources(pod, worker_state.granted),
                 self.network.placement(
                     pod, worker_state.attachment, allocatable=self.resources.allocatable()
                 ),
-                partial(self.tokens.get, pod),
+                partial(self._token, pod),
                 resumed=bool(self.containers.of_pod(pod.metadata.uid)),
                 is_refresh=worker_state.volumes_ready,
             )
@@ -287,6 +288,18 @@ class SandboxVolumes:
         worker_state.volumes_ready = True
         self.failures.clear()
         return True
+
+    async def retry_tokens(self, pod: core_v1.Pod) -> None:
+        """Replace placeholder tokens if the server responds now. Many programs read a token only once."""
+        if self.worker_state.lacks_token:
+            await self.make(pod, MakeVolumes())
+
+    async def _token(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
+        try:
+            return await self.tokens.get(pod, audience, seconds)
+        except EdgekubeError:
+            self.worker_state.lacks_token = True
+            raise
 
     async def verify(self, pod: core_v1.Pod) -> bool:
         """Return whether a container may start. If not, the pod waits for its volumes again."""

@@ -110,6 +110,8 @@ class WorkerState:
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False
+    lacks_token: bool = False
+    """Whether the last request for a ServiceAccount token failed."""
     volumes_stale: bool = False
     """Whether the volumes need an update because a ConfigMap, a Secret or the pod has changed."""
     volumes_refresh_at: float = math.inf

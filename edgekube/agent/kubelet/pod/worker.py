@@ -319,6 +319,11 @@ class PodWorker:
             self.state.update = update
             self.wake()
 
+    def retry_tokens(self) -> None:
+        """Request the ServiceAccount tokens that the pod could not get while the node was offline."""
+        if self.state.lacks_token:
+            self.sources_changed()
+
     def sources_changed(self) -> None:
         """Refresh volumes and retry failed containers after an object that the pod uses has changed."""
         self.state.volumes_stale = True

@@ -8,6 +8,7 @@ import shutil
 import msgspec
 import pytest
 
+from edgekube.agent.kubelet.pod.executor import ContainerCreator, ContainerRunner
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerRuntimeError, InvalidContainerSpec, StartInterrupted
@@ -712,6 +713,42 @@ async def test_offline_node_restarts_pods_with_placeholder_tokens_and_keeps_new_
     await harness.until(lambda: harness.reporter.last("uid-new").phase == "Running", seconds=200)
     await asyncio.sleep(20)
     assert token_file.read_text().startswith("token-")
+
+
+@pytest.mark.parametrize("is_online_before_start", [True, False])
+async def test_placeholder_token_is_replaced_as_soon_as_the_server_responds(
+    harness, pod_factory, monkeypatch, is_online_before_start
+):
+    spec = {
+        "volumes": [{"name": "v", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}],
+        "containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
+    }
+    volumes = harness.folder / "pods/default_web_uid-web/.volumes"
+    harness.start()
+    await run_pod(harness, pod_factory(spec))
+    await harness.stop()
+    harness.machine.power_off()
+    shutil.rmtree(volumes)
+    create, run = ContainerCreator.create, ContainerRunner.run
+    at_start = []
+
+    async def connect_and_create(*args):
+        harness.reporter.offline = not is_online_before_start
+        return await create(*args)
+
+    async def read_and_run(*args):
+        at_start.append((volumes / "v/token").read_text())
+        return await run(*args)
+
+    monkeypatch.setattr(ContainerCreator, "create", connect_and_create)
+    monkeypatch.setattr(ContainerRunner, "run", read_and_run)
+    harness.reporter.offline = True
+    harness.start()
+    await harness.until(lambda: at_start)
+    assert at_start[0].startswith("token-") is is_online_before_start
+    harness.reporter.offline = False
+    harness.kubelet.workers["uid-web"].retry_tokens()
+    await harness.until(lambda: (volumes / "v/token").read_text().startswith("token-"), seconds=2)
 
 
 async def test_init_containers_run_again_after_reboot(harness, pod_factory):

@@ -39,6 +39,7 @@ async def test_hub_records_the_ca_of_a_node_and_a_hub_with_a_new_ca_makes_it_ren
             serve(hub, own)
             await until(lambda: recorded() == own and cluster.settled("n1"))
             assert not worker.sources_changed.called
+            assert worker.retry_tokens.called
         async with cluster.hub_running(epoch="second") as hub:
             serve(hub, "f" * 64)
             await until(lambda: worker.sources_changed.called)
