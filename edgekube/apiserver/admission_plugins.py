@@ -10,6 +10,7 @@ from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnounc
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerAuthorization
 from edgekube.apiserver.admission.confined_services import ConfinedServices
 from edgekube.apiserver.admission.console_devices import ConsoleDevices
+from edgekube.apiserver.admission.external_cloud import BoardDeletion, CloudNodeFields
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.finalizers import ProtectedFinalizers
 from edgekube.apiserver.admission.host_changes import HostChangeAccess
@@ -77,6 +78,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
     meter: AdmissionMetrics,
     external_ips: tuple[IPv4Network | IPv6Network, ...],
     pod_security: PodSecurity,
+    external_cloud: bool,
 ) -> AdmissionChain:
     """Build the admission chain that runs on every write.
 
@@ -85,6 +87,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
         meter: The metrics that record admission latency and rejections.
         external_ips: The CIDRs that the externalIPs of a Service must be in.
         pod_security: The plugin that enforces the Pod Security Standards.
+        external_cloud: Whether a vendor's cloud controller manager runs in the cluster.
     """
     webhook_dependencies = (versions, caches, storage, webhooks)
     return AdmissionChain(
@@ -98,6 +101,8 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             ServiceAccount(storage),
             DefaultTolerationSeconds(),
             TaintNodesByCondition(),
+            BoardDeletion(external_cloud=external_cloud),
+            *((CloudNodeFields(),) if external_cloud else ()),
             RuntimeClass(storage),
             MirrorPodLabels(),
             PodTopologyLabels(storage),

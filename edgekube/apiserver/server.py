@@ -84,6 +84,8 @@ class ApiServerConfig:
     node_ports: tuple[int, int] = (30000, 32767)
     external_ips: tuple[IPv4Network | IPv6Network, ...] = ()
     """The CIDRs that the externalIPs of a Service must be in."""
+    external_cloud: bool = False
+    """Whether a vendor's cloud controller manager runs in the cluster."""
     reserved_ports: frozenset[int] = frozenset()
     """The ports that servers listen on, which are never allocated as node ports."""
     pod_security_default: str = "privileged"
@@ -345,6 +347,7 @@ class ApiServer:
             webhooks=self._webhooks,
             meter=self._admission_metrics,
             external_ips=config.external_ips,
+            external_cloud=config.external_cloud,
             pod_security=PodSecurity(
                 storage,
                 Policy.of_level(config.pod_security_default),

@@ -83,6 +83,8 @@ class KubeletConfig:
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[tuple[str, str, str], ...] = ()
     """The taints that the Node gets when it first registers, each as (key, value, effect)."""
+    cloud_provider: str = ""
+    """The value "external" if a vendor's cloud controller manager must initialize the Node."""
     unsafe_sysctls: tuple[str, ...] = ()
     """Sysctls that pods may set in addition to the safe ones. An entry that ends in * matches a prefix."""
     pod_logs_dir: Path | None = None

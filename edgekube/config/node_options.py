@@ -12,7 +12,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.edge.reserved_ports import KUBELET
-from edgekube.api.helpers.node_labels import HOSTNAME, ZONE, forbidden_labels
+from edgekube.api.helpers.node_labels import HOSTNAME, ZONE_LABELS, forbidden_labels
 from edgekube.config.eviction_settings import BadThreshold, EvictionSettings, parse_amount
 from edgekube.config.kubelet import POD_LOGS_DIR, ImageGcSettings
 from edgekube.lib.formats.duration import parse_option_duration
@@ -109,7 +109,7 @@ def labels(text: str) -> dict[str, str]:
         ValueError: A label is malformed, or only an administrator may set it.
     """
     found = dict(_parse_label(part) for part in _split_list(text))
-    for key in forbidden_labels(found, {}) + [key for key in found if key in {HOSTNAME, ZONE}]:
+    for key in forbidden_labels(found, {}) + [key for key in found if key in {HOSTNAME, *ZONE_LABELS}]:
         raise ValueError(
             f"a node cannot set the label {key} on itself. Use: kubectl label node NAME {key}={found[key]}"
         )

@@ -112,12 +112,19 @@ class ServerOptions:
     cloud: str = "edge://"
 
     @property
+    def external_cloud(self) -> bool:
+        """Whether a vendor's cloud controller manager runs in the cluster."""
+        return self.cloud == "external"
+
+    @property
     def cloud_url(self) -> str:
         """The cloud provider's URL.
 
         For the built-in provider `edge://`, the `published_address` option is appended as a query parameter
-        if it is set.
+        if it is set. Beside a vendor's controller, that provider serves the boards and sets no provider IDs.
         """
+        if self.external_cloud:
+            return "edge://"
         if self.published_address and self.cloud == "edge://":
             return f"{self.cloud}?published-address={self.published_address}"
         return self.cloud

@@ -11,6 +11,15 @@ CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kube
 HOSTNAME = "kubernetes.io/hostname"
 ZONE = "topology.kubernetes.io/zone"
 """The label that names a node's site. A node cannot set it, because it selects the Secrets of that site."""
+ZONE_LABELS = (ZONE, "failure-domain.beta.kubernetes.io/zone")
+"""The zone label and its deprecated form, which a cloud controller copies to the zone label of any node."""
+INSTANCE_LABELS = (
+    "beta.kubernetes.io/instance-type",
+    "node.kubernetes.io/instance-type",
+    "topology.kubernetes.io/region",
+    "failure-domain.beta.kubernetes.io/region",
+)
+"""The other labels that a cloud controller sets on its instances."""
 AGENT_LABELS = "edgekube.io/agent-labels"
 """The annotation that lists the labels that the agent has set.
 
@@ -27,12 +36,8 @@ KUBELET_LABELS = frozenset(
         "kubernetes.io/arch",
         "beta.kubernetes.io/os",
         "beta.kubernetes.io/arch",
-        "beta.kubernetes.io/instance-type",
-        "node.kubernetes.io/instance-type",
-        ZONE,
-        "topology.kubernetes.io/region",
-        "failure-domain.beta.kubernetes.io/zone",
-        "failure-domain.beta.kubernetes.io/region",
+        *ZONE_LABELS,
+        *INSTANCE_LABELS,
     }
 )
 

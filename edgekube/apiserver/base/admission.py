@@ -36,6 +36,8 @@ class Attributes(msgspec.Struct, kw_only=True):
     requested: AnyResource | None = None
     """The version of the resource that the client used, or None if it is the version of `target`."""
     dry_run: bool = False
+    propagation: str = ""
+    """The propagation policy that a delete request names, or "" if it names none."""
     deleted: bool = False
     """Whether an update removed the last finalizer.
 

@@ -21,7 +21,7 @@ from edgekube.api.edge.board_annotations import (
 from edgekube.api.edge.offline_policy import NODE_OFFLINE
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.mirror_pods import permitted_labels
-from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE, forbidden_labels
+from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE_LABELS, forbidden_labels
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import core_v1
@@ -309,8 +309,8 @@ def _node(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" is not allowed to modify the annotations that identify its board'
         )
-    if after.get(ZONE) != before.get(ZONE):
-        raise attributes.forbid(f'node "{node}" is not allowed to modify labels: {ZONE}')
+    if zones := [label for label in ZONE_LABELS if after.get(label) != before.get(label)]:
+        raise attributes.forbid(f'node "{node}" is not allowed to modify labels: {", ".join(zones)}')
     if AGENT_LABELS in old_annotations and AGENT_LABELS not in annotations:
         raise attributes.forbid(f'node "{node}" is not allowed to remove the annotation {AGENT_LABELS}')
     # By changing `CONNECTION_ANNOTATION`, a node could hide that it is being physically moved. With the

@@ -508,6 +508,7 @@ class Registry:
         resource = request.target.resource
         key = request.target.key
         attributes = self._attributes("delete", request, old)
+        attributes.propagation = options.propagation
         attributes.dry_run = request.dry_run or options.dry_run
         await self.admission.admit(attributes)
         await self.admission.validate(attributes)

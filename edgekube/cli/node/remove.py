@@ -119,7 +119,8 @@ def _remove(session: Session, name: str) -> None:
         # Finalizers delay the Node's deletion. Remove the key so that the board loses access immediately.
         patch = {"metadata": {"annotations": {KEY_ANNOTATION: None}}}
         session.patch(path, patch)
-    session.client.request("DELETE", path)
+    # The policy distinguishes this request from that of a cloud controller, which may not delete boards.
+    session.client.send("DELETE", path, {"propagationPolicy": "Background"})
     print(f'board "{name}" removed')
     if token := meta.get("annotations", {}).get(TOKEN_ANNOTATION):
         with contextlib.suppress(NotFound, Forbidden):

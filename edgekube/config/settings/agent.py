@@ -128,6 +128,16 @@ _GROUPS = {
             aliases=("node-taint",),
             is_repeatable=True,
         ),
+        Setting(
+            "cloud-provider",
+            Syntax("NAME"),
+            help=(
+                "with `external`, the Node is first registered with a taint that a vendor's cloud controller "
+                "manager removes. Set it only on instances, and set `cloud` to `external` on the servers"
+            ),
+            field="node.kubelet.cloud_provider",
+            choices=("external",),
+        ),
     ),
     "Resources": (
         Setting(

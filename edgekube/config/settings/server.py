@@ -47,6 +47,10 @@ def _backend_url(group: str, text: str) -> str:
     return text
 
 
+def _cloud(text: str) -> str:
+    return text if text == "external" else _backend_url("edgekube.cloud", text)
+
+
 _GROUPS = {
     "General": (
         Setting("data-dir", DIR, help="the directory for the server's persistent data"),
@@ -187,10 +191,11 @@ _GROUPS = {
         Setting("scheduler-config", FILE, help="a KubeSchedulerConfiguration file with scheduler profiles"),
         Setting(
             "cloud",
-            Syntax("URL", partial(_backend_url, "edgekube.cloud")),
+            Syntax("URL", _cloud),
             help=(
                 'the cloud provider, such as `libcloud://ec2?region=eu-west-1`, or "" for none. The built-in '
-                "provider `edge://` needs no cloud, and gives load balancers addresses on your LAN"
+                "provider `edge://` needs no cloud, and gives load balancers addresses on your LAN. Use "
+                "`external` if you run a vendor's cloud controller manager"
             ),
         ),
     ),

@@ -113,7 +113,8 @@ async def _serve(
     options: ServerOptions, paths: ServerPaths, *, problems: Problems, ingress: IngressProxy
 ) -> None:
     if options.cloud:
-        open_cloud(options.cloud)  # Reject an invalid URL now, not only when this server becomes the leader.
+        # Reject an invalid URL now, not only when this server becomes the leader.
+        open_cloud(options.cloud_url)
     _publish_ports(options, paths)
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
         from edgekube.server.app.ha import startup  # noqa: PLC0415 - only for several servers

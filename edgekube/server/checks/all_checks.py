@@ -138,6 +138,7 @@ class ObjectChecks:
         for slow in (
             each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, PERSISTENT_VOLUMES, STORAGE_CLASSES),
             each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler),
+            each(NODES, states.check_cloud_node),
             each(DEPLOYMENTS, states.check_deployment),
             each(STATEFUL_SETS, states.check_update_strategy),
             each(DAEMON_SETS, states.check_update_strategy),

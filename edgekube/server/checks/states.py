@@ -7,6 +7,7 @@ from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.external_cloud import PROVIDED_IP_ANNOTATION, is_instance, is_uninitialized
 from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.helpers.selectors import matches
@@ -109,6 +110,18 @@ def check_node(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]:
     if any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints) and not is_out_of_service(node):
         message = "The taint keeps pods and standby copies off the node."
         yield Problem(reason="StillOutOfService", message=message)
+
+
+def check_cloud_node(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a vendor's cloud controller has not initialized a node or updated its addresses."""
+    provided = set(node.metadata.annotations.get(PROVIDED_IP_ANNOTATION, "").split(",")) - {""}
+    listed = {each.address for each in node.status.addresses}
+    if is_uninitialized(node):
+        message = "No cloud controller has initialized the node, so a taint keeps pods off it."
+        yield Problem(reason="WaitingForCloud", message=message)
+    elif is_instance(node.spec.provider_id) and not provided <= listed:
+        message = "The cloud controller has not listed the agent's address, so other nodes cannot use it."
+        yield Problem(reason="WaitingForCloud", message=message)
 
 
 def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: Cluster) -> Iterator[Problem]:

@@ -58,6 +58,8 @@ class ControllerOptions:
     """The function that signs the certificate requests of joining nodes. If it is None, no node can join."""
     cloud: CloudProvider | None = None
     """The cloud provider, which supplies load balancers and instance metadata."""
+    external_cloud: bool = False
+    """Whether a vendor's cloud controller manager runs in the cluster."""
     load_balancers: bool = True
     """Whether Services get load balancers. If not, the controller only removes those that it created."""
     local_storage: bool = True

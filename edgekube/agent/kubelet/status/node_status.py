@@ -30,6 +30,7 @@ from edgekube.api.edge.board_annotations import (
     VERSION_ANNOTATION,
 )
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, condition_message
+from edgekube.api.helpers.external_cloud import UNINITIALIZED_TAINT
 from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.resource import Key
@@ -333,6 +334,8 @@ class NodeBuilder:
         taints = tuple(
             core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints
         )
+        if config.cloud_provider:
+            taints = (UNINITIALIZED_TAINT, *taints)
         return core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
 
 

@@ -6,7 +6,14 @@ These tables relate problems that are found independently. Code that knows the c
 NOT_READY_CAUSES = frozenset({"RuntimeFailing", "PodmanNotStarting", "PodNetworkSetupFailed"})
 """The problems of an agent that make its node NotReady."""
 NODE_OUTAGES = NOT_READY_CAUSES | {"Offline", "ExpectedOffline", "ZoneOffline", "Stopped", "NotReady"}
-NODE_TAINTS = {"DiskPressure", "MemoryPressure", "PIDPressure", "NetworkUnavailable", "ReadonlyFilesystem"}
+NODE_TAINTS = {
+    "DiskPressure",
+    "MemoryPressure",
+    "PIDPressure",
+    "NetworkUnavailable",
+    "ReadonlyFilesystem",
+    "WaitingForCloud",
+}
 """The problems that only keep new pods off a node."""
 WITHOUT_EFFECTS = {
     "RolloutRolledBack",

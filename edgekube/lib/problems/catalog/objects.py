@@ -205,8 +205,8 @@ ENTRIES = {
         variants={
             "Class": Fix("Install that load balancer, or recreate the Service without loadBalancerClass."),
             "Unserved": Fix(
-                "If the server's setting `disable` lists servicelb, check your own load balancer. Otherwise, "
-                "check that not all nodes are excluded:",
+                "If the server's setting `disable` lists servicelb, or `cloud` is external, check your own "
+                "load balancer. Otherwise, check that not all nodes are excluded:",
                 "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers",
             ),
         },
@@ -323,6 +323,13 @@ ENTRIES = {
         remedy="Remove the taint:",
         command="kubectl taint node {name} node.kubernetes.io/out-of-service-",
         docs="volumes.md#a-volume-does-not-fail-over",
+    ),
+    "WaitingForCloud": Entry(
+        is_external=True,
+        summary="is waiting for the cloud controller",
+        remedy="Check that the vendor's cloud controller manager runs, and read its log. Find its pod:",
+        command="kubectl get pods -n kube-system -o wide",
+        docs="nodes.md#a-node-is-waiting-for-the-cloud-controller",
     ),
     "VolumeNotReclaimed": Entry(
         summary="cannot be reclaimed",

@@ -1,9 +1,10 @@
 """Keeps Nodes in sync with their cloud instances.
 
 The controller copies instance metadata to labels, taints nodes whose instance is shut down, and deletes nodes
-whose instance no longer exists.
+whose instance no longer exists. If a vendor's cloud controller runs, its instances are left to it.
 """
 
+from edgekube.api.helpers.external_cloud import EXCLUDE_LABEL, is_instance, is_uninitialized, plan_exclusion
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
@@ -49,6 +50,7 @@ class CloudNodeReconciler:
         self.nodes = context.informers.of(core.NODES)
         self.config = CloudConfig(context, cloud)
         self._instances = instances
+        self._external_cloud = context.options.external_cloud
         self._writer = ObjectWriter(context.client, self.nodes)
         self._events = context.events.recorder("cloud-node-lifecycle-controller")
 
@@ -61,6 +63,9 @@ class CloudNodeReconciler:
         node = self.nodes.get(key)
         if node is None:
             return None
+        if self._external_cloud and (is_instance(node.spec.provider_id) or is_uninitialized(node)):
+            return None
+        node = await self._sync_exclusion(node)
         try:
             instance = await self._instances.instance(cloud_node(node))
         except CloudError as error:
@@ -84,6 +89,17 @@ class CloudNodeReconciler:
             taints = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
             await self._writer.patch(key, guarded_patch(node) | {"spec": {"taints": taints or None}})
         return SYNC_PERIOD_SECONDS
+
+    async def _sync_exclusion(self, node: core_v1.Node) -> core_v1.Node:
+        """Add or remove a board's exclusion from cloud load balancers after the setting `cloud` has changed.
+
+        Admission adds the label during every write, but the Node of an offline board is not written.
+        """
+        current = node.metadata.labels.get(EXCLUDE_LABEL)
+        desired = plan_exclusion(current, is_outside_cloud=self._external_cloud)
+        if desired == current:
+            return node
+        return await self._writer.patch(key_of(node), guarded_patch(node, labels={EXCLUDE_LABEL: desired}))
 
     async def _sync_provider_id_and_addresses(
         self, node: core_v1.Node, instance: InstanceMetadata

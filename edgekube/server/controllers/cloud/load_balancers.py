@@ -54,6 +54,7 @@ from edgekube.server.controllers.cloud.plan import (
     load_balancer_status,
     reserve_ports,
     rivals_of,
+    served_classes,
     server_addresses,
     target_nodes,
     wants_load_balancer,
@@ -84,7 +85,8 @@ class LoadBalancerReconciler:
         self._writer = ObjectWriter(self._client, self.services)
         self._slices_of = Index(self.slices, service_keys)
         self._events = context.events.recorder("service-controller")
-        self._provider_name = cloud.name if cloud else ""
+        self._external_cloud = context.options.external_cloud
+        self._classes = served_classes(cloud.name if cloud else "", external_cloud=self._external_cloud)
         self._balancers = cloud.load_balancers if cloud else None
         self._is_enabled = context.options.load_balancers and self._balancers is not None
         self._server_ports = context.options.server_ports
@@ -131,7 +133,7 @@ class LoadBalancerReconciler:
             self.config.apply()
         self._adopt()
         service = self.services.get(key)
-        if service is None or not wants_load_balancer(service, self._provider_name):
+        if service is None or not wants_load_balancer(service, self._classes):
             self._problems.pop(Subject(kind="Service", namespace=key.namespace, name=key.name), None)
         if key in self._managed_uids and (service is None or service.metadata.uid != self._managed_uids[key]):
             await self._delete_balancer(key, self._managed_uids[key])
@@ -141,7 +143,7 @@ class LoadBalancerReconciler:
         owners = await self._field_owners(service)
         if owners is None:
             return None
-        if not (self._is_enabled and wants_load_balancer(service, self._provider_name)):
+        if not (self._is_enabled and wants_load_balancer(service, self._classes)):
             await self._release(service, owners)
             return None
         if others := _other_managers(owners, _STATUS_FIELD):
@@ -259,9 +261,7 @@ class LoadBalancerReconciler:
         This happens only once after startup. The oldest load balancer is passed first.
         """
         if self._balancers is not None and not self._adopted:
-            known = [
-                service for service in self.services if wants_load_balancer(service, self._provider_name)
-            ]
+            known = [service for service in self.services if wants_load_balancer(service, self._classes)]
             known.sort(key=lambda service: (service.metadata.creation_timestamp, service.metadata.uid))
             self._balancers.adopt(map(load_balancer_of, known))
             if self._is_enabled:
@@ -299,11 +299,14 @@ class LoadBalancerReconciler:
         key = key_of(service)
         # Other controllers use a finalizer with the same name. But a Service that was restored from a backup
         # has this controller's finalizer under another manager, and it must not stay forever.
-        is_responsible = self._is_enabled and has_class_of(service, self._provider_name)
+        is_responsible = self._is_enabled and has_class_of(service, self._classes)
         has_finalizer = FINALIZER in meta.finalizers and (
             not _other_managers(owners, _FINALIZER_FIELD)
             or (is_responsible and bool(meta.deletion_timestamp))
         )
+        if self._external_cloud and not has_class_of(service, self._classes):
+            # A finalizer with an unknown manager may be the vendor's. Removing it would leak a load balancer.
+            has_finalizer = FIELD_MANAGER in owners.of(_FINALIZER_FIELD)
         if not (has_finalizer or key in self._managed_uids or FIELD_MANAGER in owners.of(_STATUS_FIELD)):
             return
         self._events.normal(service, "DeletingLoadBalancer", "Deleting load balancer")

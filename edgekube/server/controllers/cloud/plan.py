@@ -8,6 +8,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from edgekube.api.edge.reserved_ports import MACHINE_PORTS
+from edgekube.api.helpers.external_cloud import EXCLUDE_LABEL, OUTSIDE_CLOUD
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
 from edgekube.server.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
@@ -16,22 +17,30 @@ from edgekube.server.controllers.nodes.health import is_node_ready
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
 VOLUME_FINALIZER = "cloud.edgekube.io/volume"
 CLASS_PREFIX = "edgekube.io/"
-EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
 _ORDER = {"ExternalIP": 0, "InternalIP": 1}
 
 
-def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
-    """Return whether the named cloud provider should run a load balancer for the Service."""
+def served_classes(provider: str, *, external_cloud: bool) -> frozenset[str]:
+    """Return the load balancer classes that the named cloud provider serves, with "" for no class.
+
+    Services without a class belong to the vendor's cloud controller, if there is one.
+    """
+    classes = frozenset({CLASS_PREFIX + provider, CLASS_PREFIX + "edge"})
+    return classes if external_cloud else classes | {""}
+
+
+def wants_load_balancer(service: core_v1.Service, classes: Collection[str]) -> bool:
+    """Return whether the Service needs a load balancer of one of the classes."""
     return (
         service.spec.type == "LoadBalancer"
-        and has_class_of(service, provider)
+        and has_class_of(service, classes)
         and not service.metadata.deletion_timestamp
     )
 
 
-def has_class_of(service: core_v1.Service, provider: str) -> bool:
-    """Return whether a Service has no `loadBalancerClass`, or one that the named cloud provider serves."""
-    return service.spec.load_balancer_class in {None, "", CLASS_PREFIX + provider, CLASS_PREFIX + "edge"}
+def has_class_of(service: core_v1.Service, classes: Collection[str]) -> bool:
+    """Return whether a Service's `loadBalancerClass` is one of the classes."""
+    return (service.spec.load_balancer_class or "") in classes
 
 
 def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
@@ -138,7 +147,7 @@ def target_nodes(
         cloud_node(node)
         for node in sorted(nodes, key=lambda node: node.metadata.name)
         if is_node_ready(node)
-        and EXCLUDE_LABEL not in node.metadata.labels
+        and node.metadata.labels.get(EXCLUDE_LABEL) in {None, OUTSIDE_CLOUD}
         and not node.metadata.deletion_timestamp
         and (endpoint_nodes is None or node.metadata.name in endpoint_nodes)
     ]

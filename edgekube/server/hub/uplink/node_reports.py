@@ -15,7 +15,8 @@ from edgekube.api.edge.node_conditions import (
     STOPPED_POSTING,
 )
 from edgekube.api.helpers.conditions import has_condition
-from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE
+from edgekube.api.helpers.external_cloud import PROVIDED_IP_ANNOTATION, is_uninitialized
+from edgekube.api.helpers.node_labels import AGENT_LABELS, HOSTNAME, ZONE_LABELS
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
@@ -175,22 +176,32 @@ class NodeReportWriter:
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)
         writer = ObjectWriter(self._clients(key.name), self._nodes)
+        # The annotation precedes the taints, because a cloud controller reads it when its taint appears.
+        node = await self._patch_metadata(writer, node, patch=_provided_ip_patch(node, report))
         # The number of taints is limited, because a node whose labels are rejected can send any number of
         # "first" reports.
         has_room = len(node.spec.taints) < MAX_TAINTS
         if report.spec.taints and has_room and AGENT_LABELS not in node.metadata.annotations:
             node = await self._register_taints(node, report.spec.taints[:MAX_TAINTS])
-        if patch := metadata_patch(node.metadata, report.metadata):
-            try:
-                node = await writer.patch(key, {"metadata": {"uid": node.metadata.uid, **patch}})
-            except PERMANENT_ERRORS as error:
-                self._rejections.add(key.name, error)
+        node = await self._patch_metadata(writer, node, patch=metadata_patch(node.metadata, report.metadata))
         now = format_time(self._clock())
         try:
             status = node_status_patch(to_json_tree(node.status), _reported_status(node, report), now)
             await _patch_status(writer, node, status)
         except PERMANENT_ERRORS as error:
             self._rejections.add(key.name, error)
+
+    async def _patch_metadata(
+        self, writer: ObjectWriter[core_v1.Node], node: core_v1.Node, *, patch: Mapping[str, Any]
+    ) -> core_v1.Node:
+        if not patch:
+            return node
+        key = Key("", node.metadata.name)
+        try:
+            return await writer.patch(key, {"metadata": {"uid": node.metadata.uid, **patch}})
+        except PERMANENT_ERRORS as error:
+            self._rejections.add(key.name, error)
+            return node
 
     async def _register_taints(self, node: core_v1.Node, taints: Iterable[core_v1.Taint]) -> core_v1.Node:
         """Add the taints from a node's first status report to its Node, before the Node is Ready.
@@ -251,17 +262,32 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
     labels.update({name: None for name in owned - set(report.labels) if name in current.labels})
     if HOSTNAME not in report.labels:
         labels.pop(HOSTNAME, None)
-    labels.pop(ZONE, None)
+    for name in ZONE_LABELS:
+        labels.pop(name, None)
     names = ",".join(sorted(set(report.labels) | (owned & {HOSTNAME})))
     desired = {**report.annotations, AGENT_LABELS: names}
     annotations = {name: v for name, v in desired.items() if current.annotations.get(name) != v}
     return {k: v for k, v in (("labels", labels), ("annotations", annotations)) if v}
 
 
+def _provided_ip_patch(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]:
+    """Build the metadata patch that passes an agent's addresses to a vendor's cloud controller.
+
+    Every report of an agent with `--cloud-provider=external` contains the taint. An existing annotation is
+    updated even without that flag, because an outdated value would block the controller.
+    """
+    current = node.metadata.annotations.get(PROVIDED_IP_ANNOTATION)
+    if current is None and not is_uninitialized(report):
+        return {}
+    desired = ",".join(each.address for each in report.status.addresses if each.type == "InternalIP")
+    return {} if desired == current else {"annotations": {PROVIDED_IP_ANNOTATION: desired}}
+
+
 def _reported_status(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]:
     """Return the Node status that the agent reported, as a JSON tree.
 
-    If the node is a cloud machine, the ExternalIP addresses that the cloud provider set are kept.
+    If the node is a cloud machine, the ExternalIP addresses that the cloud provider set are kept. With a
+    vendor's cloud controller, the admission plugin CloudNodeFields keeps all addresses.
     """
     status: dict[str, Any] = to_json_tree(report.status)
     if node.spec.provider_id:

@@ -57,6 +57,15 @@ async def test_standard_kubelet_flags_take_effect(harness, pod_factory):
     assert (harness.config().log_max_bytes, harness.config().log_max_files) == (1 << 20, 2)
 
 
+async def test_node_with_external_cloud_provider_reports_the_taint_and_runs_pods(harness, pod_factory):
+    harness.settings = parse_flags("--cloud-provider=external")
+    await run_until_phase(harness, pod_factory(), "Running")
+    key = "node.cloudprovider.kubernetes.io/uninitialized"
+    assert harness.reporter.nodes[-1].spec.taints == (
+        core_v1.Taint(key=key, value="true", effect="NoSchedule"),
+    )
+
+
 @pytest.mark.parametrize(
     ("flag", "expected_error"),
     [

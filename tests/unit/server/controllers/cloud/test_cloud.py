@@ -18,6 +18,7 @@ from edgekube.server.controllers.cloud.cloud_nodes import (
 )
 from edgekube.server.controllers.cloud.plan import (
     FINALIZER,
+    served_classes,
     target_nodes,
     wants_load_balancer,
 )
@@ -61,7 +62,7 @@ def service(name="web", *, annotations=None, deleted="", **spec):
     ],
 )
 def test_only_load_balancer_services_with_no_class_or_the_provider_class_are_handled(obj, expected):
-    assert wants_load_balancer(obj, "edge") is expected
+    assert wants_load_balancer(obj, served_classes("edge", external_cloud=False)) is expected
 
 
 def test_load_balancer_targets_only_ready_and_eligible_nodes():
@@ -472,3 +473,41 @@ async def test_status_in_the_merged_entry_of_old_changes_is_still_maintained(con
     await wait_for_addresses(control_plane, "web", "192.0.2.101")
     await write_status(control_plane, "ancient-changes", "192.0.2.240")
     await wait_for_addresses(control_plane, "web", "192.0.2.101")
+
+
+@pytest.mark.parametrize("controller_settings", [{"external_cloud": True}])
+async def test_external_cloud_leaves_only_the_edge_class_to_the_built_in_load_balancer(control_plane):
+    client = control_plane.client
+    await client.create(core.NODES, node("pi"))
+    await create(control_plane, service("vendor"))
+    await create(control_plane, service("lan", load_balancer_class="edgekube.io/edge"))
+    key = Key("default", "vendor")
+    await client.patch(core.SERVICES, key, {"metadata": {"finalizers": [FINALIZER], "managedFields": [{}]}})
+
+    async def is_served_by_excluded_board():
+        board = await client.get(core.NODES, Key("", "pi"))
+        await control_plane.quiet()
+        status = (await client.get(core.SERVICES, Key("default", "lan"))).status.load_balancer
+        return "outside-cloud" in board.metadata.labels.values() and status.ingress
+
+    await control_plane.eventually(is_served_by_excluded_board)
+    vendor = await client.get(core.SERVICES, key)
+    assert (vendor.metadata.finalizers, vendor.status.load_balancer.ingress) == ((FINALIZER,), ())
+
+
+@pytest.mark.parametrize("controller_settings", [{"external_cloud": True}])
+async def test_external_cloud_leaves_the_labels_and_taints_of_instances_to_the_vendor(control_plane):
+    client = control_plane.client
+    for name, provider_id in (("vm", "gce://a/b/vm"), ("pi", "")):
+        meta = meta_v1.ObjectMeta(name=name, labels={"edgekube.io/model": "own"})
+        spec = core_v1.NodeSpec(provider_id=provider_id, taints=(SHUTDOWN_TAINT,))
+        await client.create(core.NODES, core_v1.Node(metadata=meta, spec=spec))
+
+    async def is_board_updated():
+        return SHUTDOWN_TAINT not in (await client.get(core.NODES, Key("", "pi"))).spec.taints
+
+    await control_plane.eventually(is_board_updated)
+    await control_plane.quiet()
+    instance = await client.get(core.NODES, Key("", "vm"))
+    assert SHUTDOWN_TAINT in instance.spec.taints
+    assert instance.metadata.labels == {"edgekube.io/model": "own"}
