@@ -116,6 +116,23 @@ def labels(text: str) -> dict[str, str]:
     return found
 
 
+def runtime_handlers(text: str) -> dict[str, str]:
+    """Parse handlers such as `gvisor=runsc,runc=/usr/sbin/runc` into the program of each handler.
+
+    Raises:
+        ValueError: A handler is not a DNS label, or its program is neither a name nor an absolute path.
+    """
+    found = {}
+    for part in _split_list(text):
+        match = re.fullmatch(r"([a-z0-9](?:[-a-z0-9]{0,61}[a-z0-9])?)=(/\S+|[^\s/]+)", part)
+        if match is None:
+            raise ValueError(
+                f"{part!r} is not valid. Use a value such as gvisor=runsc or runc=/usr/sbin/runc"
+            )
+        found[match[1]] = match[2]
+    return found
+
+
 def taints(text: str) -> tuple[tuple[str, str, str], ...]:
     """Parse taints such as `gpu=true:NoSchedule,slow:PreferNoSchedule`.
 

@@ -276,6 +276,7 @@ class AgentOptions:
     node_interface: str = ""
     network: str = ""
     runtime: str = ""
+    runtime_handlers: Mapping[str, str] = field(default_factory=dict)
     run_dir: Path = NODE_RUN
     cgroup_root: str = "/edgekube"
     profile: str = ""

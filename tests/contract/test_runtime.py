@@ -381,6 +381,13 @@ async def test_container_cannot_write_to_a_read_only_root_filesystem(harness: Ru
     assert b"Read-only file system" in log
 
 
+async def test_reported_runtime_handlers_are_accepted(harness: RuntimeHarness) -> None:
+    handlers = (await harness.runtime.info()).handlers
+    assert handlers
+    for handler in handlers:
+        await harness.runtime.containers.create(harness.spec(handler=handler))
+
+
 async def test_container_with_an_unknown_runtime_handler_is_rejected(harness: RuntimeHarness) -> None:
     with pytest.raises(InvalidContainerSpec, match='no runtime for "nosuch" is configured'):
         await harness.runtime.containers.create(harness.spec(handler="nosuch"))

@@ -332,7 +332,10 @@ def _runtime(
         localhost_fallback=node.localhost_registry_fallback,
         service=None if options.runtime else podman,
     )
-    return open_runtime(url, pulls=pulls, problems=problems, is_idle=podman.is_idle), paths.podman
+    runtime = open_runtime(
+        url, handlers=options.runtime_handlers, pulls=pulls, problems=problems, is_idle=podman.is_idle
+    )
+    return runtime, paths.podman
 
 
 async def _reaches_server(link: NodeLink, transport: MqttTransport) -> bool:

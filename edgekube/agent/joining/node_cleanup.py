@@ -77,8 +77,10 @@ def terminate_pods(cgroup: str, *, seconds: float) -> None:
     """Send SIGTERM to the processes of the pods in `cgroup`, and wait up to `seconds` for their exit."""
     deadline = time.monotonic() + seconds
     for pid in _processes(None, cgroup):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
+        with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+            # gVisor forwards the signal to the app, but kills the app if its file server (gofer) exits.
+            if not Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"runsc-gofer\0"):
+                os.kill(pid, signal.SIGTERM)
     while any(_processes(None, cgroup)) and time.monotonic() < deadline:
         time.sleep(0.2)
 

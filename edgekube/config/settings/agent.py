@@ -106,6 +106,12 @@ _GROUPS = {
             default="edgekube starts its own podman",
         ),
         Setting(
+            "runtime-handlers",
+            Syntax("HANDLER=PROGRAM,...", node_options.runtime_handlers),
+            help="the OCI runtime for each handler that a RuntimeClass can name, such as `gvisor=runsc`",
+            is_repeatable=True,
+        ),
+        Setting(
             "cgroup-root",
             matching("PATH", r"([/\w]\S*)?", example="/edgekube"),
             help="the parent cgroup of all pods",
@@ -417,6 +423,10 @@ def options_of(parsed: Mapping[str, Any]) -> AgentOptions:
     if options.insecure_join and options.profile == HARDENED:
         raise InvalidSettings(
             "--insecure-join cannot be used with --profile hardened. Join with --token-file"
+        )
+    if options.runtime and options.runtime_handlers:
+        raise InvalidSettings(
+            "--runtime-handlers cannot be used with --runtime. Configure the OCI runtimes in Docker or podman"
         )
     node = options.node
     if node.image_gc.low >= node.image_gc.high:

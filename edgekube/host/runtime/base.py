@@ -18,6 +18,8 @@ from edgekube.lib.errors import EdgekubeError
 POD_NAMESPACE_LABEL = "edgekube.io/pod-namespace"
 LOG_PATH_LABEL = "edgekube.io/log-path"
 """The container label that holds `ContainerSpec.log_path`."""
+HANDLER_LABEL = "edgekube.io/runtime-handler"
+"""The container label that holds `ContainerSpec.handler`. It is absent for the default runtime."""
 POD_UID_LABEL = "edgekube.io/pod-uid"
 """The label that is set on every container that belongs to a pod."""
 
@@ -85,8 +87,14 @@ class InvalidContainerSpec(ContainerRuntimeError):
 class RuntimeHandlerNotFound(InvalidContainerSpec):
     """The RuntimeClass handler names an OCI runtime that this machine does not have."""
 
-    def __init__(self, handler: str) -> None:
-        super().__init__(f'no runtime for "{handler}" is configured')
+    problem_reason = "RuntimeHandlerMissing"
+
+    def __init__(self, handler: str, missing_program: str = "") -> None:
+        super().__init__(
+            f'the runtime for "{handler}" is {missing_program}, which is not installed'
+            if missing_program
+            else f'no runtime for "{handler}" is configured'
+        )
 
 
 class ContainerPhase(Enum):
@@ -462,6 +470,8 @@ class RuntimeInfo:
 
     name: str
     version: str
+    handlers: tuple[str, ...] = ()
+    """The RuntimeClass handlers that containers can use, in alphabetical order."""
 
 
 class ContainerRuntime(Protocol):

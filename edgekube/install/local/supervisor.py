@@ -230,6 +230,7 @@ def prepare_namespaces() -> None:
         "/run/cdi",
         "/run/crun",
         "/run/runc",
+        "/run/runsc",
         "/run/wireguard",
         "/run/edgekube-node",
         "/run/edgekube-health",

@@ -44,6 +44,7 @@ SHARED_FOLDERS = (
     "/run/wireguard",
     "/run/crun",
     "/run/runc",
+    "/run/runsc",
     "/var/lib/cni/networks",
     "/var/lib/cni",
 )

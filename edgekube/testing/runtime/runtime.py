@@ -36,7 +36,7 @@ from edgekube.testing.runtime.shell import run
 MAX_BUFFERED_CHUNKS = 65536
 """The maximum number of unread output chunks in a session. Further output is dropped."""
 
-HANDLERS = ("", "fake")
+HANDLERS = ("fake", "hardened")
 LIMITS = ("memory", "cpu_shares", "cpu_quota", "cpu_period", "pids")
 
 STARTUP_ITERATIONS = 4
@@ -101,7 +101,7 @@ class FakeContainers:
         """Create a container. An existing container with that name is replaced only if it never ran."""
         machine = self._machine
         machine.check("create")
-        if spec.handler not in HANDLERS:
+        if spec.handler and spec.handler not in HANDLERS:
             raise RuntimeHandlerNotFound(spec.handler)
         image = machine.image(spec.image_id or spec.image)
         self._replace_unstarted(spec.name)
@@ -375,7 +375,7 @@ class FakeRuntime:
     async def info(self) -> RuntimeInfo:
         """Return the runtime's name and version."""
         self.machine.check("info")
-        return RuntimeInfo("fake", "1.0")
+        return RuntimeInfo("fake", "1.0", HANDLERS)
 
     async def close(self) -> None:
         """Do nothing. The fake containers keep running after the runtime client is closed."""

@@ -51,7 +51,7 @@ APPLETS = (
 INIT = """
 set -e
 umount /sys/fs/cgroup/unified 2>/dev/null || true
-for folder in /run/netns /run/crun /run/runc /dev/shm; do mkdir -p $folder; mount -t tmpfs -o mode=755 test $folder; done
+for folder in /run/netns /run/crun /run/runc /run/runsc /dev/shm; do mkdir -p $folder; mount -t tmpfs -o mode=755 test $folder; done
 ip link set lo up
 echo ready
 while :; do sleep 1000 & wait $! || true; done

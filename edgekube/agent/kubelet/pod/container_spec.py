@@ -1,7 +1,7 @@
 """Builds the runtime's specification of a container."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -39,7 +39,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardFacts
-from edgekube.host.runtime.base import ImageInfo
+from edgekube.host.runtime.base import HANDLER_LABEL, ContainerInfo, ImageInfo
 from edgekube.host.runtime.spec import ContainerSpec
 from edgekube.lib.oci.reference import parse_reference
 from edgekube.lib.process.namespaces import Namespace
@@ -74,6 +74,7 @@ class ContainerSpecBuilder:
         image: ImageInfo,
         worker_state: WorkerState,
         pid_of: str,
+        existing: Iterable[ContainerInfo],
     ) -> ContainerSpec:
         """Build the runtime specification for one attempt to run a container.
 
@@ -81,6 +82,7 @@ class ContainerSpecBuilder:
             attempt: The number of earlier attempts to run this container.
             worker_state: The state of the pod's worker, which includes the network attachment.
             pid_of: The container whose PID namespace to join, "host" for the node's, or "" for a new one.
+            existing: The pod's containers, including those that have exited.
 
         Raises:
             ConfigError: The container cannot be created with its current configuration.
@@ -101,6 +103,7 @@ class ContainerSpecBuilder:
                 f'image "{container.image}" has {image.unsafe}, which is not allowed. Rebuild the '
                 "image without it"
             )
+        handler = self._handler(pod, existing)
         config = self.config
         await move_logs_to_disk(config)
         try:
@@ -139,6 +142,7 @@ class ContainerSpecBuilder:
             | resources_label(effective_resources(container.resources, spec.resources))
             | {IMAGE_ID: image_identity(container.image, image)}
             | {MISSING_DISKS: json.dumps([str(point) for point in missing_disks])}
+            | ({HANDLER_LABEL: handler} if handler else {})
             | ({NODE_IP: sources.placement.node_ip} if uses_node_ip(pod, container) else {})
             | ({VOLUME_EPOCHS: epochs} if (epochs := volume_epochs(self.cache, pod)) else {}),
             mounts=tuple({mount.target: mount for mount in mounts}.values()),
@@ -156,7 +160,7 @@ class ContainerSpecBuilder:
             cgroup_parent=pod_cgroup(config, pod),
             log_path=log_path,
             stop_signal=container.lifecycle.stop_signal if container.lifecycle else "",
-            handler=self._handler(pod),
+            handler=handler,
         )
 
     def link_log(self, pod: core_v1.Pod, spec: ContainerSpec, *, container_id: str) -> None:
@@ -184,8 +188,10 @@ class ContainerSpecBuilder:
             files=files,
         )
 
-    def _handler(self, pod: core_v1.Pod) -> str:
+    def _handler(self, pod: core_v1.Pod, existing: Iterable[ContainerInfo]) -> str:
         """Return the OCI runtime handler of the pod's RuntimeClass, or "" if the pod names none.
+
+        A pod keeps the handler of its first container, even if the RuntimeClass is deleted or replaced.
 
         Raises:
             ConfigError: The RuntimeClass does not exist.
@@ -193,6 +199,9 @@ class ContainerSpecBuilder:
         name = pod.spec.runtime_class_name
         if not name:
             return ""
+        for info in existing:
+            if handler := info.labels.get(HANDLER_LABEL):
+                return handler
         found = self.cache.runtime_classes.get(Key("", name))
         if found is None:
             raise ConfigError(

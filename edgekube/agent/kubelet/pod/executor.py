@@ -285,6 +285,7 @@ class ContainerCreator:
                 image=image,
                 worker_state=worker_state,
                 pid_of=self._pid_namespace_of(pod, container.name),
+                existing=self._containers.of_pod(pod.metadata.uid),
             )
             # The tag in the runtime may point to a different image than the one this pod is allowed to use.
             ids = self._images.volume_image_ids(container)
@@ -305,7 +306,7 @@ class ContainerCreator:
                 container.name,
                 reason="ContainerCreating",
                 message=text,
-                cause="StartFailed",
+                cause=problem_reason_of(error),
                 delay=self._create_backoff.next(container.name),
             )
             self._events.pod_event(pod, "FailedCreatePodSandBox", text, warning=True)

@@ -302,6 +302,8 @@ class NodeBuilder:
         if self.network.other_ip:
             addresses.append(core_v1.NodeAddress(type="InternalIP", address=self.network.other_ip))
         addresses.append(core_v1.NodeAddress(type="Hostname", address=config.node_name))
+        # The empty name stands for the default runtime.
+        handlers = ("", *runtime.handlers) if runtime else ()
         status = core_v1.NodeStatus(
             addresses=tuple(addresses),
             capacity=capacity | self.devices.capacity(),
@@ -314,6 +316,7 @@ class NodeBuilder:
             images=images,
             declared_features=DECLARED_FEATURES,
             features=core_v1.NodeFeatures(supplemental_groups_policy=True),
+            runtime_handlers=tuple(core_v1.NodeRuntimeHandler(name=name) for name in handlers),
             volumes_in_use=self.volumes.in_use(),
         )
         subnets = self.network.subnets

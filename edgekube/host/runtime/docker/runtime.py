@@ -36,9 +36,10 @@ class DockerRuntime:
         self.images = DockerImages(DockerSocket(socket, timeout=IMAGE_TIMEOUT_SECONDS), state / "images")
 
     async def info(self) -> RuntimeInfo:
-        """Return Docker's version."""
+        """Return Docker's version, and the runtimes in its configuration."""
         await self._docker.ping()
-        return RuntimeInfo("docker", (await self._docker.settings())["ServerVersion"])
+        settings = await self._docker.settings()
+        return RuntimeInfo("docker", settings["ServerVersion"], tuple(sorted(settings["Runtimes"])))
 
     async def close(self) -> None:
         """Stop copying container logs. The next DockerRuntime resumes where this one stopped."""

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from edgekube.host.runtime.base import (
+    HANDLER_LABEL,
     POD_UID_LABEL,
     ContainerEvent,
     ContainerInfo,
@@ -38,6 +39,7 @@ from edgekube.host.runtime.podman.oom_score import clamp_oom_score, oom_score_fl
 from edgekube.host.runtime.podman.private_files.bundles import read_process, read_user
 from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon
 from edgekube.host.runtime.podman.private_files.event_log import ACTIONS, EventLog, PodmanEvent
+from edgekube.host.runtime.podman.private_files.handlers import is_gvisor
 from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.processes import ContainerProcesses
 from edgekube.host.runtime.podman.translate import (
@@ -111,8 +113,8 @@ class PodmanContainers:
         self._locks = LockShares(self._list_items, images.count_volumes)
         self._handler = ""
         self._oom_score_floor = oom_score_floor()
-        self._unstarted: dict[str, str] = {}
-        """The cgroup path of each container that this object created but has not started, by container ID.
+        self._unstarted: dict[str, tuple[str, str]] = {}
+        """The cgroup path and handler of each container that this object created but has not started, by ID.
 
         Nothing else starts these containers.
         """
@@ -123,7 +125,8 @@ class PodmanContainers:
 
     async def create(self, spec: ContainerSpec) -> str:
         """Create a container and return its ID. The image must already be on the node."""
-        await self._check_handler(spec.handler)
+        if spec.handler:
+            await self._check_handler(spec)
         spec = clamp_oom_score(
             await self._image_mounts.resolve(await self._resolve_pid_namespace(spec)), self._oom_score_floor
         )
@@ -167,7 +170,7 @@ class PodmanContainers:
         if self._executor is not None:
             await self._executor.apparmor.load()
         container_id = container
-        path = self._unstarted.pop(container, "")
+        path, handler = self._unstarted.pop(container, ("", ""))
         is_initialized = False
         if not path:
             item = await self._details(container)
@@ -179,10 +182,14 @@ class PodmanContainers:
                 return
             # A previous agent may have initialized the container before it died.
             is_initialized = item["State"]["Status"] == INITIALIZED
+            handler = info_from_inspect(item).labels.get(HANDLER_LABEL, "")
+        if handler and self._executor is not None and not is_initialized:
+            self._executor.handlers.assign(container_id, handler)
         try:
             preparations = [] if is_initialized else [self._post(container_id, "init")]
             await gather(*preparations, *([before_run()] if before_run else []))
-            if links := self._device_links.pop(container_id, None):
+            links = self._device_links.pop(container_id, None)
+            if links and not self._has_own_kernel(container_id):
                 await asyncio.to_thread(create_links, self._cgroups.processes(path), links)
             self._cgroup_paths[container_id] = path
             self._ooms.arm(container_id, path)
@@ -281,6 +288,8 @@ class PodmanContainers:
         found = []
         for info in await self.list():
             path = self._cgroup_paths.get(info.id)
+            if self._has_own_kernel(info.id):
+                continue  # gVisor applies no AppArmor profile.
             if path and any(map(is_unconfined, self._cgroups.processes(path)[:1])):
                 with contextlib.suppress(ContainerNotFound):
                     profile = read_process(self._storage, info.id).get("apparmorProfile", "unconfined")
@@ -370,15 +379,31 @@ class PodmanContainers:
                 with contextlib.suppress(EngineApiError):
                     await self._podman.request(request)
 
-    async def _check_handler(self, handler: str) -> None:
-        """Reject any OCI runtime except podman's default, because the API cannot select one per container."""
-        if not handler:
-            return
+    async def handlers(self) -> tuple[str, ...]:
+        """Return the RuntimeClass handlers that containers can use.
+
+        An external podman has only its default runtime, because the API cannot select one per container.
+        """
+        if self._executor is not None:
+            return self._executor.handlers.available()
         if not self._handler:
             system_info = await self._podman.call(lambda client: client.info())
             self._handler = Path(system_info["host"]["ociRuntime"]["name"]).name
-        if handler != self._handler:
-            raise RuntimeHandlerNotFound(handler)
+        return (self._handler,)
+
+    async def _check_handler(self, spec: ContainerSpec) -> None:
+        """Raise InvalidContainerSpec if the container's handler is missing or cannot run the container."""
+        if self._executor is None:
+            if spec.handler not in await self.handlers():
+                raise RuntimeHandlerNotFound(spec.handler)
+        elif is_gvisor(self._executor.handlers.find(spec.handler)) and spec.pid_of:
+            raise InvalidContainerSpec(
+                "with gVisor, a container cannot use hostPID, shareProcessNamespace or targetContainerName"
+            )
+
+    def _has_own_kernel(self, container: str) -> bool:
+        """Return whether the processes in a container's cgroup are those of gVisor, and not of the app."""
+        return self._executor is not None and is_gvisor(self._executor.handlers.program_of(container))
 
     async def _resolve_pid_namespace(self, spec: ContainerSpec) -> ContainerSpec:
         """Return `spec` with the container ID in `pid_of` replaced by the path of its PID namespace.
@@ -402,7 +427,8 @@ class PodmanContainers:
             ApiRequest("POST", "/containers/create", body=body, timeout=CHANGE_TIMEOUT_SECONDS)
         )
         container_id = str(response["Id"])
-        self._unstarted[container_id] = cgroup_path(str(body.get("cgroup_parent", "")), container_id)
+        path = cgroup_path(str(body.get("cgroup_parent", "")), container_id)
+        self._unstarted[container_id] = (path, body["labels"].get(HANDLER_LABEL, ""))
         return container_id
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:

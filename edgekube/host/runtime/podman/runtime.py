@@ -1,6 +1,6 @@
 """Implements the container runtime interface with a podman service."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +19,7 @@ from edgekube.host.runtime.podman.images.mounts import ImageMounts
 from edgekube.host.runtime.podman.images.options import PullOptions
 from edgekube.host.runtime.podman.oom import OomWatcher
 from edgekube.host.runtime.podman.private_files.event_log import EventLog
+from edgekube.host.runtime.podman.private_files.handlers import RuntimeHandlers
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
@@ -45,6 +46,7 @@ class PodmanRuntime:
         problems: Receives the repairs of images, and the errors that prevent them.
         oci_runtime: The command line of podman's crun or runc. If this and `storage` are set, probes, exec
             and resizes bypass podman.
+        handlers: The OCI runtime of each RuntimeClass handler. It works only with `PodmanService`.
         is_idle: Returns whether podman's service has exited normally because it had no clients.
     """
 
@@ -58,6 +60,7 @@ class PodmanRuntime:
         data: Path | None = None,
         problems: Problems | None = None,
         oci_runtime: tuple[str, ...] = (),
+        handlers: Mapping[str, str] | None = None,
         is_idle: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_idle = is_idle
@@ -68,7 +71,11 @@ class PodmanRuntime:
         self._ooms = OomWatcher(socket.parent / "oom", self._cgroups)
         mounts = ImageMounts(self._podman, socket.parent / "image-files")
         starts = StartRecords(socket.parent)
-        executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
+        executor = None
+        if oci_runtime and storage:
+            *enter, default = oci_runtime
+            runtimes = RuntimeHandlers(default, handlers or {}, run=socket.parent)
+            executor = OciExecutor(runtimes, storage, enter=enter)
         containers = PodmanContainers(
             self._podman,
             self._cgroups,
@@ -81,6 +88,7 @@ class PodmanRuntime:
         )
         self.containers: ContainerManager = containers
         self._find_unconfined = containers.find_unconfined
+        self._handlers = containers.handlers
         self.sessions = PodmanSessions(
             PodmanSocket(socket, timeout=timeout, idle_seconds=idle_seconds), executor
         )
@@ -120,7 +128,7 @@ class PodmanRuntime:
         if not (self._version and self._is_idle()):
             headers = await self._podman.call(lambda client: client.api.get("/_ping").headers)
             self._version = headers["Libpod-Api-Version"]
-        return RuntimeInfo("podman", self._version)
+        return RuntimeInfo("podman", self._version, await self._handlers())
 
     async def close(self) -> None:
         """Close the runtime's file descriptors and its connections to podman."""
@@ -134,6 +142,7 @@ class PodmanRuntime:
 def open_runtime(
     url: str,
     *,
+    handlers: Mapping[str, str] | None = None,
     pulls: PullOptions | None = None,
     problems: Problems | None = None,
     is_idle: Callable[[], bool] = lambda: False,
@@ -144,6 +153,7 @@ def open_runtime(
         url: `podman:///path/to/podman.sock`, with the optional query parameters `downloads`,
             `storage` and `data` (directories), `timeout` (seconds), `insecure` (`host:port`) and
             `oci-runtime` (such as `crun`).
+        handlers: The OCI runtime of each RuntimeClass handler.
         pulls: The settings for pulling images that the URL does not contain.
         problems: Receives the repairs of images, and the errors that prevent them.
         is_idle: Returns whether podman's service has exited normally because it had no clients.
@@ -161,5 +171,6 @@ def open_runtime(
         data=folders.get("data"),
         problems=problems,
         oci_runtime=tuple(query.get("oci-runtime", ())),
+        handlers=handlers,
         is_idle=is_idle,
     )

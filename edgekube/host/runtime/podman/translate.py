@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from edgekube.api.edge.pushed_images import PUSHED_HOST
-from edgekube.host.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
+from edgekube.host.runtime.base import HANDLER_LABEL, ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.host.runtime.kubernetes_defaults import TUN_MAJOR, TUN_MINOR, NodeDefaults
 from edgekube.host.runtime.podman.private_files.conmon import LEAVE_STDIN_OPEN
 from edgekube.host.runtime.podman.private_files.event_log import PodmanEvent
@@ -35,11 +35,14 @@ RUNTIME_ANNOTATIONS = (
     "org.systemd.property.",
     "org.criu.",
     "module.wasm.",
+    "dev.gvisor.",
+    "io.kubernetes.cri.sandbox",
+    "io.kubernetes.cri-o.Sandbox",
     "io.containers.trace-syscall",
 )
-"""Prefixes of annotations that configure crun, runc or OCI hooks.
+"""Prefixes of annotations that configure crun, runc, gVisor or OCI hooks.
 
-They can replace the seccomp filter or refer to files and sockets on the host.
+They can replace the seccomp filter, refer to files and sockets on the host, or join another pod's sandbox.
 """
 USER_FILES = ("/etc", "/etc/passwd", "/etc/group")
 """If a mount target is spelled exactly like one of these, podman reads users from the mount.
@@ -73,7 +76,7 @@ def create_body(spec: ContainerSpec, defaults: NodeDefaults) -> JsonObject:
         "image": spec.image_id or spec.image,
         "env": dict(spec.env),
         "unsetenv": list(PODMAN_VARIABLES),
-        "labels": dict(spec.labels),
+        "labels": dict(spec.labels) | ({HANDLER_LABEL: spec.handler} if spec.handler else {}),
         "mounts": [_mount(mount) for mount in mounts if not mount.image],
         "image_volumes": [{"source": m.source, "destination": m.target} for m in spec.mounts if m.image],
         "devices": [

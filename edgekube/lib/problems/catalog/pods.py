@@ -50,6 +50,13 @@ ENTRIES = {
         command="kubectl -n {namespace} describe {target}",
         docs="pods.md#a-container-cannot-start",
     ),
+    "RuntimeHandlerMissing": Entry(
+        summary="needs an OCI runtime that its node does not have",
+        remedy="Install the runtime on the node. With Docker, add it to daemon.json. Otherwise, list all of "
+        "the node's handlers in this command on the node:",
+        command="sudo edgekube config set runtime-handlers=HANDLER=PROGRAM",
+        docs="pods.md#a-container-cannot-start",
+    ),
     "StartFailed": Entry(
         summary="cannot start a container",
         remedy="Correct the setting that the message names. Show the pod's settings and events:",

@@ -45,6 +45,13 @@ def test_fixed_settings_are_declared():
     assert set(fixed_settings.KEYS) <= {*server.TABLE.by_key(), *agent.TABLE.by_key()}
 
 
+def test_runtime_handlers_are_refused_with_an_external_runtime():
+    parsed = {"node-name": "a", "runtime-handlers": [{"gvisor": "runsc"}]}
+    assert agent.options_of(parsed).runtime_handlers == {"gvisor": "runsc"}
+    with pytest.raises(EdgekubeError, match="cannot be used with --runtime"):
+        agent.options_of(parsed | {"runtime": "docker://"})
+
+
 def options_with(service, key, value):
     parsed = service.TABLE.by_key()[key].parse(value)
     return service.options_of({"node-name": "a", "advertise": "127.0.0.1", key: parsed})
@@ -67,6 +74,9 @@ def test_no_setting_accepts_any_text_or_any_number(service):
         (agent, "oom-score-adj", 1000, 1001),
         (agent, "node-ip", "fd00::1", "pi"),
         (agent, "runtime", "docker://", "containerd://"),
+        (agent, "runtime", "podman:///run/podman.sock", "unix:///run/podman.sock"),
+        (agent, "runtime-handlers", "gvisor=runsc,runc=/usr/sbin/runc", "gvisor"),
+        (agent, "runtime-handlers", "gvisor=/bin/runsc", "gvisor=bin/runsc"),
         (agent, "server", "https://[::1]:6443", "https://pi:66443"),
         (agent, "kube-reserved", "cpu=1", "cpu=-1"),
         (agent, "system-reserved", "memory=100Mi", "memory=500Ti"),

@@ -26,12 +26,14 @@ from edgekube.host.runtime.base import (
 )
 from edgekube.host.runtime.podman.apparmor import DefaultProfile
 from edgekube.host.runtime.podman.private_files.bundles import read_process
+from edgekube.host.runtime.podman.private_files.handlers import RuntimeHandlers, is_gvisor
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.process.apparmor import RUN_NEXT_UNCONFINED
 
 DRAIN_SECONDS = 0.1
 """The time to wait for more output after the command exits. One of its children may keep the pipe open."""
+KILL_TIMEOUT_SECONDS = 5
 MAX_KILLED = 256
 DISCARD_SECONDS = 0.01
 """The pause between reads once the output limit is reached, so that a probe with endless output cannot keep
@@ -89,14 +91,14 @@ def _resume(pipe: asyncio.ReadTransport) -> None:
 class OciExecutor:
     """Runs commands in podman's containers by calling the OCI runtime directly.
 
-    `runtime` is the command line of crun or runc, and `storage` is podman's storage directory.
+    `storage` is podman's storage directory. `enter` is a prefix for the runtime's command line.
     """
 
-    def __init__(self, runtime: Sequence[str], storage: Path) -> None:
-        self._runtime = tuple(runtime)
+    def __init__(self, handlers: RuntimeHandlers, storage: Path, *, enter: Sequence[str] = ()) -> None:
+        self.handlers = handlers
+        self._enter = tuple(enter)
         self._storage = storage
         self.apparmor = DefaultProfile()
-        self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
         """Run a command and wait for it to finish. Kill it if the caller is canceled.
@@ -105,9 +107,34 @@ class OciExecutor:
             ContainerNotFound: The container does not exist.
             RuntimeUnavailable: The OCI runtime could not be started.
         """
+        program = self.handlers.program_of(container)
+        if not is_gvisor(program):
+            return await self._run(container, command)
+        # The command is no process of the node, so only gVisor can kill it.
+        with os.fdopen(os.memfd_create("pid")) as file:
+            flags = ("--internal-pid-file", f"/proc/self/fd/{file.fileno()}")
+            try:
+                return await self._run(container, command, flags=flags, pass_fds=(file.fileno(),))
+            except asyncio.CancelledError:
+                if pid := file.read():
+                    limit = ("timeout", "--signal=KILL", str(KILL_TIMEOUT_SECONDS))
+                    with contextlib.suppress(OSError):
+                        await self._call((*limit, program, "kill", "--pid", pid, container, "KILL"))
+                raise
+
+    async def _run(
+        self,
+        container: str,
+        command: Sequence[str],
+        *,
+        flags: Sequence[str] = (),
+        pass_fds: Sequence[int] = (),
+    ) -> ExecResult:
         collector = _OutputCollector()
         stdio = (subprocess.PIPE, subprocess.PIPE, subprocess.STDOUT)
-        transport = await self.spawn(container, command, watcher=collector, stdio=stdio)
+        transport = await self.spawn(
+            container, command, watcher=collector, stdio=stdio, flags=flags, pass_fds=pass_fds
+        )
         # Use an empty pipe and not the host's /dev/null, because OCI runtimes make the container's user the
         # owner of stdin.
         if (stdin := transport.get_pipe_transport(0)) is not None:
@@ -130,6 +157,7 @@ class OciExecutor:
         stdio: Sequence[int],
         tty: bool = False,
         flags: Sequence[str] = (),
+        pass_fds: Sequence[int] = (),
     ) -> asyncio.SubprocessTransport:
         """Start the OCI runtime to run a command. The runtime exits when the command does.
 
@@ -139,6 +167,7 @@ class OciExecutor:
             stdio: The stdin, stdout and stderr of the process, as descriptors or `subprocess` constants.
             tty: Whether to allocate a terminal.
             flags: Additional options for the runtime's `exec` command.
+            pass_fds: The descriptors to which those options refer.
 
         Raises:
             ContainerNotFound: The container does not exist.
@@ -156,10 +185,10 @@ class OciExecutor:
                 file.flush()
                 transport, _ = await asyncio.get_running_loop().subprocess_exec(
                     lambda: watcher,
-                    *self._runtime[:-1],
+                    *self._enter,
                     *LAUNCHER,
                     str(process.get("oomScoreAdj", 0)),
-                    self._runtime[-1],
+                    self.handlers.program_of(container),
                     "exec",
                     *flags,
                     "--process",
@@ -168,7 +197,7 @@ class OciExecutor:
                     stdin=stdio[0],
                     stdout=stdio[1],
                     stderr=stdio[2],
-                    pass_fds=(file.fileno(),),
+                    pass_fds=(file.fileno(), *pass_fds),
                     cwd="/",
                     start_new_session=True,
                     env={"PATH": os.environ.get("PATH", os.defpath)},
@@ -188,22 +217,30 @@ class OciExecutor:
             ContainerRuntimeError: The OCI runtime or the kernel rejected the limits.
             RuntimeUnavailable: The OCI runtime could not be started.
         """
+        program = self.handlers.program_of(container)
+        if is_gvisor(program):
+            raise ContainerRuntimeError("gVisor cannot resize a running container. Recreate the pod")
+        command = (program, "update", "--resources", "/dev/stdin", container)
         try:
-            process = await asyncio.create_subprocess_exec(
-                *self._runtime,
-                *("update", "--resources", "/dev/stdin", container),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                env={"PATH": os.environ.get("PATH", os.defpath)},
-            )
+            result = await self._call(command, msgspec.json.encode(resources))
         except OSError as error:
             raise RuntimeUnavailable(f"cannot update container {container}: {error}") from error
-        output, _ = await process.communicate(msgspec.json.encode(resources))
-        if process.returncode:
+        if result.exit_code:
             raise ContainerRuntimeError(
-                f"cannot update the limits: {output.decode(errors='replace').strip()}"
+                f"cannot update the limits: {result.output.decode(errors='replace').strip()}"
             )
+
+    async def _call(self, command: Sequence[str], stdin: bytes = b"") -> ExecResult:
+        process = await asyncio.create_subprocess_exec(
+            *self._enter,
+            *command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env={"PATH": os.environ.get("PATH", os.defpath)},
+        )
+        output, _ = await process.communicate(stdin)
+        return ExecResult(await process.wait(), output)
 
 
 def _kill_tree(root: int) -> None:

@@ -64,7 +64,7 @@ class OciSession:
         # crun passes the terminal's descriptor to the caller. runc does that only in detached mode, and
         # otherwise relays the data.
         self._tty = tty
-        self._relayed = tty and not executor.is_crun
+        self._relayed = tty and Path(executor.handlers.program_of(container)).name != "crun"
         try:
             with contextlib.ExitStack() as child_resources:
                 console = _console(child_resources, run) if tty and not self._relayed else None

@@ -9,6 +9,7 @@ Security corrections fail closed:
   kernel shows that it has no ambient or inheritable capabilities, and no volume over / or /proc.
 - `config.json` for exec, probes and hooks (`bundles`). The command does not run. Podman's API is no fallback,
   because its exec can give a command more privileges than the container has.
+- A container's `userdata` directory (`handlers`). A container with a RuntimeClass does not start.
 - Podman's `seccomp.json` (`seccomp`). Containers with the profile RuntimeDefault do not start.
 - The diff IDs in `layers.json` (`image_layers`). Pulls fail.
 

@@ -4,6 +4,10 @@ Podman records a start only after the process is running. If the podman service 
 the container as never started. The script's records show which containers really started, and allow podman to
 safely repeat a start that it missed.
 
+A container with a RuntimeClass has a link to its own runtime, which the script then runs (see `handlers`).
+gVisor uses the pod's network namespace through the node's kernel. Its own network stack would take the pod's
+address away from the namespace, so only the first run of the first container would have a network.
+
 The script also corrects two settings in a new container's config.json that podman's API cannot change:
 
 - Podman makes added capabilities ambient, so they would take effect for users other than root. In Kubernetes,
@@ -12,7 +16,8 @@ The script also corrects two settings in a new container's config.json that podm
 
 Each correction overwrites one byte in place, so the script needs no JSON parser. Before the container's
 program runs, the script verifies the capabilities in /proc, which does not depend on podman's formats. It
-also refuses annotations that configure the runtime, wherever podman has taken them from.
+also refuses annotations that configure the runtime, wherever podman has taken them from. With gVisor, the
+node's /proc shows only gVisor's own kernel, so there is nothing to verify there.
 
 The runtime runs without the AppArmor profile that Debian 13 and Ubuntu attach to it, which restricts nothing.
 crun would stack that profile with the profile of a container that may not gain privileges. The rules that
@@ -33,6 +38,9 @@ BUNDLES = Path("storage", "overlay-containers")
 
 Start records are kept there, so they disappear on reboot just as the processes do.
 """
+PROGRAM_LINK = Path("userdata", "oci-runtime")
+"""The link in a container's directory to its OCI runtime. Without it, the container uses the default."""
+GVISOR = "runsc"
 CREATE_TIMEOUT_SECONDS = 25
 """The time that the OCI runtime may take to create a container.
 
@@ -58,16 +66,28 @@ _CORRECTIONS_PATTERN = r'''"(ambient|inheritable)":\[|"destination":"/dev","type
 
 The script turns "ro" into "rw". It renames the capability sets, and OCI runtimes ignore unknown fields.
 """
-_ANNOTATIONS_PATTERN = r'(^|[{,])\s*"(run\.oci\.|org\.criu\.|module\.wasm\.)([^"\\]|\\.)*" *:'
-"""A grep pattern for the JSON keys of annotations that crun or runc interprets without systemd."""
+_ANNOTATIONS_PATTERN = (
+    r'(^|[{,])\s*"(run\.oci\.|org\.criu\.|module\.wasm\.|dev\.gvisor\.|io\.kubernetes\.cri(-o)?\.[Ss]andbox)'
+    r'([^"\\]|\\.)*" *:'
+)
+"""A grep pattern for the JSON keys of annotations that crun, runc or gVisor interprets without systemd."""
 
 _SCRIPT = """\
 #!/bin/sh
 {unconfined}
+program={program}
 for argument; do
+    link={bundles}/"$argument"/{link}
+    if [ -L "$link" ]; then
+        program=$(readlink "$link") || exit
+        # A pod can still be deleted after its runtime has been uninstalled. The agent kills its cgroup.
+        case "$1" in kill|delete) [ -e "$program" ] || exit 0 ;; esac
+    fi
     case "$container" in --bundle) config="$argument/config.json" ;; --pid-file) pidfile=$argument ;; esac
     container=$argument
 done
+gvisor_flag=
+case "$program" in */{gvisor}) gvisor_flag=--network=host ;; esac
 record={bundles}/"$container"/userdata/started
 case " $* " in
 *" run --"*|*" restore --"*) echo "cannot verify a container that is not created first" >&2; exit 1 ;;
@@ -84,23 +104,24 @@ case " $* " in
         echo "the container has an annotation that configures the runtime" >&2; exit 1
     fi
     timeout --foreground --verbose --signal KILL {seconds} \\
-        /bin/sh -c '{unconfined}; exec "$@"' sh {program} "$@" || exit
+        /bin/sh -c '{unconfined}; exec "$@"' sh "$program" $gvisor_flag "$@" || exit
+    if [ -n "$gvisor_flag" ]; then exit 0; fi
     read -r pid <"$pidfile"
     if facts=$(cat "/proc/$pid/status" "/proc/$pid/mountinfo" 2>/dev/null); then
         printf '%s\\n' "$facts" | awk '{verification}' >&2 && exit 0
     else
         echo "cannot verify the container: its process has exited, or its pidfile has an unknown format" >&2
     fi
-    {program} delete --force "$container"
+    "$program" delete --force "$container"
     exit 1 ;;
 esac
-if [ "$1" != start ] || [ ! -d "${{record%/*}}" ]; then exec {program} "$@"; fi
+if [ "$1" != start ] || [ ! -d "${{record%/*}}" ]; then exec "$program" $gvisor_flag "$@"; fi
 known=no
 if [ -e "$record" ]; then known=yes; fi
 : >>"$record"
-{program} "$@" && exit 0
+"$program" $gvisor_flag "$@" && exit 0
 code=$?
-case "$({program} state "$container" 2>/dev/null)" in
+case "$("$program" state "$container" 2>/dev/null)" in
 *'"status": "running"'*) exit 0 ;;
 *'"status": "created"'*) ;;
 *) if [ $known = yes ]; then exit 0; fi ;;
@@ -140,6 +161,8 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
         unconfined=RUN_NEXT_UNCONFINED,
         program=program,
         bundles=bundles,
+        link=PROGRAM_LINK,
+        gvisor=GVISOR,
         seconds=CREATE_TIMEOUT_SECONDS,
         verification=_VERIFICATION,
         annotations=_ANNOTATIONS_PATTERN,

@@ -638,6 +638,20 @@ async def test_unknown_runtime_class_handler_fails_pod_sandbox_creation(harness,
     assert len(harness.reporter.reasons("v1/pods")) < 6
 
 
+async def test_pod_keeps_its_handler_when_its_runtime_class_is_replaced(harness, pod_factory):
+    def set_handler(handler, version):
+        tree = {"metadata": {"name": "safe", "resourceVersion": version}, "handler": handler}
+        harness.cache.runtime_classes.set(msgspec.convert(tree, node_v1.RuntimeClass))
+
+    set_handler("hardened", "1")
+    await run_pod(harness, pod_factory({"runtimeClassName": "safe"}))
+    set_handler("fake", "2")
+    changed = {"runtimeClassName": "safe", "containers": [{"name": "main", "image": "fake/slow"}]}
+    harness.put(pod_factory(changed, generation=2))
+    await harness.until(lambda: harness.reporter.last().container_statuses[0].restart_count == 1)
+    assert {each.spec.handler for each in harness.machine.containers.values()} == {"hardened"}
+
+
 async def test_pod_is_reported_ready_again_after_an_image_change(harness, pod_factory):
     await run_pod(harness, pod_factory())
     reports = harness.reporter.statuses["uid-web"]

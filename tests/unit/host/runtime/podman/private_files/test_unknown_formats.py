@@ -24,6 +24,7 @@ from edgekube.host.runtime.podman.private_files import image_store, seccomp
 from edgekube.host.runtime.podman.private_files.bundles import read_process, read_user
 from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon, send_control_message
 from edgekube.host.runtime.podman.private_files.event_log import EventLog
+from edgekube.host.runtime.podman.private_files.handlers import RuntimeHandlers
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore
 from edgekube.host.runtime.podman.private_files.index import Selection, UnknownFormat
 from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
@@ -67,7 +68,7 @@ async def test_unknown_configuration_prevents_exec_and_omits_the_user(tmp_path, 
     write(file, file.read_text().replace(field, "renamed"))
     assert read_user(tmp_path, "c") is None
     with pytest.raises(RuntimeUnavailable, match="unknown format"):
-        await OciExecutor(["true"], tmp_path).exec_sync("c", ["id"])
+        await OciExecutor(RuntimeHandlers("true", {}, run=tmp_path), tmp_path).exec_sync("c", ["id"])
 
 
 @pytest.mark.parametrize(

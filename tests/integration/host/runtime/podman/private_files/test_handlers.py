@@ -1,0 +1,55 @@
+"""Tests that each container stays with the OCI runtime of its handler."""
+
+import pytest
+
+from edgekube.host.runtime.base import RuntimeHandlerNotFound
+from edgekube.host.runtime.podman.private_files.oci_runtime import oci_runtime_program
+from edgekube.host.runtime.podman.runtime import open_runtime
+from edgekube.host.runtime.spec import ResourceLimits
+from tests.support.runtime.podman_node import node
+
+__all__ = ["node"]
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def program(tmp_path):
+    """Return a runtime that has its own state, so that the default runtime cannot find its containers."""
+    file = tmp_path / "other"
+    file.write_text(f'#!/bin/sh\nexec {oci_runtime_program()} --root {tmp_path}/state "$@"\n')
+    file.chmod(0o755)
+    return file
+
+
+@pytest.fixture
+async def configured(node, program):
+    runtime = open_runtime(node.machine.service.url, handlers={"safe": str(program)})
+    yield runtime
+    await runtime.close()
+
+
+async def test_container_keeps_its_runtime_for_an_agent_without_the_handler(node, configured, tmp_path):
+    container = await configured.containers.create(node.spec(handler="safe"))
+    with pytest.raises(RuntimeHandlerNotFound):
+        await node.runtime.containers.start(container)
+    await configured.containers.start(container)
+    assert (tmp_path / "state" / container).exists()
+    assert (await node.runtime.sessions.exec_sync(container, ["echo", "inside"])).output == b"inside\n"
+    await node.runtime.containers.update(container, ResourceLimits(cpu_shares=100))
+    await node.runtime.containers.remove(container)
+    assert not (tmp_path / "state" / container).exists()
+
+
+async def test_uninstalled_runtime_is_reported_and_its_container_can_be_removed(node, configured, program):
+    container = await configured.containers.create(node.spec("sleep", "1000", handler="safe"))
+    await configured.containers.start(container)
+    assert "safe" in (await configured.info()).handlers
+    program.unlink()
+    assert "safe" not in (await configured.info()).handlers
+    with pytest.raises(RuntimeHandlerNotFound, match="other, which is not installed"):
+        await configured.containers.create(node.spec(handler="safe"))
+    assert (await configured.sessions.exec_sync(container, ["true"])).exit_code != 0
+    await configured.containers.stop(container, grace=0)
+    await configured.containers.remove(container)
+    assert not await configured.containers.list()
