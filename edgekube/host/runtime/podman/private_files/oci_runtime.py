@@ -7,6 +7,7 @@ safely repeat a start that it missed.
 A container with a RuntimeClass has a link to its own runtime, which the script then runs (see `handlers`).
 gVisor uses the pod's network namespace through the node's kernel. Its own network stack would take the pod's
 address away from the namespace, so only the first run of the first container would have a network.
+gVisor's own overlay is turned off, so that the agent can measure the container's writable layer.
 
 The script also corrects two settings in a new container's config.json that podman's API cannot change:
 
@@ -86,8 +87,8 @@ for argument; do
     case "$container" in --bundle) config="$argument/config.json" ;; --pid-file) pidfile=$argument ;; esac
     container=$argument
 done
-gvisor_flag=
-case "$program" in */{gvisor}) gvisor_flag=--network=host ;; esac
+gvisor_flags=
+case "$program" in */{gvisor}) gvisor_flags='--network=host --overlay2=none' ;; esac
 record={bundles}/"$container"/userdata/started
 case " $* " in
 *" run --"*|*" restore --"*) echo "cannot verify a container that is not created first" >&2; exit 1 ;;
@@ -104,8 +105,8 @@ case " $* " in
         echo "the container has an annotation that configures the runtime" >&2; exit 1
     fi
     timeout --foreground --verbose --signal KILL {seconds} \\
-        /bin/sh -c '{unconfined}; exec "$@"' sh "$program" $gvisor_flag "$@" || exit
-    if [ -n "$gvisor_flag" ]; then exit 0; fi
+        /bin/sh -c '{unconfined}; exec "$@"' sh "$program" $gvisor_flags "$@" || exit
+    if [ -n "$gvisor_flags" ]; then exit 0; fi
     read -r pid <"$pidfile"
     if facts=$(cat "/proc/$pid/status" "/proc/$pid/mountinfo" 2>/dev/null); then
         printf '%s\\n' "$facts" | awk '{verification}' >&2 && exit 0
@@ -115,11 +116,11 @@ case " $* " in
     "$program" delete --force "$container"
     exit 1 ;;
 esac
-if [ "$1" != start ] || [ ! -d "${{record%/*}}" ]; then exec "$program" $gvisor_flag "$@"; fi
+if [ "$1" != start ] || [ ! -d "${{record%/*}}" ]; then exec "$program" $gvisor_flags "$@"; fi
 known=no
 if [ -e "$record" ]; then known=yes; fi
 : >>"$record"
-"$program" $gvisor_flag "$@" && exit 0
+"$program" $gvisor_flags "$@" && exit 0
 code=$?
 case "$("$program" state "$container" 2>/dev/null)" in
 *'"status": "running"'*) exit 0 ;;
