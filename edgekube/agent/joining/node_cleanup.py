@@ -78,8 +78,10 @@ def terminate_pods(cgroup: str, *, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     for pid in _processes(None, cgroup):
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            # gVisor forwards the signal to the app, but kills the app if its file server (gofer) exits.
-            if not Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"runsc-gofer\0"):
+            # gVisor forwards the signal to the app. The app fails if the signal also reaches gVisor's file
+            # server (gofer), or its stub processes, which have no command line.
+            command = Path(f"/proc/{pid}/cmdline").read_bytes()
+            if command and not command.startswith(b"runsc-gofer\0"):
                 os.kill(pid, signal.SIGTERM)
     while any(_processes(None, cgroup)) and time.monotonic() < deadline:
         time.sleep(0.2)
