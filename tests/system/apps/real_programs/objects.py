@@ -6,6 +6,7 @@ from pathlib import Path
 from edgekube.lib.formats import yaml
 from tests.support.paths import REPO_ROOT
 from tests.support.registry import REGISTRY
+from tests.support.schemaless_crds import schemaless_crd
 
 EXAMPLES = ("home-assistant", "monitoring", "mosquitto", "node-red")
 TRAEFIK_KINDS = (
@@ -34,9 +35,14 @@ KUBELET_JOB = {
 
 def definitions():
     """Return the CRDs that Traefik watches. No package has the published ones, so these have no schemas."""
-    traefik = [_definition(kind, f"{kind.lower()}s", "traefik.io/v1alpha1") for kind in TRAEFIK_KINDS]
+    traefik = [schemaless_crd(kind, "traefik.io/v1alpha1") for kind in TRAEFIK_KINDS]
     return traefik + [
-        _definition(kind, plural, f"gateway.networking.k8s.io/{version}")
+        schemaless_crd(
+            kind,
+            f"gateway.networking.k8s.io/{version}",
+            plural=plural,
+            scope="Cluster" if kind == "GatewayClass" else "Namespaced",
+        )
         for kind, plural, version in GATEWAY_KINDS
     ]
 
@@ -70,30 +76,3 @@ def _adapt_pod(pod):
 
 def _load(files):
     return [each for file in files for each in yaml.load_all(file.read_bytes())]
-
-
-def _definition(kind, plural, api_version):
-    group, version = api_version.split("/")
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    return {
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": {
-            "name": f"{plural}.{group}",
-            "annotations": {"api-approved.kubernetes.io": "unapproved, only for tests"},
-        },
-        "spec": {
-            "group": group,
-            "names": {"kind": kind, "plural": plural},
-            "scope": "Cluster" if kind == "GatewayClass" else "Namespaced",
-            "versions": [
-                {
-                    "name": version,
-                    "served": True,
-                    "storage": True,
-                    "schema": schema,
-                    "subresources": {"status": {}},
-                }
-            ],
-        },
-    }
