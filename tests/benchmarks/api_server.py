@@ -1,8 +1,12 @@
-"""Compares the CPU time of API requests with that of kube-apiserver and etcd.
+"""Compares the CPU time and the memory of the API server with those of kube-apiserver and etcd.
 
 Each run starts one server on the loopback interface and sends it the same requests over TLS. The results are
 totals for all server processes, including etcd. edgekube's process also runs the controllers and the
 scheduler, which the column for Kubernetes does not include. The previous commit is measured on etcd.
+
+A second, new server gets 50 large CRDs with one object each, and Argo CD's application controller. That
+controller downloads the OpenAPI document, and lists and watches every resource. It deploys nothing, because
+Argo CD's other components do not run. The rows with RSS count only the main process of the server.
 
 The machine must be idle. Other work increases the CPU time of Python much more than that of Go, so it also
 changes the ratios.
@@ -12,11 +16,12 @@ changes the ratios.
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import tempfile
 import time
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,7 +32,7 @@ import psutil
 import uvloop
 
 from tests.benchmarks import api_workloads, method
-from tests.support import conda_forge
+from tests.support import argo_cd, conda_forge, large_crds
 from tests.support.ports import free_port
 from tests.system.kubernetes.validation.kube_apiserver import PACKAGE
 
@@ -48,7 +53,10 @@ CONFIG_MAP_COUNT = 400
 GET_COUNT = 1000
 DEPLOYMENT_COUNT = 50
 LIST_REPETITIONS = 4
+CRD_COUNT = 50
 START_SECONDS = 120
+SETTLE_SECONDS = 35
+"""The wait before memory is measured. edgekube returns free pages to the kernel every 30 seconds."""
 
 
 class Request(NamedTuple):
@@ -116,6 +124,10 @@ class Meter:
         pss = sum(process.memory_full_info().pss for process in self._processes())
         self.results[f"{row} (PSS MiB)"] = pss / (1 << 20)
 
+    def record_server_memory(self, row, *, field="VmRSS"):
+        status = Path(f"/proc/{self._pids[-1]}/status").read_text()
+        self.results[f"{row} (RSS MiB)"] = int(re.search(rf"{field}:\s*(\d+)", status)[1]) / 1024
+
     def _processes(self):
         roots = [psutil.Process(pid) for pid in self._pids]
         return [each for root in roots for each in (root, *root.children(recursive=True))]
@@ -173,17 +185,112 @@ async def measure_running_pods(meter):
     await meter.prepare(reports, clients=16)
     description = f"{RUNNING_COUNT:,} running Pods"
     await measure_lists(meter, RUNNING_PODS, description)
+    # After a change, the first watch cannot reuse anything that was encoded for the lists.
+    label = {"metadata": {"labels": {"changed": "true"}}}
+    await meter.prepare(
+        [Request("PATCH", f"{RUNNING_PODS}/r{i:05}", label, MERGE_PATCH) for i in indexes], clients=16
+    )
     # This also verifies that no controller has deleted any of the pods, whose nodes do not exist.
     watch = Request("GET", f"{RUNNING_PODS}?watch=true&resourceVersion=0&timeoutSeconds=30", accept=PROTOBUF)
+    for occasion in ("first time", "repeated"):
+        async with (
+            meter.measuring(f"Start a watch of {description} as protobuf, {occasion}", 1),
+            meter.open(watch) as response,
+        ):
+            for _ in indexes:
+                await response.content.readexactly(int.from_bytes(await response.content.readexactly(4)))
+
+
+async def measure_requests(meter, _folder, _port):
+    for name in ("pending", "running"):
+        await meter.send([Request("POST", "/api/v1/namespaces", {"metadata": {"name": name}})])
+        account = Request(
+            "POST", f"/api/v1/namespaces/{name}/serviceaccounts", {"metadata": {"name": "default"}}
+        )
+        # In edgekube, a controller may already have created the account.
+        with suppress(aiohttp.ClientResponseError):
+            await meter.send([account])
+    await asyncio.sleep(2)
+    meter.record_memory("Memory when empty")
+    await measure_objects(meter)
+    await measure_lists(meter, PENDING_PODS, f"{PENDING_COUNT:,} pending Pods")
+    meter.record_memory("Memory with the pending Pods")
+    await measure_running_pods(meter)
+    meter.record_memory("Memory with all Pods")
+
+
+def collection_of(obj):
+    root = "/api/v1" if obj["apiVersion"] == "v1" else f"/apis/{obj['apiVersion']}"
+    if namespace := obj["metadata"].get("namespace"):
+        root += f"/namespaces/{namespace}"
+    return f"{root}/{obj['kind'].lower()}s"
+
+
+async def apply(meter, objects):
+    """Apply objects as Helm does. Wait for the kinds that are not served yet."""
+    async with asyncio.timeout(START_SECONDS):
+        for obj in objects:
+            while not await succeeds(meter, Request("GET", f"{collection_of(obj)}?limit=1")):
+                await asyncio.sleep(0.2)
+            path = f"{collection_of(obj)}/{obj['metadata']['name']}?fieldManager=benchmark"
+            await meter.send([Request("PATCH", path, obj, APPLY_PATCH)])
+
+
+async def download_openapi_v3(meter):
+    async with meter.open(Request("GET", "/openapi/v3")) as response:
+        documents = msgspec.json.decode(await response.read())["paths"].values()
+    await meter.send([Request("GET", each["serverRelativeURL"], encoding="gzip") for each in documents])
+
+
+@asynccontextmanager
+async def application_controller(folder, port):
+    """Run Argo CD's controller, and enter the block when it has listed all resources."""
+    cluster = {"server": f"https://127.0.0.1:{port}", "insecure-skip-tls-verify": True}
+    context = {"cluster": "local", "user": "admin", "namespace": argo_cd.NAMESPACE}
+    kubeconfig = {
+        "clusters": [{"name": "local", "cluster": cluster}],
+        "users": [{"name": "admin", "user": {"token": TOKEN}}],
+        "contexts": [{"name": "local", "context": context}],
+        "current-context": "local",
+    }
+    (folder / "kubeconfig").write_bytes(msgspec.json.encode(kubeconfig))
+    environment = {
+        "ARGOCD_BINARY_NAME": "argocd-application-controller",
+        "ARGOCD_FAKE_IN_CLUSTER": "true",
+        "KUBECONFIG": folder / "kubeconfig",
+        "HOME": folder,
+    }
+    absent = [f"--{name}=127.0.0.1:{free_port()}" for name in ("redis", "repo-server", "commit-server")]
+    command = [argo_cd.program(), *absent, f"--metrics-port={free_port()}"]
+    with running(command, folder, environment=environment) as process:
+        async with asyncio.timeout(START_SECONDS):
+            while "Cluster successfully synced" not in (folder / "log").read_text():
+                assert process.poll() is None, "Argo CD exited"
+                await asyncio.sleep(0.5)
+        yield
+        assert process.poll() is None, "Argo CD exited"
+
+
+async def measure_operators(meter, folder, port):
+    await asyncio.sleep(2)
+    meter.record_server_memory("Server without operators")
+    async with meter.measuring("Install a large CRD and one object", CRD_COUNT):
+        await apply(meter, map(large_crds.definition, range(CRD_COUNT)))
+        await apply(meter, map(large_crds.custom_resource, range(CRD_COUNT)))
+    await apply(meter, [*argo_cd.definitions(), *argo_cd.settings(), api_workloads.argo_cd_application()])
+    description = f"with Argo CD and {CRD_COUNT} large CRDs"
     async with (
-        meter.measuring(f"Start a watch of {description} as protobuf", 1),
-        meter.open(watch) as response,
+        meter.measuring(f"Serve OpenAPI, the start of Argo CD and {SETTLE_SECONDS} more seconds", 1),
+        application_controller(folder, port),
     ):
-        for _ in indexes:
-            await response.content.readexactly(int.from_bytes(await response.content.readexactly(4)))
+        await download_openapi_v3(meter)
+        await asyncio.sleep(SETTLE_SECONDS)
+        meter.record_server_memory(f"Server {description}")
+        meter.record_server_memory(f"Server {description}, peak", field="VmHWM")
+        meter.record_memory(f"Memory {description}")
 
 
-async def measure_all(port, pids):
+async def measure(workload, folder, *, port, pids):
     async with aiohttp.ClientSession(
         f"https://127.0.0.1:{port}",
         connector=aiohttp.TCPConnector(ssl=False),
@@ -192,32 +299,24 @@ async def measure_all(port, pids):
     ) as session:
         meter = Meter(session, pids)
         await wait_until_ready(meter, pids)
-        for name in ("pending", "running"):
-            await meter.send([Request("POST", "/api/v1/namespaces", {"metadata": {"name": name}})])
-            account = Request(
-                "POST", f"/api/v1/namespaces/{name}/serviceaccounts", {"metadata": {"name": "default"}}
-            )
-            # In edgekube, a controller may already have created the account.
-            with suppress(aiohttp.ClientResponseError):
-                await meter.send([account])
-        await asyncio.sleep(2)
-        meter.record_memory("Memory when empty")
-        await measure_objects(meter)
-        await measure_lists(meter, PENDING_PODS, f"{PENDING_COUNT:,} pending Pods")
-        meter.record_memory("Memory with the pending Pods")
-        await measure_running_pods(meter)
-        meter.record_memory("Memory with all Pods")
+        await workload(meter, folder, port)
         return meter.results
+
+
+async def succeeds(meter, request):
+    try:
+        await meter.send([request])
+    except aiohttp.ClientError:
+        return False
+    return True
 
 
 async def wait_until_ready(meter, pids):
     async with asyncio.timeout(START_SECONDS):
-        while True:
+        while not await succeeds(meter, Request("GET", "/readyz")):
             assert psutil.STATUS_ZOMBIE not in {psutil.Process(pid).status() for pid in pids}, (
                 "a server exited"
             )
-            with suppress(aiohttp.ClientError):
-                return await meter.send([Request("GET", "/readyz")])
             await asyncio.sleep(0.2)
 
 
@@ -290,20 +389,33 @@ def edgekube_on_etcd(folder, port):
     return [etcd_command, [*server, f"--store={store}"]]
 
 
+@contextmanager
+def running(command, folder, *, environment=None):
+    with (
+        (folder / "log").open("a") as log,
+        subprocess.Popen(command, stdout=log, stderr=log, env=environment, start_new_session=True) as process,
+    ):
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
 def run(commands):
-    """Measure the server whose programs the function `commands` returns."""
+    """Measure the server whose programs the function `commands` returns. The API server is the last one."""
+    argo_cd.program()  # The download must not be part of a measurement.
+    return run_workload(commands, measure_requests) | run_workload(commands, measure_operators)
+
+
+def run_workload(commands, workload):
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         (folder / "tokens").write_text(f'{TOKEN},admin,1,"system:masters"\n')
-        log = stack.enter_context((folder / "log").open("w"))
         port = free_port()
-        pids = []
-        for command in commands(folder, port):
-            process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-            pids.append(stack.enter_context(process).pid)
-            stack.callback(os.killpg, process.pid, signal.SIGKILL)
+        pids = [stack.enter_context(running(command, folder)).pid for command in commands(folder, port)]
         try:
-            return uvloop.run(measure_all(port, pids))
+            return uvloop.run(measure(workload, folder, port=port, pids=pids))
         except Exception as error:
             error.add_note((folder / "log").read_text()[-4000:])
             raise

@@ -3,6 +3,8 @@
 import hashlib
 from datetime import UTC, datetime, timedelta
 
+from tests.support import argo_cd
+
 REPLICAS = 10
 NODES = 100
 CONDITIONS = ("PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled")
@@ -93,6 +95,20 @@ def running_status(index):
         "podIPs": [{"ip": pod_ip}],
         "startTime": created,
         "containerStatuses": [container],
+    }
+
+
+def argo_cd_application():
+    """Return an Application, without which Argo CD does not watch the cluster."""
+    return {
+        "apiVersion": argo_cd.API_VERSION,
+        "kind": "Application",
+        "metadata": {"name": "example", "namespace": argo_cd.NAMESPACE},
+        "spec": {
+            "project": "default",
+            "source": {"repoURL": "http://127.0.0.1/example.git", "path": "."},
+            "destination": {"server": "https://kubernetes.default.svc", "namespace": "default"},
+        },
     }
 
 
