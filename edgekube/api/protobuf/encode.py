@@ -37,6 +37,7 @@ DISTINCT_FIELDS = frozenset(
 
 Even the replicas of a Deployment differ in their containers and volumes, which name a random token volume.
 """
+_ENVELOPE_END = write_bytes(3, b"") + write_bytes(4, b"")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 
@@ -209,9 +210,18 @@ class _RememberedValues(dict[tuple[Write, Any], bytes]):
 
 def envelope(meta: TypeMeta, fields: Sequence[bytes]) -> Sequence[bytes]:
     """Return the parts of a protobuf body, given the parts of the message that it contains."""
+    return (_envelope_start(meta) + _length(sum(map(len, fields))), *fields, _ENVELOPE_END)
+
+
+def item_as_body(meta: TypeMeta, item: bytes) -> bytes:
+    """Return the protobuf body of an object, given its encoding as an item of a list, including the tag."""
+    return b"".join((_envelope_start(meta), item[1:], _ENVELOPE_END))
+
+
+@lru_cache(maxsize=64)
+def _envelope_start(meta: TypeMeta) -> bytes:
     kind = write_bytes(1, meta.api_version.encode()) + write_bytes(2, meta.kind.encode())
-    head = MAGIC + write_bytes(1, kind) + _tag(2) + write_varint(sum(map(len, fields)))
-    return (head, *fields, write_bytes(3, b"") + write_bytes(4, b""))
+    return MAGIC + write_bytes(1, kind) + _tag(2)
 
 
 def _is_distinct(field: Field) -> bool:

@@ -17,8 +17,10 @@ class EventType(Enum):
     DELETED = "DELETED"
 
 
-Framing = Callable[[str, bytes], bytes]
+Framing = Callable[[str, bytes | CacheEntry], bytes]
 """A function that encodes an event in a format other than JSON lines, given its type and the object's JSON.
+
+For an initial event, it receives the cache entry instead, so that it can share its work with lists.
 """
 LINE_PREFIXES = {kind: b'{"type":"%s","object":' % kind.value.encode() for kind in EventType}
 
@@ -64,6 +66,16 @@ class WatchEvent:
         if self._frame is None:
             self._frame = b"".join((LINE_PREFIXES[self.type], self.entry.raw, b"}\n"))
         return self._frame
+
+
+class InitialEvent(WatchEvent):
+    """An event for an object that existed when a watch started. Only that watch receives it."""
+
+    __slots__ = ()
+
+    def framed(self, framing: Framing) -> bytes:
+        """Return the event as encoded by the function `framing`."""
+        return framing(self.type.value, self.entry)
 
 
 class CacheEvent:

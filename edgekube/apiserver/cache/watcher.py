@@ -12,7 +12,7 @@ from typing import Self
 from edgekube.api.errors import Expired
 from edgekube.api.selectors import ANY_FIELDS, EVERYTHING, FieldMatcher, LabelMatcher
 from edgekube.apiserver.cache.entry import CacheEntry
-from edgekube.apiserver.cache.event import CacheEvent, EventType, WatchEvent
+from edgekube.apiserver.cache.event import CacheEvent, EventType, InitialEvent, WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 
 INITIAL_BATCH = 64
@@ -237,7 +237,7 @@ class Watcher:
         size = 0
         while self._initial and len(events) < INITIAL_BATCH and size < BATCH_BYTES:
             size += len(self._initial[0].members)
-            events.append(WatchEvent(EventType.ADDED, self._initial.popleft()))
+            events.append(InitialEvent(EventType.ADDED, self._initial.popleft()))
         return events
 
     def wake(self) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from edgekube.api.protobuf.encode import Encoder, TypeMeta, envelope
+from edgekube.api.protobuf.encode import Encoder, TypeMeta, envelope, item_as_body
 from edgekube.apiserver.base.codec import field_table
 from edgekube.apiserver.base.negotiation import PROTOBUF, not_acceptable
 from edgekube.apiserver.base.request import JSON, Events, Response
@@ -18,6 +18,8 @@ from edgekube.lib.formats.protobuf import write_bytes
 from edgekube.lib.time_budget import TimeBudget
 
 STREAM = f"{PROTOBUF};stream=watch"
+ITEMS_FIELD = 2
+"""The number of the field `items` in every list."""
 MAX_ITEM_CACHE_BYTES = 16 << 20
 """The memory for encoded list items. It holds about 3,500 running pods."""
 ITEM_OVERHEAD_BYTES = 250
@@ -85,14 +87,24 @@ class ProtobufConverter:
             return plain
         return DerivedEvents(reframed(plain, self._frame), plain)
 
-    def _frame(self, kind: str, raw: bytes) -> bytes:
+    def _frame(self, kind: str, source: bytes | CacheEntry) -> bytes:
         """Encode a watch event as a four-byte length followed by a WatchEvent message."""
-        message = write_bytes(1, kind.encode()) + write_bytes(2, write_bytes(1, self._encoder.encode(raw)))
+        body = self._entry_body(source) if isinstance(source, CacheEntry) else self._encoder.encode(source)
+        message = write_bytes(1, kind.encode()) + write_bytes(2, write_bytes(1, body))
         return struct.pack(">I", len(message)) + message
+
+    def _entry_body(self, entry: CacheEntry) -> bytes:
+        """Encode the object of an initial event. Informers request these instead of a list (KEP-3157)."""
+        meta = msgspec.json.decode(entry.type_meta + b'"metadata":{}}', type=TypeMeta)
+        item = self._items.get(entry)
+        if item is None:
+            item = write_bytes(ITEMS_FIELD, self._encoder.fields_writer(meta)(entry.raw))
+            self._items.add(entry, item)
+        return item_as_body(meta, item)
 
 
 class _ItemCache:
-    """Holds the encoded items of recent lists, because controllers list the same objects repeatedly.
+    """Holds the encoded objects of recent lists and initial events, which controllers request repeatedly.
 
     A full cache accepts no further items until it expires. If it evicted the oldest ones instead, a list that
     is larger than the cache would never find any of its items.

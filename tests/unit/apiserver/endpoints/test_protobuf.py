@@ -7,6 +7,7 @@ from base64 import b64decode
 import msgspec
 import pytest
 
+from edgekube.api.protobuf import Encoder
 from edgekube.apiserver.endpoints import protobuf
 from edgekube.lib.formats.protobuf import records, write_bytes
 from tests.support.apiserver.custom_resources import WIDGETS, define, definition
@@ -26,6 +27,49 @@ async def list_twice(api):
     one, other = [(await api.send("GET", MAPS, accept=TYPE)).parts[2:-1] for _ in range(2)]
     assert one == other
     return [first is second for first, second in zip(one, other, strict=True)]
+
+
+async def first_events(api, query=""):
+    """Return the object of each event in the first batch of a protobuf watch."""
+    response = await api.send("GET", f"{MAPS}?watch=true{query}", accept=TYPE)
+    batch = await anext(response.events)
+    await response.events.aclose()
+    bodies = []
+    for event in batch:
+        _, (_, _, extension) = records(memoryview(event.frame[4:]))
+        bodies += [bytes(body) for _, _, body in records(extension)]
+    return bodies
+
+
+async def test_initial_events_and_lists_encode_each_version_of_an_object_once(api, monkeypatch):
+    encoded = []
+    fields_writer = Encoder.fields_writer
+
+    def counting_writer(encoder, meta):
+        return lambda text: encoded.append(text) or fields_writer(encoder, meta)(text)
+
+    monkeypatch.setattr(Encoder, "fields_writer", counting_writer)
+    for name in "abcd":
+        await api.post(MAPS, config(name, x="old"))
+    assert await first_events(api) == await first_events(api)
+    assert len(encoded) == 4
+
+    await api.put(f"{MAPS}/b", config("b", x="new"))
+    listed = decoded((await api.send("GET", MAPS, accept=TYPE)).body)
+    bodies = await first_events(api)
+    # A list always encodes its first item, together with its own metadata.
+    assert len(encoded) == 6
+    assert [item["data"]["x"] for item in listed["items"]] == ["old", "new", "old", "old"]
+    assert bodies == [(await api.send("GET", f"{MAPS}/{name}", accept=TYPE)).body for name in "abcd"]
+
+
+async def test_object_that_leaves_a_selector_is_not_confused_with_its_new_state(api):
+    created = await api.post(MAPS, config(x="old") | {"metadata": {"name": "c", "labels": {"a": "b"}}})
+    await api.put(f"{MAPS}/c", config(x="new"))
+    selected = f"&labelSelector=a&resourceVersion={created['metadata']['resourceVersion']}"
+    for query, expected in ((selected, "old"), ("", "new"), (selected, "old")):
+        (body,) = await first_events(api, query)
+        assert decoded(body)["data"] == {"x": expected}
 
 
 async def test_objects_and_lists_are_served_in_protobuf(api):
