@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import hashlib
+import io
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from weakref import WeakValueDictionary
@@ -131,9 +132,10 @@ class OpenApiHandler:
         tree["definitions"] = v2.merge_definitions(
             tree["definitions"], (decompress_json(other.definitions) for other in others)
         )
-        return gzip.compress(
-            gnostic.encode(tree) if protobuf else msgspec.json.encode(tree), COMPRESSION_LEVEL
-        )
+        compressed = io.BytesIO()
+        with gzip.GzipFile(fileobj=compressed, mode="wb", compresslevel=COMPRESSION_LEVEL) as file:
+            file.writelines(gnostic.encode(tree) if protobuf else [msgspec.json.encode(tree)])
+        return compressed.getvalue()
 
     async def _document(self, request: Request, resource: AnyResource) -> Response:
         path = openapi.group_path(resource.group, resource.version)

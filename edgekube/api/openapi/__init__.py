@@ -14,6 +14,7 @@ from edgekube.api.openapi import custom
 from edgekube.api.openapi.components import components
 from edgekube.api.openapi.custom import SchemaOf
 from edgekube.api.openapi.paths import paths
+from edgekube.api.openapi.sections import Section, section
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 
@@ -42,7 +43,7 @@ def document(
     *,
     schema_of: SchemaOf | None = None,
 ) -> dict[str, Any]:
-    """Build the OpenAPI v3 document of one group version.
+    """Build the OpenAPI v3 document of one group version. The schemas of custom resources are JSON text.
 
     Args:
         schemas: The schemas of the built-in kinds.
@@ -57,12 +58,11 @@ def document(
         if (resource.group, resource.version) == (group, version) and _has_schema(schemas, resource)
     ]
     path_items, roots = paths(schemas, selected)
-    custom_schemas: dict[str, Any] = {}
+    custom_schemas: Section = {}
     for resource in selected:
         if resource.custom is not None:
-            custom_schemas |= custom.schemas(
-                resource, schema_of(resource) if schema_of else resource.custom.schema
-            )
+            schema = schema_of(resource) if schema_of else resource.custom.schema
+            custom_schemas |= section(custom.schemas(resource, schema))
             roots = (roots - custom_schemas.keys()) | set(custom.ROOTS)
     return {
         "openapi": "3.0.0",

@@ -3,6 +3,7 @@
 The messages come from gnostic's `openapiv2/OpenAPIv2.proto`, limited to the fields that edgekube publishes.
 """
 
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -12,6 +13,9 @@ from edgekube.lib.formats.protobuf import Message
 from edgekube.lib.json_types import JsonObject
 
 _METHODS = ("get", "put", "post", "delete", "patch")
+_PATHS_FIELD = 8
+_DEFINITIONS_FIELD = 9
+"""The numbers of the Document's two large fields, which are encoded entry by entry."""
 
 
 class _Any(Message, frozen=True):
@@ -158,19 +162,32 @@ class _Info(Message, frozen=True):
 class _Document(Message, frozen=True):
     swagger: Annotated[str, 1] = ""
     info: Annotated[_Info | None, 2] = None
-    paths: Annotated[_Paths | None, 8] = None
-    definitions: Annotated[_NamedSchemas | None, 9] = None
 
 
-def encode(tree: JsonObject) -> bytes:
-    """Encode an OpenAPI v2 document, given as a JSON tree, as gnostic's Document message."""
-    document = _Document(
-        swagger=tree["swagger"],
-        info=_Info(tree["info"]["title"], tree["info"]["version"]),
-        paths=_Paths(tuple(_NamedPathItem(path, _path_item(item)) for path, item in tree["paths"].items())),
-        definitions=_named_schemas(tree["definitions"]),
+def encode(tree: JsonObject) -> Iterator[bytes]:
+    """Yield the parts of gnostic's Document message for a result of `v2.document`."""
+    yield protobuf.encode(_Document(tree["swagger"], _Info(tree["info"]["title"], tree["info"]["version"])))
+    yield from _field(
+        _PATHS_FIELD, [_encode_path(path, msgspec.json.decode(text)) for path, text in tree["paths"].items()]
     )
-    return protobuf.encode(document)
+    yield from _field(
+        _DEFINITIONS_FIELD,
+        [encode_definition(name, msgspec.json.decode(text)) for name, text in tree["definitions"].items()],
+    )
+
+
+def encode_definition(name: str, schema: JsonObject) -> bytes:
+    """Encode one entry of a document's definitions."""
+    return protobuf.encode(_named_schemas({name: schema}))
+
+
+def _encode_path(path: str, item: JsonObject) -> bytes:
+    return protobuf.encode(_Paths((_NamedPathItem(path, _path_item(item)),)))
+
+
+def _field(number: int, parts: Sequence[bytes]) -> Iterator[bytes]:
+    yield protobuf.write_varint(number << 3 | protobuf.BYTES) + protobuf.write_varint(sum(map(len, parts)))
+    yield from parts
 
 
 def _path_item(item: JsonObject) -> _PathItem:

@@ -3,10 +3,13 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import msgspec
+
 from edgekube.api.openapi import custom
 from edgekube.api.openapi.components import components
 from edgekube.api.openapi.custom import SchemaOf
 from edgekube.api.openapi.paths import paths, without_empty
+from edgekube.api.openapi.sections import Section, section
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.lib.json_types import JsonObject
@@ -22,7 +25,7 @@ _KINDS = "x-kubernetes-group-version-kind"
 def document(
     schemas: Schemas, resources: Iterable[AnyResource], version: str, *, schema_of: SchemaOf
 ) -> JsonObject:
-    """Build the OpenAPI v2 document for all served resources.
+    """Build the OpenAPI v2 document for all served resources. Its paths and definitions are `Section`s.
 
     Args:
         schemas: The schemas of the built-in kinds.
@@ -30,18 +33,21 @@ def document(
         version: The server version for the document's `info` section.
         schema_of: Returns the schema of a custom resource.
     """
-    resources = tuple(resources)
-    builtin_paths, roots = paths(schemas, [resource for resource in resources if resource.custom is None])
-    custom_paths, _ = paths(schemas, [resource for resource in resources if resource.custom is not None])
-    definitions = components(schemas, roots | set(custom.ROOTS))
+    path_items: Section = {}
+    custom_definitions: Section = {}
+    roots = set(custom.ROOTS)
     for resource in resources:
-        if resource.custom is not None:
-            definitions |= custom.schemas(resource, schema_of(resource))
+        items, used = paths(schemas, [resource])
+        path_items |= section(items, _v2_path)
+        if resource.custom is None:
+            roots |= used
+        else:
+            custom_definitions |= section(custom.schemas(resource, schema_of(resource)), _definition)
     return {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": version},
-        "paths": {path: _v2_path(item) for path, item in (builtin_paths | custom_paths).items()},
-        "definitions": {name: _definition(schema) for name, schema in sorted(definitions.items())},
+        "paths": dict(sorted(path_items.items())),
+        "definitions": section(components(schemas, roots), _definition) | custom_definitions,
     }
 
 
@@ -71,7 +77,7 @@ def _content(by_media_type: JsonObject) -> JsonObject:
     return next(({"schema": to_v2(one["schema"])} for one in by_media_type.values()), {})
 
 
-def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> JsonObject:
+def merge_definitions(definitions: Section, others: Iterable[JsonObject]) -> Section:
     """Merge the OpenAPI definitions of extension API servers into the local definitions.
 
     The local definition takes precedence for names that start with `io.k8s.`. If any other name is already
@@ -83,12 +89,16 @@ def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> 
         for name, schema in extension_definitions.items():
             unique_name = name
             number = 2
-            while unique_name in result and result[unique_name] != schema and not name.startswith("io.k8s."):
+            while (
+                unique_name in result
+                and not name.startswith("io.k8s.")
+                and msgspec.json.decode(result[unique_name]) != schema
+            ):
                 unique_name = f"{name}_v{number}"
                 number = number + 1
             names[name] = unique_name
         for name, schema in extension_definitions.items():
-            result.setdefault(names[name], _renamed(schema, names))
+            result.setdefault(names[name], msgspec.Raw(msgspec.json.encode(_renamed(schema, names))))
     return dict(sorted(result.items()))
 
 

@@ -113,9 +113,8 @@ def _parse_document(body: bytes, remote: ExtensionServer, *, tag: str, is_v3: bo
             found = tree["definitions"]
         definitions = v2.closure(found, remote.group, remote.version)
         # Check that the definitions can be encoded, so that they cannot break the merged document.
-        gnostic.encode(
-            {"paths": {}, "swagger": "2.0", "info": {"title": "", "version": ""}, "definitions": definitions}
-        )
+        for name, schema in definitions.items():
+            gnostic.encode_definition(name, schema)
         if not is_v3:
             paths = {
                 path: entry

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from edgekube.api.openapi import gnostic, v2
+from edgekube.api.openapi.sections import section
 from edgekube.apiserver.aggregation.openapi import (
     InvalidDocument,
     _document_url,
@@ -70,8 +71,8 @@ def test_conflicting_openapi_definitions_with_the_same_name_are_renamed():
         "x.B": {"type": "integer"},
         "io.k8s.a": {"type": "string"},
     }
-    found = v2.merge_definitions(built_in, [one, other, one])
-    assert found == {
+    found = v2.merge_definitions(section(built_in), [one, other, one])
+    assert {name: json.loads(bytes(text)) for name, text in found.items()} == {
         "io.k8s.a": {"type": "object"},
         **one,
         "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B_v2"}}},
@@ -82,8 +83,7 @@ def test_conflicting_openapi_definitions_with_the_same_name_are_renamed():
 @pytest.mark.parametrize("keyword", ["enum", "required"])
 def test_string_in_place_of_a_list_is_not_encoded_as_one_item_per_character(keyword):
     def encoded(schema):
-        info = {"title": "", "version": ""}
-        return gnostic.encode({"swagger": "2.0", "info": info, "paths": {}, "definitions": {"a": schema}})
+        return gnostic.encode_definition("a", schema)
 
     assert b"flunder" in encoded({keyword: ["flunder"]})
     assert encoded({keyword: "flunder"}) == encoded({})
