@@ -1,6 +1,9 @@
 """Constants and accessors for structural schemas (JSONSchemaProps)."""
 
+from hashlib import sha256
 from typing import Any
+
+import msgspec
 
 Schema = dict[str, Any]
 PRESERVE = "x-kubernetes-preserve-unknown-fields"
@@ -17,29 +20,40 @@ _NAME_MAP_KEYWORDS = frozenset({"properties", "patternProperties", "definitions"
 _VALUE_KEYWORDS = frozenset({"default", "enum"})
 
 
-def without_descriptions(schema: Schema) -> Schema:
-    """Return a copy of a schema without its documentation text.
+class SchemaCompactor:
+    """Copies schemas into the form that stays in memory while a CRD is served.
 
-    In a large schema, this text accounts for most of the size.
+    The copies have no documentation text, which accounts for most of the size of a large schema. Their equal
+    parts are one object, so they must not be changed. Generated schemas repeat a type wherever it is used,
+    and the versions of a CRD are usually almost equal.
     """
-    result: Schema = {}
-    for name, value in schema.items():
-        if name in _DOCUMENTATION_KEYWORDS:
-            continue
-        if name in _VALUE_KEYWORDS:
-            result[name] = value
-        elif name in _NAME_MAP_KEYWORDS and isinstance(value, dict):
-            result[name] = {key: without_descriptions(field_schema) for key, field_schema in value.items()}
-        elif isinstance(value, dict):
-            result[name] = without_descriptions(value)
-        elif isinstance(value, list):
-            result[name] = [
-                without_descriptions(item) if isinstance(item, dict) and name != RULES else item
-                for item in value
-            ]
-        else:
-            result[name] = value
-    return result
+
+    def __init__(self) -> None:
+        self._schemas: dict[bytes, Schema] = {}
+        self._texts: dict[str, str] = {}
+
+    def compact(self, schema: Schema) -> Schema:
+        """Return a compact copy of a schema, which may share parts with earlier results."""
+        result: Schema = {}
+        for keyword, value in schema.items():
+            if keyword in _DOCUMENTATION_KEYWORDS:
+                continue
+            if keyword in _VALUE_KEYWORDS:
+                copy = value
+            elif keyword in _NAME_MAP_KEYWORDS and isinstance(value, dict):
+                copy = {self._value(name): self.compact(inner) for name, inner in value.items()}
+            else:
+                copy = self._value(value)
+            result[self._value(keyword)] = copy
+        # Python's equality would not distinguish the defaults 1, 1.0 and true.
+        return self._schemas.setdefault(sha256(msgspec.json.encode(result)).digest(), result)
+
+    def _value(self, value: Any) -> Any:
+        if isinstance(value, str):
+            return self._texts.setdefault(value, value)
+        if isinstance(value, list):
+            return list(map(self._value, value))
+        return self.compact(value) if isinstance(value, dict) else value
 
 
 def field_schema(schema: Schema, name: str) -> Schema | None:

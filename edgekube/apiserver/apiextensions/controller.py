@@ -18,9 +18,13 @@ from edgekube.api.errors import Expired, NotFound, StatusError, Timeout, is_reje
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS as DEFINITIONS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
-from edgekube.api.structural import without_descriptions
 from edgekube.apiserver.apiextensions import crd_status
-from edgekube.apiserver.apiextensions.resources import fingerprint, served_resources, storage_version
+from edgekube.apiserver.apiextensions.resources import (
+    fingerprint,
+    served_resources,
+    storage_version,
+    with_compact_schemas,
+)
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import SERVER_USER
@@ -59,7 +63,7 @@ def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
     found = {}
     for version in definition["spec"]["versions"]:
         schema = (version.get("schema") or {}).get("openAPIV3Schema")
-        if schema and (rules := compiled_rules(without_descriptions(schema))) is not None:
+        if schema and (rules := compiled_rules(schema)) is not None:
             found[version["name"]] = rules
     return found
 
@@ -190,6 +194,7 @@ class CrdController:
             return
         offload = Offload(self._workers, SERVER_USER.name)
         offload.note_stored(msgspec.json.encode(definition))
+        definition = await offload.run(with_compact_schemas, definition)
         rules = await offload.run(compile_rules, definition)
         resources = await offload.run(served_resources, definition, rules=rules)
         if "deletionTimestamp" in definition["metadata"]:

@@ -4,6 +4,7 @@ The functions in this module do no I/O.
 """
 
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 
 import msgspec
 
@@ -26,6 +27,16 @@ def served_resources(
     served = [version for version in spec["versions"] if version.get("served")]
     served.sort(key=lambda version: priority(version["name"]))
     return [_build_resource(definition, version, (rules or {}).get(version["name"])) for version in served]
+
+
+def with_compact_schemas(definition: JsonObject) -> JsonObject:
+    """Return a CustomResourceDefinition with the schemas that its resources and CEL rules keep and share."""
+    compactor = structural.SchemaCompactor()
+    versions = [
+        {**version, "schema": compactor.compact(version.get("schema") or {})}
+        for version in definition["spec"]["versions"]
+    ]
+    return {**definition, "spec": {**definition["spec"], "versions": versions}}
 
 
 def storage_version(definition: JsonObject) -> str:
@@ -64,7 +75,7 @@ def _kind(definition: JsonObject, version: JsonObject, rules: Rules | None) -> C
     scale = (version.get("subresources") or {}).get("scale")
     selectable = [field["jsonPath"] for field in version.get("selectableFields") or ()]
     return CustomKind(
-        schema=structural.without_descriptions(schema),
+        schema=schema,
         preserve=bool(definition["spec"].get("preserveUnknownFields")),
         columns=tuple(_column(column) for column in version.get("additionalPrinterColumns") or ()),
         fields={path.removeprefix("."): jsonpath.fields(path) or () for path in selectable},
@@ -123,14 +134,15 @@ def priority(version: str) -> tuple[int, int, int, str]:
 
 
 def fingerprint(definition: JsonObject) -> bytes:
-    """Encode the fields of a CustomResourceDefinition that determine its API resources.
+    """Hash the fields of a CustomResourceDefinition that determine its API resources.
 
     The result is used to detect changes to those fields.
     """
-    return msgspec.json.encode(
+    encoded = msgspec.json.encode(
         [
             definition["spec"],
             accepted_names(definition),
             bool(definition["metadata"].get("deletionTimestamp")),
         ]
     )
+    return sha256(encoded).digest()
