@@ -228,8 +228,8 @@ def collection_of(obj):
 
 async def apply(meter, objects):
     """Apply objects as Helm does. Wait for the kinds that are not served yet."""
-    async with asyncio.timeout(START_SECONDS):
-        for obj in objects:
+    for obj in objects:
+        async with asyncio.timeout(START_SECONDS):
             while not await succeeds(meter, Request("GET", f"{collection_of(obj)}?limit=1")):
                 await asyncio.sleep(0.2)
             path = f"{collection_of(obj)}/{obj['metadata']['name']}?fieldManager=benchmark"
