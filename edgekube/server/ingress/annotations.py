@@ -52,7 +52,10 @@ class IngressAnnotations:
     """
 
     backend: BackendSettings
-    redirect: bool
+    redirect: bool | None
+    """Whether to redirect HTTP requests for hosts with TLS, or None if no annotation decides it."""
+    forces_redirect: bool
+    """Whether to redirect HTTP requests even if `spec.tls` does not list their host."""
     tls: bool
     closed: frozenset[str]
     problems: Mapping[str, str]
@@ -142,12 +145,11 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
         False: "it is ignored",
     }
     entries = values.get("router.entrypoints", "")
-    redirect = (
-        "true" in {values.get("ssl-redirect"), values.get("force-ssl-redirect")} or entries == "websecure"
-    )
+    is_forced = values.get("force-ssl-redirect") == "true" or entries == "websecure"
     return IngressAnnotations(
         BackendSettings(**fields),
-        redirect,
+        redirect=is_forced or {"true": True, "false": False}.get(values.get("ssl-redirect", "")),
+        forces_redirect=is_forced,
         tls="websecure" in entries or values.get("router.tls") == "true",
         closed=frozenset(unsupported_security),
         problems={

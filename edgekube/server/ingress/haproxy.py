@@ -6,6 +6,7 @@ characters, so no value from an Ingress can inject configuration directives.
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field, replace
+from http.client import HTTP_PORT, HTTPS_PORT
 from pathlib import Path
 
 from edgekube.api.edge.ingress_hosts import ANY
@@ -67,10 +68,15 @@ class ProxyOptions:
     """The version number of the configuration. A worker reports the version that it was started with."""
     prefers_chacha: bool = field(default_factory=ciphers.lacks_aes)
 
+    @property
+    def ports(self) -> tuple[int, int]:
+        """The HTTP port and the HTTPS port."""
+        return int(self.http.rpartition(":")[2]), int(self.https.rpartition(":")[2])
+
 
 def render(table: RoutingTable, options: ProxyOptions) -> str:
     """Return the contents of haproxy.cfg for a routing table."""
-    lines = [*_global(options), *_frontend(table, options)]
+    lines = [*_global(options), *_frontend(table, options), *_redirect_backend(options)]
     for name, servers in sorted(table.backends.items()):
         lines += ["", f"backend {name}", "  balance roundrobin"]
         lines += _backend(table.settings.get(name, BackendSettings()))
@@ -205,29 +211,49 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
         # 8586).
         f"  http-request return status 508 if {{ req.hdr_cnt(CDN-Loop) ge {MAX_HOPS} }}",
         "  http-request add-header CDN-Loop edgekube",
-        "  http-request set-var(txn.host) req.hdr(host),field(1,:),rtrim(.),lower",
+        "  http-request set-var(txn.host) req.hdr(host),regsub(:[0-9]*$,),rtrim(.),lower",
     )
     for number, site in enumerate(table.virtual_hosts):
         yield f"  http-request set-var(txn.site) int({number}){_site_condition(site)}"
     for number, site in enumerate(table.virtual_hosts):
         yield from spelling_rules(table, site, number=number)
-        if site.redirect:
-            yield (
-                f"  http-request redirect scheme https code 308 if {IS_PLAIN_HTTP} "
-                f"{{ var(txn.site) -m int {number} }}"
-            )
     for number, site in enumerate(table.virtual_hosts):
-        for route in site.routes:
-            yield (
-                f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} "
-                f"{path_condition(route)}"
-            )
+        yield from _routing_rules(site, number)
     yield from (
         "  default_backend lost",
         "",
         "backend lost",
         "  http-request return status 404 content-type text/plain string '404 page not found'",
     )
+
+
+def _routing_rules(site: VirtualHost, number: int) -> Iterator[str]:
+    """Yield the rules that select a backend for the requests of a virtual host. The first match wins."""
+    for_site = f"if {{ var(txn.site) -m int {number} }}"
+    redirect = f"  use_backend to-https {for_site} {IS_PLAIN_HTTP}"
+    for route in site.routes:
+        if route.redirect or (route.redirect is None and site.redirect):
+            yield f"{redirect} {path_condition(route)}"
+        yield f"  use_backend {route.backend} {for_site} {path_condition(route)}"
+    if site.redirect:
+        yield redirect
+
+
+def _redirect_backend(options: ProxyOptions) -> Iterator[str]:
+    """Yield the backend that redirects requests to HTTPS.
+
+    A client that names the proxy's own HTTP port is sent to its HTTPS port. Any other client has come through
+    a port forwarding or another proxy, whose HTTPS port is unknown, so it is sent to the default port.
+    """
+    http_port, https_port = options.ports
+    redirect = "  http-request redirect code 308 location https://%[var(txn.host)]"
+    yield from ("", "backend to-https")
+    yield "  http-request deny deny_status 400 unless { var(txn.host) -m len gt 0 }"
+    if https_port != HTTPS_PORT:
+        yield f"{redirect}:{https_port}%[pathq] if {{ req.hdr(host) -m end :{http_port} }}"
+        if http_port == HTTP_PORT:
+            yield f"{redirect}:{https_port}%[pathq] unless {{ req.hdr(host) -m reg ':[0-9]+$' }}"
+    yield f"{redirect}%[pathq]"
 
 
 def _bind_addresses(address: str, options: ProxyOptions) -> tuple[str, ...]:

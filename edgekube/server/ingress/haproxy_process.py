@@ -5,6 +5,7 @@ import contextlib
 import csv
 import logging
 import os
+import re
 import shutil
 import signal
 from dataclasses import replace
@@ -46,6 +47,15 @@ MAX_WORKERS = 8
 An old worker runs until its last connection closes and uses megabytes of memory, so the oldest are
 terminated.
 """
+_ROUTINE_OUTPUT = re.compile(
+    r"^\[NOTICE\]|Proxy \S+ stopped|Former worker .* exited with code 0 "
+    r"|is going DOWN for maintenance|leaving forced maintenance|has no server available"
+    r"|Exiting Master process|exited with code 143 |All workers exited"
+)
+"""The lines in which HAProxy only confirms a reload, a change of servers or a stop that edgekube requested.
+
+HAProxy marks most of them as warnings or alerts, and writes two for each backend at every reload.
+"""
 
 
 class HaProxy:
@@ -74,14 +84,14 @@ class HaProxy:
         await self._supervisor.run(self._run_once)
 
     async def _run_once(self) -> None:
-        ports = (int(address.rpartition(":")[2]) for address in (self._options.http, self._options.https))
         with opened_folder(self._options.directory) as files:
             program = Program(
                 (PROGRAM, "-W", "-f", str(FILES / CONFIG)),
                 user=INGRESS_USER,
-                capabilities=port_capabilities(*ports),
+                capabilities=port_capabilities(*self._options.ports),
                 cwd=Path("/"),
                 stdin=files,
+                output=_log_output,
                 find_error=_alerts,
             )
             async with running(program) as child:
@@ -202,6 +212,11 @@ def _counters(row: dict[str, str]) -> Counters:
     # A client can give up before the proxy does. A TLS server can reject all requests with the status 400.
     failed = total("econ", "eresp", "wretr", "cli_abrt") + (0 if succeeded else total("hrsp_4xx"))
     return Counters(succeeded, failed)
+
+
+def _log_output(output: str) -> None:
+    for line in filter(None, output.splitlines()):
+        log.log(logging.DEBUG if _ROUTINE_OUTPUT.search(line) else logging.INFO, "haproxy: %s", line)
 
 
 def _alerts(output: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 
-from edgekube.api.edge.ingress_hosts import ANY, SHARE_ANNOTATION, HostOwners, claimed_hosts
+from edgekube.api.edge.ingress_hosts import ANY, SHARE_ANNOTATION, HostOwners, claimed_hosts, wildcard_of
 from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.helpers.default_classes import DEFAULT_INGRESS_CLASS, newest_default
 from edgekube.api.resource import Key, key_of
@@ -29,6 +29,8 @@ EXTERNAL_NAMES_ANNOTATION = "edgekube.io/allow-external-names"
 """The IngressClass annotation that lists the namespaces with ExternalName backends, or "*" for all."""
 K3S_CLASS = "traefik"
 """The default class of k3s. Its Ingresses are also served, unless an IngressClass with this name exists."""
+ACME_CHALLENGES = "/.well-known/acme-challenge/"
+"""The paths that a CA requests over plain HTTP before it issues a certificate (RFC 8555, section 8.3)."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
 _EXACT = 0
 _PREFIX = 1
@@ -50,6 +52,8 @@ class Route:
     negative_length: int
     path: str
     backend: str
+    redirect: bool | None = None
+    """Whether HTTP requests are redirected to HTTPS. None selects the setting of the virtual host."""
 
     @property
     def exact(self) -> bool:
@@ -62,7 +66,7 @@ class VirtualHost:
     """The Ingress routes of one host.
 
     `host` is a host name, a wildcard such as `*.example.com`, or the constant ANY for all hosts. If
-    `redirect` is true, HTTP requests are redirected to HTTPS.
+    `redirect` is true, HTTP requests are redirected to HTTPS, unless their route has its own setting.
     """
 
     host: str
@@ -207,9 +211,9 @@ class _TableBuilder:
         self._routes: dict[str, dict[tuple[int, str], Route]] = {}
         self._redirects: set[str] = set()
         self._owners = planner.owners
-        self._defaults: dict[str, str] = {}
+        self._defaults: dict[str, Route] = {}
         """The default backend of each host whose rule is in an Ingress with a default backend."""
-        self._namespace_defaults: dict[str, str] = {}
+        self._namespace_defaults: dict[str, Route] = {}
         """The default backend of each namespace, for its other hosts."""
         self._settings: dict[str, BackendSettings] = {}
         self._annotations = read_annotations({})
@@ -237,12 +241,15 @@ class _TableBuilder:
                 self._add_problem(ingress, "UnsupportedAnnotation", message, annotation=name)
         hosts = self._allowed_hosts(ingress)
         rules = [rule for rule in ingress.spec.rules if rule.host in hosts]
-        if annotations.redirect and annotations.tls:
-            self._redirects |= {rule.host for rule in rules if rule.host not in self._routes}
+        if annotations.redirect:
+            self._redirects |= _hosts_with_tls(ingress, hosts)
+            if annotations.tls:
+                self._redirects |= {rule.host for rule in rules if rule.host not in self._routes}
         if ingress.spec.default_backend is not None:
             backend = self._backend(ingress, ingress.spec.default_backend)
-            self._namespace_defaults.setdefault(ingress.metadata.namespace, backend)
-            self._defaults = dict.fromkeys(hosts, backend) | self._defaults
+            default = Route(_PREFIX, -1, "/", backend, self._redirect_of("/"))
+            self._namespace_defaults.setdefault(ingress.metadata.namespace, default)
+            self._defaults = dict.fromkeys(hosts, default) | self._defaults
             if ANY in hosts:
                 self._routes.setdefault(ANY, {})
         for rule in rules:
@@ -251,9 +258,6 @@ class _TableBuilder:
                 self._route(ingress, routes, item)
         for entry in ingress.spec.tls:
             self._certificate(ingress, entry)
-            if annotations.redirect:
-                namespace = ingress.metadata.namespace
-                self._redirects |= {host for host in entry.hosts if self._owners.allows(namespace, host)}
 
     def table(self) -> RoutingTable:
         """Return the routing table for all Ingresses that were added."""
@@ -298,10 +302,16 @@ class _TableBuilder:
         """Return the routes of a host in matching order. A default backend becomes the route for "/"."""
         routes = self._routes[host]
         defaults = self._namespace_defaults.items()
-        own_defaults = (backend for namespace, backend in defaults if self._owners.allows(namespace, host))
-        if default := self._defaults.get(host) or next(own_defaults, ""):
-            routes = {(_PREFIX, "/"): Route(_PREFIX, -1, "/", default)} | routes
+        own_defaults = (route for namespace, route in defaults if self._owners.allows(namespace, host))
+        if default := self._defaults.get(host) or next(own_defaults, None):
+            routes = {(_PREFIX, "/"): default} | routes
         return tuple(sorted(routes.values()))
+
+    def _redirect_of(self, path: str) -> bool | None:
+        """Return `Route.redirect` for a path of the Ingress that is currently being added."""
+        if self._annotations.redirect is False or f"{path}/".startswith(ACME_CHALLENGES):
+            return False
+        return True if self._annotations.forces_redirect else None
 
     def _route(
         self,
@@ -321,7 +331,8 @@ class _TableBuilder:
         if kind == _PREFIX:
             path = path.rstrip("/") or "/"
         if (kind, path) not in routes:
-            routes[kind, path] = Route(kind, -len(path), path, self._backend(ingress, item.backend))
+            backend = self._backend(ingress, item.backend)
+            routes[kind, path] = Route(kind, -len(path), path, backend, self._redirect_of(path))
         else:
             self._add_problem(
                 ingress,
@@ -488,6 +499,14 @@ class _TableBuilder:
     def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str, **values: str) -> None:
         problem = Problem(subject=subject_of(ingress), reason=reason, message=message, values=values)
         self._problems[key_of(ingress), message] = problem
+
+
+def _hosts_with_tls(ingress: networking_v1.Ingress, hosts: set[str]) -> set[str]:
+    """Return the `hosts` that an Ingress's `spec.tls` covers. An entry without hosts covers all of them."""
+    if any(not entry.hosts for entry in ingress.spec.tls):
+        return hosts
+    listed = {host for entry in ingress.spec.tls for host in entry.hosts}
+    return {host for host in hosts if host in listed or wildcard_of(host) in listed}
 
 
 def _describe(hosts: set[str]) -> str:

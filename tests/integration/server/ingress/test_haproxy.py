@@ -1,7 +1,9 @@
 """Tests that run a real HAProxy between real clients and servers on the loopback interface."""
 
 import asyncio
+import os
 import shutil
+import signal
 import socket
 import ssl
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -19,6 +21,7 @@ from edgekube.lib import pki
 from edgekube.lib.aio import abort
 from edgekube.lib.net.tls import unverified_context
 from edgekube.lib.problems import Subject
+from edgekube.lib.process.liveness import children_of
 from edgekube.server.ingress.annotations import BackendSettings
 from edgekube.server.ingress.backend_health import BackendHealth
 from edgekube.server.ingress.controller import IngressFailed
@@ -105,7 +108,7 @@ def site(host, *routes, **more):
     )
 
 
-async def get(proxy, host, path="/", *, tls=None, extra="", body="", source="127.0.0.1"):
+async def raw_response(proxy, host, path="/", *, tls=None, extra="", body="", source="127.0.0.1"):
     port = proxy.ports[1 if tls else 0]
     async with asyncio.timeout(10):
         reader, writer = await asyncio.open_connection(
@@ -116,6 +119,11 @@ async def get(proxy, host, path="/", *, tls=None, extra="", body="", source="127
         )
         answer = (await reader.read(-1)).decode()
         writer.close()
+    return answer
+
+
+async def get(proxy, host, path="/", **options):
+    answer = await raw_response(proxy, host, path, **options)
     return answer.split(" ", 2)[1], answer.partition("\r\n\r\n")[2]
 
 
@@ -251,6 +259,96 @@ async def test_haproxy_selects_certificate_by_host_and_redirects_to_https(proxy)
             assert "x-forwarded-proto: https\r" in body.lower()
         assert (await get(proxy, "a.example.com"))[0] == "308"
         assert (await get(proxy, "b.example.com"))[0] == "200"
+
+
+async def test_redirect_replaces_the_http_port_and_keeps_the_rest_of_the_url(proxy):
+    await proxy.serve(RoutingTable((site("", (1, "/a", "nowhere"), redirect=True),)))
+    await wait_until_listening(proxy)
+    http, https = proxy.ports
+    for host in ("web.example", "192.0.2.1", "[2001:db8::80]"):
+        for port, new_port in (("", ""), (":", ""), (":80", ""), (f":{http}", f":{https}")):
+            for path in ("/a/%2Fb?c=d:80,e", "//other.example/"):
+                response = await raw_response(proxy, host + port, path)
+                assert f"location: https://{host}{new_port}{path}\r\n" in response
+    assert (await get(proxy, ""))[0] == "400"
+
+
+def ingress_for(path, *, kind="Prefix", host="web.example", settings=(), **fields):
+    annotations = {f"nginx.ingress.kubernetes.io/{name}": value for name, value in dict(settings).items()}
+    return ingress(rule(host, (path, kind, to())), annotations=annotations, **fields)
+
+
+@asynccontextmanager
+async def serving(proxy, *ingresses):
+    """Serve Ingresses whose backends all lead to one local server."""
+    async with server("one") as one:
+        table = plan(ingress_inputs(*ingresses))
+        await proxy.serve(replace(table, backends=dict.fromkeys(table.backends, (one,))))
+        await wait_until_listening(proxy)
+        yield
+
+
+@pytest.mark.parametrize(
+    ("settings", "status"),
+    [
+        ({"ssl-redirect": "true"}, "308"),
+        ({"force-ssl-redirect": "true"}, "308"),
+        ({"allowlist-source-range": "192.0.2.0/24"}, "403"),
+        ({"denylist-source-range": "127.0.0.0/8"}, "403"),
+        ({"auth-type": "basic"}, "503"),
+    ],
+)
+async def test_annotations_of_an_app_do_not_apply_to_an_acme_challenge(proxy, settings, status):
+    folder = "/.well-known/acme-challenge"
+    tls = (networking_v1.IngressTLS(hosts=("web.example",)),)
+    everyone = {"whitelist-source-range": "0.0.0.0/0,::/0"}
+    async with serving(
+        proxy,
+        ingress_for("/", name="app", settings=settings, tls=tls),
+        ingress_for(f"{folder}/To_Ken", kind="Exact", name="solver", settings=everyone),
+        ingress_for(f"{folder}/foreign", namespace="other", created="2031-01-01T00:00:00Z"),
+    ):
+        assert (await get(proxy, "web.example:80", f"{folder}/To_Ken"))[0] == "200"
+        for path in ("/", f"{folder}/unknown", f"{folder}/foreign"):
+            assert (await get(proxy, "web.example:80", path))[0] == status, path
+
+
+async def test_ingress_inherits_the_redirect_of_its_host_unless_it_has_its_own_setting(proxy):
+    on = {"ssl-redirect": "true"}
+    wildcard = (networking_v1.IngressTLS(hosts=("*.example",)),)
+    async with serving(
+        proxy,
+        ingress_for("/", name="a", settings=on, tls=wildcard),
+        ingress_for("/plain", name="b", settings={"ssl-redirect": "false"}),
+        ingress_for("/plain/inherited", name="c"),
+        ingress_for("/", name="d", host="no-tls.test", settings=on),
+        ingress_for("/forced", name="e", host="no-tls.test", settings={"force-ssl-redirect": "true"}),
+        ingress_for("/", name="f", host="implied.test", settings=on, tls=(networking_v1.IngressTLS(),)),
+    ):
+        for host, path, status in (
+            ("web.example", "/", "308"),
+            ("web.example", "/plain", "200"),
+            ("web.example", "/plain/inherited", "308"),
+            ("no-tls.test", "/", "200"),
+            ("no-tls.test", "/forced", "308"),
+            ("implied.test", "/", "308"),
+        ):
+            assert (await get(proxy, host, path))[0] == status, (host, path)
+
+
+async def test_haproxy_logs_a_crash_but_no_routine_changes(proxy, capsys, caplog):
+    caplog.set_level("INFO")
+    for host in ("a.example", "b.example"):
+        for servers in (("127.0.0.1:1",), ("127.0.0.1:2",), (), ("127.0.0.1:1",)):
+            await proxy.serve(RoutingTable((site(host, (1, "/", "one")),), {"one": servers}))
+    async with asyncio.timeout(20):
+        while len(workers := children_of(proxy._process.pid)) > 1:
+            await get(proxy, "missing")
+        await get(proxy, "missing")
+        assert capsys.readouterr().err + caplog.text == ""
+        os.kill(workers[0], signal.SIGKILL)
+        while "exited with code 137" not in caplog.text:
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.attack("user", "takes over the Ingress host of another namespace")

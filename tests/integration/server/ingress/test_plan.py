@@ -23,7 +23,7 @@ def test_real_haproxy_accepts_rendered_configuration(tmp_path):
         rule("*.b.c", ("/", "ImplementationSpecific", to())),
         rule("", ("/only", "Prefix", to())),
     )
-    options = ProxyOptions(directory=tmp_path, http="127.0.0.1:18080", https="127.0.0.1:18443")
+    options = ProxyOptions(directory=tmp_path, http="127.0.0.1:80", https="127.0.0.1:18443")
     (tmp_path / "certificates.list").write_text("")
     for default in (None, to()):
         table = plan(ingress_inputs(ingress(*rules, default=default, annotations={REDIRECT: "true"})))
