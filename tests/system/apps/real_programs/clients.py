@@ -33,7 +33,7 @@ class Response:
 
 @dataclass(frozen=True)
 class Browser:
-    """Sends HTTP requests for any host name to Traefik's load balancer."""
+    """Sends HTTP requests for any host name to the ingress on node1."""
 
     cluster: LabCluster
     ca_file: Path

@@ -24,18 +24,6 @@ from tests.system.apps.real_programs.clients import (
 )
 from tests.system.apps.real_programs.images import RECIPES, build_image
 
-PULL_TIMEOUT_SECONDS = 600
-
-
-def apply(cluster, items):
-    cluster.kubectl(
-        "apply",
-        "--server-side",
-        "-f",
-        "-",
-        stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}),
-    )
-
 
 def start_name_server(cluster):
     """Give the pods an upstream DNS server until the lab stops. Home Assistant looks up public names."""
@@ -65,17 +53,10 @@ def cluster(tmp_path_factory):
             for name in RECIPES:
                 config, layer = images.pop(name)
                 registry.push(name, config=config, layer=layer)
-            apply(cluster, objects.definitions())
+            objects.apply(cluster, objects.definitions())
             cluster.kubectl("wait", "--for=condition=Established", "crd", "--all")
-            apply(cluster, objects.applications())
-            for namespace in ("default", "monitoring"):
-                wait = (
-                    "rollout",
-                    "status",
-                    "deployment,statefulset,daemonset",
-                    f"--timeout={PULL_TIMEOUT_SECONDS}s",
-                )
-                cluster.kubectl("-n", namespace, *wait, timeout=2 * PULL_TIMEOUT_SECONDS)
+            objects.apply(cluster, objects.applications())
+            objects.wait_for_workloads(cluster, ("default", "monitoring"))
         shutil.rmtree(folder / "registry")
         cluster.lab.power(CLIENT_MACHINE, "on")
         start_name_server(cluster)

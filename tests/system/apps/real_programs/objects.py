@@ -1,4 +1,4 @@
-"""Assembles the API objects of the suite from examples/ and the manifests folder."""
+"""Assembles the API objects of the suite from examples/ and the manifests folder, and applies them."""
 
 import json
 from pathlib import Path
@@ -8,6 +8,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.registry import REGISTRY
 from tests.support.schemaless_crds import schemaless_crd
 
+PULL_TIMEOUT_SECONDS = 600
 EXAMPLES = ("home-assistant", "monitoring", "mosquitto", "node-red")
 TRAEFIK_KINDS = (
     *("IngressRoute", "IngressRouteTCP", "IngressRouteUDP", "Middleware", "MiddlewareTCP"),
@@ -31,6 +32,22 @@ KUBELET_JOB = {
     "authorization": {"credentials_file": f"{SERVICE_ACCOUNT}/token"},
     "kubernetes_sd_configs": [{"role": "node"}],
 }
+
+
+def apply(cluster, items):
+    cluster.kubectl(
+        "apply",
+        "--server-side",
+        "-f",
+        "-",
+        stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}),
+    )
+
+
+def wait_for_workloads(cluster, namespaces):
+    wait = ("rollout", "status", "deployment,statefulset,daemonset", f"--timeout={PULL_TIMEOUT_SECONDS}s")
+    for namespace in namespaces:
+        cluster.kubectl("-n", namespace, *wait, timeout=2 * PULL_TIMEOUT_SECONDS)
 
 
 def definitions():
