@@ -57,7 +57,7 @@ def containers(cluster, nodes, *, labels="shop"):
         each["containerID"]
         for status in statuses
         for each in status.get("containerStatuses", ())
-        if each["ready"]
+        if each["ready"] and "containerID" in each
     }
 
 
