@@ -3,6 +3,7 @@
 To add a built-in kind, add a `Resource` to its module in `edgekube.api.kinds`.
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
@@ -68,12 +69,26 @@ ALTERNATE_VERSIONS: Mapping[AnyResource, AnyResource] = {
 """Maps each resource that is only another view of stored objects to the resource that stores them."""
 
 
+def version_order(version: str) -> tuple[int, int, int, str]:
+    """Return the sort key that puts the API version first that Kubernetes prefers.
+
+    For example, the order is v10, v2, v1, v2beta1, v1alpha3, and then all other names alphabetically.
+    """
+    stages = (None, "beta", "alpha")
+    match = re.fullmatch(r"v([0-9]+)(?:(alpha|beta)([0-9]+))?", version)
+    if match is None:
+        return len(stages), 0, 0, version
+    major, stage, minor = match.groups()
+    return stages.index(stage), -int(major), -int(minor or 0), version
+
+
 class Scheme:
     """A registry of API resources. The API server adds custom resources at run time with `replace`."""
 
     def __init__(self, resources: Iterable[AnyResource] = BUILT_IN) -> None:
         self._by_path: dict[tuple[str, str, str], AnyResource] = {}
         self._by_kind: dict[tuple[str, str, str], AnyResource] = {}
+        self._ordered: tuple[AnyResource, ...] | None = None
         self.generation = 0
         """The number of changes so far.
 
@@ -84,7 +99,17 @@ class Scheme:
             self.replace(resource)
 
     def __iter__(self) -> Iterator[AnyResource]:
-        return iter(tuple(self._by_path.values()))
+        """Iterate over the built-in resources, and then over the custom resources.
+
+        The preferred version of a resource comes first. The order does not depend on when the custom
+        resources were added.
+        """
+        if self._ordered is None:
+            built_in = [each for each in self._by_path.values() if each.custom is None]
+            custom = [each for each in self._by_path.values() if each.custom is not None]
+            custom.sort(key=lambda each: (each.group, version_order(each.version), each.plural))
+            self._ordered = (*built_in, *custom)
+        return iter(self._ordered)
 
     @contextmanager
     def listening(self, listener: Callable[[], None]) -> Iterator[None]:
@@ -108,6 +133,7 @@ class Scheme:
         self._changed()
 
     def _changed(self) -> None:
+        self._ordered = None
         self.generation += 1
         for listener in self._listeners:
             listener()

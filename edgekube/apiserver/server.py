@@ -21,7 +21,7 @@ from edgekube.apiserver.admission.service_addresses import (
 )
 from edgekube.apiserver.admission.webhook_client import WebhookClient
 from edgekube.apiserver.admission_plugins import admission_chain
-from edgekube.apiserver.aggregation.autoregister import METRICS_API_SERVICE, AutoRegistrationController
+from edgekube.apiserver.aggregation.autoregister import AutoRegistrationController
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.controller import ApiServiceController
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
@@ -43,6 +43,7 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.dialer.service_dialer import ServiceDialer
 from edgekube.apiserver.discovery import non_resource_paths
 from edgekube.apiserver.discovery.documents import Discovery
+from edgekube.apiserver.discovery.priorities import METRICS_API_SERVICE
 from edgekube.apiserver.endpoints import virtual_resources
 from edgekube.apiserver.endpoints.handler import ApiHandler, Middleware, NonResourcePaths
 from edgekube.apiserver.endpoints.list_watch import ListWatch

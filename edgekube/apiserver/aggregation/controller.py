@@ -19,6 +19,7 @@ from edgekube.apiserver.base.user import SERVER_USER
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.discovery.documents import ExtensionGroupVersion
+from edgekube.apiserver.discovery.priorities import Priority
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
@@ -53,6 +54,7 @@ class TrackedExtension:
     """The event loop time of the last download, in seconds. It is 0 before the first download."""
     outages: int = 0
     """The number of times that the server has become unavailable."""
+    priority: Priority = (0, 0)
 
 
 class ApiServiceController:
@@ -104,7 +106,9 @@ class ApiServiceController:
     def documents(self) -> Sequence[OpenApiDocument]:
         """Return the OpenAPI documents of extension API servers."""
         return [
-            extension.document for extension in self._extensions.values() if extension.document is not None
+            extension.document
+            for _, extension in sorted(self._extensions.items())
+            if extension.document is not None
         ]
 
     def extensions(self) -> Sequence[ExtensionGroupVersion]:
@@ -115,6 +119,7 @@ class ApiServiceController:
                 version=version,
                 resources=tuple(extension.resources),
                 fresh=extension.availability is not None and extension.availability.available,
+                priority=extension.priority,
             )
             for (group, version), extension in self._extensions.items()
         ]
@@ -194,6 +199,10 @@ class ApiServiceController:
             )
             self.generation += 1
             self._stop_probing(remote.name)
+        priority = (api_service["spec"]["groupPriorityMinimum"], api_service["spec"]["versionPriority"])
+        if self._extensions[key].priority != priority:
+            self._extensions[key].priority = priority
+            self.generation += 1
         return True
 
     def _forget(self, api_service: JsonObject) -> None:

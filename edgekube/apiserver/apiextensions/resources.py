@@ -11,13 +11,14 @@ import msgspec
 from edgekube.api import jsonpath, structural
 from edgekube.api.custom_resources import ANY_OBJECT, CustomKind, PrinterColumn, Rules, ScalePaths
 from edgekube.api.resource import AnyResource, Resource, Scope
+from edgekube.api.scheme import version_order
 from edgekube.lib.json_types import JsonObject
 
 
 def served_resources(
     definition: JsonObject, *, rules: Mapping[str, Rules] | None = None
 ) -> Sequence[AnyResource]:
-    """Return a resource for each served version, with the preferred version first.
+    """Return a resource for each served version.
 
     Args:
         definition: The CustomResourceDefinition.
@@ -25,7 +26,6 @@ def served_resources(
     """
     spec = definition["spec"]
     served = [version for version in spec["versions"] if version.get("served")]
-    served.sort(key=lambda version: priority(version["name"]))
     return [_build_resource(definition, version, (rules or {}).get(version["name"])) for version in served]
 
 
@@ -94,7 +94,7 @@ def _deprecation(spec: JsonObject, version: JsonObject) -> str:
     current = (
         other["name"] for other in spec["versions"] if other.get("served") and not other.get("deprecated")
     )
-    best = min((name, *current), key=priority)
+    best = min((name, *current), key=version_order)
     advice = "" if best == name else f"; use {group}/{best} {kind}"
     return str(version.get("deprecationWarning", f"{group}/{name} {kind} is deprecated{advice}"))
 
@@ -116,21 +116,6 @@ def _scale(scale: JsonObject) -> ScalePaths:
         jsonpath.fields(scale["statusReplicasPath"]) or (),
         jsonpath.fields(scale.get("labelSelectorPath") or "") or (),
     )
-
-
-def priority(version: str) -> tuple[int, int, int, str]:
-    """Return the sort key that orders API versions by Kubernetes' priority rules.
-
-    For example, the order is v10, v2, v1, v2beta1, v1alpha3, and then all other names alphabetically.
-    """
-    body = version.removeprefix("v")
-    for word, stage in (("alpha", 2), ("beta", 1)):
-        major, found, minor = body.partition(word)
-        if found and major.isdigit() and minor.isdigit():
-            return stage, -int(major), -int(minor), ""
-    if version.startswith("v") and body.isdigit():
-        return 0, -int(body), 0, ""
-    return 3, 0, 0, version
 
 
 def fingerprint(definition: JsonObject) -> bytes:

@@ -14,9 +14,11 @@ from typing import Any
 import msgspec
 
 from edgekube.api.resource import AnyResource
+from edgekube.api.scheme import version_order
 from edgekube.apiserver.base.negotiation import offers
 from edgekube.apiserver.base.request import JSON, Response
 from edgekube.apiserver.base.request_info import not_served
+from edgekube.apiserver.discovery.priorities import Priority, default_priority
 from edgekube.lib.json_types import JsonObject
 
 AGGREGATED = "application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList"
@@ -64,6 +66,7 @@ class ExtensionGroupVersion:
     version: str
     resources: Sequence[JsonObject] = ()
     fresh: bool = True
+    priority: Priority = (0, 0)
 
     @property
     def api_version(self) -> str:
@@ -98,7 +101,7 @@ class Discovery:
         local = (
             resource for resource in resources if (resource.group, resource.version) not in extension_versions
         )
-        self._resources_and_extensions: tuple[Part, ...] = (*local, *extensions)
+        self._resources_and_extensions = _by_priority((*local, *extensions))
         self._encoded: dict[str, bytes] = {}
 
     def answer(self, path: str, accept: str) -> Response:
@@ -180,6 +183,21 @@ class Discovery:
             if (not resource.group) == core:
                 groups.setdefault(resource.group, []).append(resource)
         return groups
+
+
+def _by_priority(parts: Sequence[Part]) -> Sequence[Part]:
+    """Sort groups and their versions like kube-aggregator. Clients use the first match for a name."""
+
+    def priority(part: Part) -> Priority:
+        return part.priority if isinstance(part, ExtensionGroupVersion) else default_priority(part)
+
+    highest: dict[str, int] = {}
+    for part in parts:
+        highest[part.group] = max(highest.get(part.group, 0), priority(part)[0])
+    return sorted(
+        parts,
+        key=lambda part: (-highest[part.group], part.group, -priority(part)[1], version_order(part.version)),
+    )
 
 
 def _accepts_aggregated(accept: str, version: str) -> bool:
