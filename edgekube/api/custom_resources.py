@@ -30,6 +30,7 @@ UNCHECKED = (
     "some validation rules were not checked because the object was invalid; correct the "
     "existing errors to complete validation"
 )
+MAX_REPLICAS = 2**31 - 1
 ANY_OBJECT: JsonObject = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
 
 
@@ -52,6 +53,18 @@ class ScalePaths:
     spec: tuple[str, ...]
     status: tuple[str, ...]
     selector: tuple[str, ...] = ()
+
+    def check(self, tree: JsonObject, errors: FieldErrors, *, subresource: str) -> None:
+        """Check that the replica counts of an object fit into a Scale."""
+        for path in (self.status,) if subresource == "status" else (self.spec, self.status):
+            value: object = tree
+            for step in path:
+                value = value.get(step, 0) if isinstance(value, dict) else 0
+            where = "." + ".".join(path)
+            if type(value) is not int or value < 0:
+                errors.invalid(where, value, "should be a non-negative integer")
+            elif value > MAX_REPLICAS:
+                errors.invalid(where, value, f"should be less than or equal to {MAX_REPLICAS}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,6 +110,8 @@ class CustomKind:
         ratcheted = FieldErrors()
         errors.ratcheted = None if subresource else ratcheted
         structural.validate(tree, self.schema, "", errors, old=NEW if old is None else old)
+        if self.scale is not None:
+            self.scale.check(tree, errors, subresource=subresource)
         if self.rules is not None:
             if any(cause.reason in BLOCKING_REASONS for cause in errors.causes):
                 errors.invalid("<nil>", None, UNCHECKED)

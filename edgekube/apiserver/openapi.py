@@ -148,12 +148,13 @@ class OpenApiHandler:
         )
 
     async def _compressed(self, resource: AnyResource, path: str) -> bytes:
-        key = (path, self._digest(path))
+        digest = self._digest("")
+        key = (path, digest)
         async with self._building:
             if key not in self._documents:
                 # Drop outdated documents.
                 for outdated in [
-                    k for k in self._documents if not k[0].startswith(V2_PATH) and k[1] != self._digest(k[0])
+                    k for k in self._documents if not k[0].startswith(V2_PATH) and k[1] != digest
                 ]:
                     del self._documents[outdated]
                 # Building is slow on a small board, so use a thread to keep serving requests.

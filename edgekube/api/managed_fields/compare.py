@@ -3,7 +3,7 @@
 This corresponds to the `typed` package of structured-merge-diff.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 import msgspec
@@ -31,7 +31,6 @@ def fields_of(value: Any, field_schema: FieldSchema, *, strict: bool = False, pa
     """
     fields: Fields = {}
     if isinstance(value, dict) and field_schema.maps:
-        is_map = field_schema.form is Ownership.MAP
         children = field_schema.children
         for name, item in value.items():
             child = children[name]
@@ -46,12 +45,14 @@ def fields_of(value: Any, field_schema: FieldSchema, *, strict: bool = False, pa
                 continue
             inner = fields_of(item, child, strict=strict, path=f"{path}.{name}" if strict else "")
             # A map key is itself a member of the set. A struct field is present only through its children.
-            fields["f:" + name] = {SELF: {}, **inner} if inner and is_map else inner
+            if inner:
+                fields["f:" + name] = inner if name in children else {SELF: {}, **inner}
+            elif not (child.lists and item == []):
+                fields["f:" + name] = {}
     elif isinstance(value, list) and field_schema.lists:
         for element, item, child in items_of(value, field_schema, path=path, strict=strict):
-            inner = {}
-            if child is not None:
-                inner = fields_of(item, child, strict=strict, path=f"{path}[{element}]" if strict else "")
+            where = f"{path}[{element}]" if strict else ""
+            inner = fields_of(item, child, strict=strict, path=where) if child else {}
             fields[element] = {SELF: {}, **inner} if inner else {}
     return fields
 
@@ -93,6 +94,13 @@ class FieldChanges(msgspec.Struct):
     def __bool__(self) -> bool:
         return bool(self.changed or self.removed)
 
+    def without(self, ignored: Container[str]) -> "FieldChanges":
+        """Return the changes outside of some top-level FieldsV1 keys, such as `f:status`."""
+        return FieldChanges(
+            {key: inner for key, inner in self.changed.items() if key not in ignored},
+            {key: inner for key, inner in self.removed.items() if key not in ignored},
+        )
+
 
 def unchanged_paths(config: dict[str, Any], live: dict[str, Any], field_schema: FieldSchema) -> set[Path]:
     """Return the field paths whose values are equal in `config` and in the stored object.
@@ -115,32 +123,68 @@ def compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
     Args:
         field_schema: Describes which parts of the object can have separate field managers.
     """
+    return _compare(old, new, field_schema, is_custom=field_schema.is_custom)
+
+
+def _compare(old: Any, new: Any, field_schema: FieldSchema, *, is_custom: bool) -> FieldChanges:
     change = FieldChanges()
     before = _children(old, field_schema, other=new)
     after = _children(new, field_schema, other=old)
     for element, (item, child) in after.items():
-        if element not in before:
-            change.changed[element] = added_fields(item, child, field_schema)
-        elif item != (previous := before[element][0]):
-            if not _walkable(previous, child) or not _walkable(item, child):
-                change.changed[element] = (
-                    added_fields(item, child, field_schema) if _walkable(item, child) else {}
-                )
-                continue
-            inner = compare(previous, item, child) if child is not None else FieldChanges()
+        previous = before[element][0] if element in before else None
+        if element in before and item == previous:
+            continue
+        if element in before and child is not None and (pair := _granular_pair(previous, item, schema=child)):
+            inner = _compare(*pair, child, is_custom=is_custom)
             if inner.changed:
                 change.changed[element] = inner.changed
             if inner.removed:
                 change.removed[element] = inner.removed
+            continue
+        change.changed[element] = (
+            all_fields(item, child) if is_custom else added_fields(item, child, field_schema)
+        )
+        if replaced := all_fields(previous, child):
+            change.removed[element] = replaced
     for element, (item, child) in before.items():
         if element not in after:
-            inner_fields = fields_of(item, child, strict=False) if child is not None else {}
-            change.removed[element] = {SELF: {}, **inner_fields} if inner_fields else {}
+            change.removed[element] = all_fields(item, child)
     return change
 
 
+def _granular_pair(old: Any, new: Any, *, schema: FieldSchema) -> tuple[Any, Any] | None:
+    """Return two values if they are compared part by part. A null then counts as empty."""
+    if old is None and new:
+        old = type(new)()
+    elif new is None and old:
+        new = type(old)()
+    return (old, new) if is_granular(old, schema) and is_granular(new, schema) else None
+
+
+def all_fields(value: Any, field_schema: FieldSchema | None) -> Fields:
+    """Return the FieldsV1 set that has a value itself and every value inside it as members."""
+    if field_schema is None or not is_granular(value, field_schema):
+        return {}
+    children = _children(value, field_schema, other={})
+    inner = {element: all_fields(item, child) for element, (item, child) in children.items()}
+    return {SELF: {}, **inner} if inner else {}
+
+
+def with_atomic_values(fields: Fields, field_schema: FieldSchema | None) -> Fields:
+    """Adapt a FieldsV1 set to a changed schema. An atomic value can only be owned as a whole."""
+    if field_schema is None or not fields:
+        return fields
+    if field_schema.form is Ownership.WHOLE:
+        return {}
+    item = field_schema.item() if field_schema.item else None
+    return {
+        key: with_atomic_values(inner, field_schema.children[key[2:]] if key.startswith("f:") else item)
+        for key, inner in fields.items()
+    }
+
+
 def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> Fields:
-    """Return the FieldsV1 set for a value that was newly added to an object.
+    """Return the FieldsV1 set for a value that was newly added to an object of a built-in kind.
 
     The set lists the fields inside the value. If there are any, it can also have the key ".", which stands
     for the value itself. That key is added if the value is a map, a map entry or a list item.
@@ -155,7 +199,7 @@ def added_fields(item: Any, child: FieldSchema | None, parent: FieldSchema) -> F
     return {SELF: {}, **inner} if inner and includes_self else inner
 
 
-def _walkable(value: Any, field_schema: FieldSchema | None) -> bool:
+def is_granular(value: Any, field_schema: FieldSchema | None) -> bool:
     """Return whether separate field managers can own the parts of a value."""
     if field_schema is None:
         return False

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.managed_fields import field_sets
-from edgekube.api.managed_fields.compare import FieldChanges, compare, fields_of
+from edgekube.api.managed_fields.compare import FieldChanges, compare, fields_of, with_atomic_values
 from edgekube.api.managed_fields.field_schema import FieldSchema
 from edgekube.api.managed_fields.field_sets import Fields
 from edgekube.api.managed_fields.merge import merge, remove
@@ -177,15 +177,21 @@ def updated(
     if not managers and old.get("metadata", {}).get("uid"):
         # The object was never tracked, or a client reset its managers. Tracking starts with the first apply.
         return {}
-    change = compare(old, new, field_schema)
+    change = compare(old, new, field_schema).without(ignored)
     return record_changes(
-        managers,
+        {owner: for_schema(owned, field_schema) for owner, owned in managers.items()},
         dict.fromkeys(versions_of(managers), change),
         change,
         writer=writer,
         now=now,
-        ignored=ignored,
     )
+
+
+def for_schema(owned: OwnedFields, field_schema: FieldSchema) -> OwnedFields:
+    """Adapt a manager's fields to the current schema, which can change only for a custom resource."""
+    if not field_schema.is_custom:
+        return owned
+    return OwnedFields(with_atomic_values(owned.fields, field_schema), owned.time, owned.api_version)
 
 
 def versions_of(managers: Managers) -> set[str]:
@@ -200,7 +206,6 @@ def record_changes(
     *,
     writer: Manager,
     now: str,
-    ignored: Container[str] = (),
 ) -> dict[Manager, OwnedFields]:
     """Return the fields that each field manager owns after a write other than server-side apply.
 
@@ -210,9 +215,8 @@ def record_changes(
         change: The changed fields in the API version of the request.
         writer: The manager that makes the request.
         now: The current time in RFC 3339 format.
-        ignored: Top-level path elements, such as `f:status`, that this kind of write does not affect.
     """
-    changed = without_server_fields(change.changed, ignored)
+    changed = without_server_fields(change.changed, ())
     if not changed and not change.removed and not any(changes.values()):
         return dict(managers)
     result: dict[Manager, OwnedFields] = {}
@@ -220,11 +224,7 @@ def record_changes(
         version_change = changes[owned.api_version]
         remaining = field_sets.difference(owned.fields, version_change.removed)
         if other != writer:
-            taken = (
-                changed
-                if version_change is change
-                else without_server_fields(version_change.changed, ignored)
-            )
+            taken = changed if version_change is change else without_server_fields(version_change.changed, ())
             remaining = field_sets.difference(remaining, taken)
         if remaining:
             result[other] = (
@@ -305,11 +305,13 @@ def applied(
     """
     configured = without_server_fields(fields_of(config, field_schema, strict=True), ignored)
     config = {name: value for name, value in config.items() if f"f:{name}" not in ignored}
-    result = dict(managers)
+    result = {owner: for_schema(owned, field_schema) for owner, owned in managers.items()}
     if not result and live.get("metadata", {}).get("uid"):
         # The object predates field tracking. Give its fields an owner, so that changing them is a conflict.
-        before = without_server_fields(fields_of(live, field_schema), ignored)
-        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version)] = OwnedFields(before, now, version)
+        before = without_server_fields(compare({}, live, field_schema).changed, ignored)
+        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version, writer.subresource)] = OwnedFields(
+            before, now, version
+        )
     last = result.pop(writer, None)
     merged = merge(live, config, field_schema)
     if last is not None:
@@ -317,7 +319,7 @@ def applied(
         for other in result.values():
             owned = field_sets.union(owned, other.fields)
         merged = remove(merged, last.fields, field_sets.union(owned, SERVER_FIELDS), field_schema)
-    change = compare(live, merged, field_schema)
+    change = compare(live, merged, field_schema).without(ignored)
     take_over(result, dict.fromkeys(versions_of(result), change), force=force)
     if configured:
         result[writer] = applied_entry(last, configured, version, now)

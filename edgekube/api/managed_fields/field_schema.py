@@ -7,7 +7,7 @@ schema.
 
 from collections.abc import Callable, Container, Mapping
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 from edgekube.api.managed_fields import field_sets
 from edgekube.api.structural import schema as structural
@@ -35,9 +35,10 @@ class FieldSchema:
         children: The schema of each field or map key, or None for a field that does not exist.
         item: A function that returns the schema of a list's items or of a map's values.
         keys: The fields that identify an item of a list.
+        is_custom: Whether this is the root of a custom resource.
     """
 
-    __slots__ = ("children", "defaults", "form", "item", "keys", "lists", "maps")
+    __slots__ = ("children", "defaults", "form", "is_custom", "item", "keys", "lists", "maps")
 
     def __init__(
         self,
@@ -47,7 +48,9 @@ class FieldSchema:
         item: "Callable[[], FieldSchema] | None" = None,
         keys: tuple[str, ...] = (),
         defaults: Mapping[str, Any] | None = None,
+        is_custom: bool = False,
     ) -> None:
+        self.is_custom = is_custom
         self.form = form
         self.item = item
         self.keys = keys
@@ -159,34 +162,44 @@ def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldS
     `metadata` is the same description for ObjectMeta. Pass it only if `schema` is the root schema of a
     resource.
     """
+    return _schema_value(schema, _Scope(metadata or DEDUCED), is_root=metadata is not None)
+
+
+class _Scope(NamedTuple):
+    metadata: FieldSchema
+    preserves: bool = False
+    """Whether unknown fields are allowed. Unlike in pruning, this also applies to all nested objects."""
+
+
+def _schema_value(schema: JsonObject, scope: _Scope, *, is_root: bool = False) -> FieldSchema:
     if schema.get(structural.INT_OR_STRING) or schema.get(structural.MAP_TYPE) == "atomic":
         return WHOLE
+    scope = scope._replace(preserves=scope.preserves or bool(schema.get(structural.PRESERVE)))
     if schema.get("type") == "array":
-        return _schema_list(schema)
+        return _schema_list(schema, scope)
     if schema.get("type") != "object":
         return DEDUCED if schema.get(structural.PRESERVE) else WHOLE
-    implicit_fields: dict[str, FieldSchema] = {"metadata": metadata} if metadata else {}
-    if metadata or schema.get(structural.EMBEDDED):
-        implicit_fields |= {"apiVersion": WHOLE, "kind": WHOLE}
+    is_resource = is_root or schema.get(structural.EMBEDDED)
     additional = schema.get("additionalProperties")
     properties = schema.get("properties") or {}
     if isinstance(additional, dict) and not properties:
-        return FieldSchema(Ownership.MAP, item=_once(lambda: of_schema(additional)))
-    if not properties and not metadata:
+        return FieldSchema(Ownership.MAP, item=_once(lambda: _schema_value(additional, scope)))
+    if not properties and not is_resource:
         return DEDUCED
 
     def read(name: str) -> FieldSchema | None:
         inner = structural.field_schema(schema, name)
         if inner is not None:
-            return of_schema(inner)
-        return DEDUCED if schema.get(structural.PRESERVE) else None
+            return _schema_value(inner, scope)
+        return DEDUCED if scope.preserves else None
 
     children = Children(read, properties)
-    children.update(implicit_fields)
-    return FieldSchema(Ownership.STRUCT, children)
+    if is_resource:
+        children.update(apiVersion=WHOLE, kind=WHOLE, metadata=scope.metadata)
+    return FieldSchema(Ownership.STRUCT, children, is_custom=is_root)
 
 
-def _schema_list(schema: JsonObject) -> FieldSchema:
+def _schema_list(schema: JsonObject, scope: _Scope) -> FieldSchema:
     kind = schema.get(structural.LIST_TYPE)
     items = schema.get("items") or {}
     if kind == "set":
@@ -196,7 +209,9 @@ def _schema_list(schema: JsonObject) -> FieldSchema:
     keys = tuple(schema.get(structural.MAP_KEYS) or ())
     properties = items.get("properties") or {}
     defaults = {key: properties[key]["default"] for key in keys if "default" in properties.get(key, {})}
-    return FieldSchema(Ownership.KEYED, item=_once(lambda: of_schema(items)), keys=keys, defaults=defaults)
+    return FieldSchema(
+        Ownership.KEYED, item=_once(lambda: _schema_value(items, scope)), keys=keys, defaults=defaults
+    )
 
 
 def _once(make: Callable[[], FieldSchema]) -> Callable[[], FieldSchema]:

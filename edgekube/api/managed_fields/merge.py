@@ -1,9 +1,9 @@
 """Merges an applied configuration into an object, and removes fields that are no longer applied."""
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import Any
 
-from edgekube.api.managed_fields.compare import items_of
+from edgekube.api.managed_fields.compare import is_granular, items_of
 from edgekube.api.managed_fields.field_schema import FieldSchema, Ownership
 from edgekube.api.managed_fields.field_sets import SELF, Fields, member
 
@@ -21,8 +21,11 @@ def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
         field_schema: Describes which parts of the value are merged separately. With None, `config` replaces
             `live`.
     """
-    if field_schema is None or config is None:
+    if field_schema is None:
         return config
+    if config is None:
+        # A null sets none of the parts of a value. It must not remove those that other managers own.
+        return live if live and is_granular(live, field_schema) else None
     if field_schema.form in _MAPS and isinstance(config, dict) and isinstance(live, dict):
         merged = dict(live)
         for name, item in config.items():
@@ -41,21 +44,23 @@ def merge(live: Any, config: Any, field_schema: FieldSchema | None) -> Any:
 def _merge_list(live: list[Any], config: list[Any], field_schema: FieldSchema) -> list[Any]:
     """Merge a list from a server-side apply (`config`) into the stored list (`live`).
 
-    Existing items keep their order, and new items follow the order in `config`.
+    The applied items get the order of `config`. The other items keep their order.
     """
     existing = {element: item for element, item, _ in items_of(live, field_schema)}
     configured = {element: item for element, item, _ in items_of(config, field_schema)}
     child = field_schema.item() if field_schema.item is not None else None
     merged: list[Any] = []
     queue = OrderedDict(configured)
+    shared = deque(element for element in configured if element in existing)
+    for element in shared:
+        queue[element] = merge(existing[element], configured[element], child)
     for element, item in existing.items():
         if element not in configured:
             merged.append(item)
-            continue
-        while queue and next(iter(queue)) not in existing:
-            merged.append(queue.popitem(last=False)[1])
-        del queue[element]
-        merged.append(merge(item, configured[element], child))
+        elif shared and element == shared[0]:
+            shared.popleft()
+            while element in queue:
+                merged.append(queue.popitem(last=False)[1])
     return merged + list(queue.values())
 
 

@@ -2,14 +2,14 @@
 
 Each manager's field set stays in the API version of its request. To find changes, the objects are converted
 to that version. Field sets are never converted. Managers whose version no longer exists are dropped, as in
-structured-merge-diff.
+structured-merge-diff. Also as there, a subresource ignores fields only for the managers of its own version.
 """
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 
 from edgekube.api.managed_fields import field_sets
-from edgekube.api.managed_fields.compare import FieldChanges, compare, fields_of
+from edgekube.api.managed_fields.compare import FieldChanges, all_fields, compare, fields_of
 from edgekube.api.managed_fields.entries import (
     BEFORE_FIRST_APPLY,
     SERVER_FIELDS,
@@ -19,6 +19,7 @@ from edgekube.api.managed_fields.entries import (
     Managers,
     OwnedFields,
     applied_entry,
+    for_schema,
     record_changes,
     take_over,
     versions_of,
@@ -60,9 +61,8 @@ async def updated(
         return {}
     known = _in_known_versions(managers, forms)
     changes = await _changes(old, new, {*versions_of(known), writer.api_version}, forms)
-    return record_changes(
-        known, changes, changes[writer.api_version], writer=writer, now=now, ignored=ignored
-    )
+    changes[writer.api_version] = changes[writer.api_version].without(ignored)
+    return record_changes(known, changes, changes[writer.api_version], writer=writer, now=now)
 
 
 async def applied(
@@ -85,19 +85,22 @@ async def applied(
     """
     field_schema = forms[version].field_schema
     configured = without_server_fields(fields_of(config, field_schema, strict=True), ignored)
-    config = {name: value for name, value in config.items() if f"f:{name}" not in ignored}
+    if not field_schema.is_custom:
+        config = {name: value for name, value in config.items() if f"f:{name}" not in ignored}
     result = _in_known_versions(managers, forms)
     if not managers and live.get("metadata", {}).get("uid"):
-        before = without_server_fields(fields_of(live, field_schema), ignored)
-        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version)] = OwnedFields(before, now, version)
+        before = without_server_fields(compare({}, live, field_schema).changed, ignored)
+        result[Manager(UPDATE, BEFORE_FIRST_APPLY, version, writer.subresource)] = OwnedFields(
+            before, now, version
+        )
     last = result.pop(writer, None)
     merged = merge(live, config, field_schema)
     if last is not None:
         owners = [*result.values(), OwnedFields(configured, now, version)]
         merged = await _pruned(merged, last, owners, version, forms)
-    take_over(
-        result, await _changes(live, merged, versions_of(result), forms, source_version=version), force=force
-    )
+    changes = await _changes(live, merged, {*versions_of(result), version}, forms, source_version=version)
+    changes[version] = changes[version].without(ignored)
+    take_over(result, changes, force=force)
     if configured:
         result[writer] = applied_entry(last, configured, version, now)
     return ApplyResult(merged, result)
@@ -135,16 +138,23 @@ async def _pruned(
         )
         if restored != rest:
             pruned = await _convert(restored, other, last_version, forms)
+    # A restored value keeps its parts that were never applied, such as defaults.
+    last_schema = forms[last_version].field_schema
+    pruned = remove(whole, last.fields, all_fields(pruned, last_schema), last_schema)
     return await _convert(pruned, last_version, version, forms)
 
 
 def _in_known_versions(managers: Managers, forms: Forms) -> dict[Manager, OwnedFields]:
-    return {owner: owned for owner, owned in managers.items() if owned.api_version in forms}
+    return {
+        owner: for_schema(owned, forms[owned.api_version].field_schema)
+        for owner, owned in managers.items()
+        if owned.api_version in forms
+    }
 
 
 async def _changes(
     old: JsonObject, new: JsonObject, versions: Iterable[str], forms: Forms, *, source_version: str = ""
-) -> Mapping[str, FieldChanges]:
+) -> dict[str, FieldChanges]:
     """Return the fields that differ between `old` and `new`, for each API version in `versions`.
 
     Both objects are converted to each version before they are compared.

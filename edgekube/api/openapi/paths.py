@@ -168,7 +168,9 @@ def _kinds(schemas: Schemas, resource: AnyResource) -> tuple[_Kind | None, _Kind
     if resource.custom is not None:
         name = custom.name_of(resource)
         main_kind = _Kind(resource.group, resource.version, resource.kind, name, _CUSTOM_PATCHES)
-        return main_kind, main_kind._replace(kind=resource.list_kind, definition=f"{name}List")
+        return main_kind, main_kind._replace(
+            kind=resource.list_kind, definition=custom.name_of(resource, resource.list_kind)
+        )
     kinds = (resource.kind, resource.list_kind)
     item_kind, list_kind = (_kind(schemas, resource.group, resource.version, kind=kind) for kind in kinds)
     return item_kind, list_kind

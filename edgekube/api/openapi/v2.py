@@ -42,7 +42,8 @@ def document(
         if resource.custom is None:
             roots |= used
         else:
-            custom_definitions |= section(custom.schemas(resource, schema_of(resource)), _definition)
+            kinds = custom.schemas(resource, schema_of(resource))
+            custom_definitions |= section(kinds, lambda schema: _definition(custom.for_v2(schema)))
     return {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": version},
@@ -214,7 +215,9 @@ def _definition(schema: Any) -> JsonObject:
     """
     if not schema.get(_PRESERVE) or _KINDS not in schema:
         return to_v2(schema)
-    return {"type": "object", _KINDS: schema[_KINDS]}
+    return {"type": "object"} | {
+        name: schema[name] for name in (_KINDS, "x-kubernetes-selectable-fields") if name in schema
+    }
 
 
 def to_v2(schema: Any) -> JsonObject:
@@ -233,8 +236,8 @@ def to_v2(schema: Any) -> JsonObject:
             result |= _merged(value)
         else:
             result[name] = value
-    if schema.get(_PRESERVE) or schema.get("format") == "int-or-string":
-        result.setdefault("type", "object" if "format" not in schema else "string")
+    if schema.get("format") == "int-or-string":
+        result.setdefault("type", "string")
     return result
 
 

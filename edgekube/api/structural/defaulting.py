@@ -33,27 +33,27 @@ def fill(value: Any, schema: Schema) -> None:
 
 def _fill(value: Any, schema: Schema, budget: WorkBudget) -> None:
     if isinstance(value, dict):
-        _drop_invalid_nulls(value, schema)
         properties = schema.get("properties") or {}
         budget.spend(1 + len(properties) // PROPERTIES_PER_STEP)
         for name, inner in properties.items():
             if name not in value and "default" in inner:
-                encoded = msgspec.json.encode(inner["default"])
-                budget.allocate(len(name) + len(encoded))
-                value[name] = msgspec.json.decode(encoded)
+                budget.allocate(len(name))
+                value[name] = _default_of(inner, budget)
         for name, item in value.items():
-            inner = field_schema(schema, name)
-            if inner:
-                _fill(item, inner, budget)
-    elif isinstance(value, list):
-        items = schema.get("items")
-        if isinstance(items, dict):
-            for item in value:
-                _fill(item, items, budget)
+            if inner := field_schema(schema, name):
+                value[name] = _filled(item, inner, budget)
+    elif isinstance(value, list) and isinstance(items := schema.get("items"), dict):
+        value[:] = [_filled(item, items, budget) for item in value]
 
 
-def _drop_invalid_nulls(value: dict[str, Any], schema: Schema) -> None:
-    for name in [name for name, item in value.items() if item is None]:
-        inner = (schema.get("properties") or {}).get(name)
-        if inner is not None and not inner.get("nullable"):
-            del value[name]
+def _filled(value: Any, schema: Schema, budget: WorkBudget) -> Any:
+    if value is None and "default" in schema and not schema.get("nullable"):
+        value = _default_of(schema, budget)
+    _fill(value, schema, budget)
+    return value
+
+
+def _default_of(schema: Schema, budget: WorkBudget) -> Any:
+    encoded = msgspec.json.encode(schema["default"])
+    budget.allocate(len(encoded))
+    return msgspec.json.decode(encoded)

@@ -14,6 +14,8 @@ PruneMetadata = Callable[[dict[str, Any]], Iterable[str]]
 def prune(tree: dict[str, Any], schema: Schema, *, embedded: PruneMetadata | None = None) -> list[str]:
     """Remove the unknown fields of an object in place, and return their paths, up to a size limit.
 
+    A field whose value is null is removed silently, unless it is nullable or has a default.
+
     Args:
         tree: The whole custom resource.
         schema: Its structural schema.
@@ -36,7 +38,10 @@ class _Pruner:
             if name in exempt:
                 continue
             inner = field_schema(schema, name)
-            if inner is not None:
+            if inner is not None and tree[name] is None:
+                if not inner.get("nullable") and "default" not in inner:
+                    del tree[name]
+            elif inner is not None:
                 self._value(tree[name], inner, (path, name if name in known else (name,)))
             elif not preserve:
                 self.errors.unknown_field((path, name))

@@ -68,4 +68,4 @@ def field_schema(schema: Schema, name: str) -> Schema | None:
     additional = schema.get("additionalProperties")
     if isinstance(additional, dict):
         return additional
-    return {PRESERVE: True} if additional is True else None
+    return {PRESERVE: True, "nullable": True} if additional is True else None

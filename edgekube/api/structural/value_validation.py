@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors, join
 from edgekube.api.structural.formats import CHECKS
 from edgekube.api.structural.numbers import is_int64
 from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import (
     EMBEDDED,
-    IDENTITY,
     INT_OR_STRING,
     LIST_TYPE,
     MAP_KEYS,
@@ -235,16 +235,23 @@ def _object(
         text = f"{path} in body should have at least {schema['minProperties']} properties"
         errors.invalid(path, len(value), text)
     if schema.get(EMBEDDED):
-        for name in ("apiVersion", "kind"):
-            if not value.get(name):
-                errors.required(join(path, name), "must not be empty")
+        _embedded(value, path, errors)
     known = schema.get("properties") or {}
     for name, item in value.items():
         inner = field_schema(schema, name)
-        if inner is None or (name in IDENTITY and not path):
+        if inner is None:
             continue
         where = join(path, name) if name in known else f"{path}.{name}"
         _validate(item, inner, where, errors, old=old_field(old, name), budget=budget)
+
+
+def _embedded(value: dict[str, Any], path: str, errors: FieldErrors) -> None:
+    for field in ("apiVersion", "kind"):
+        if not value.get(field):
+            errors.required(join(path, field))
+    metadata = value.get("metadata")
+    if isinstance(metadata, dict) and isinstance(name := metadata.get("name"), str):
+        errors.each(join(path, "metadata.name"), name, names.path_segment(name))
 
 
 def _composed(value: Any, schema: Schema, path: str, errors: FieldErrors, *, budget: WorkBudget) -> None:

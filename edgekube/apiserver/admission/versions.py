@@ -1,8 +1,7 @@
 """Presents a request to a webhook or a policy in the API version that its rules name.
 
-Admission runs on the storage version. But a webhook for `v2` can decode only `v2`, whichever version the
-client sent and whichever version is stored. See "Matching requests: matchPolicy" in the Kubernetes
-documentation.
+A webhook for `v2` can decode only `v2`, whichever version the client sent and whichever version is stored.
+See "Matching requests: matchPolicy" in the Kubernetes documentation.
 """
 
 from collections.abc import Sequence
@@ -29,7 +28,7 @@ def matching_resource(
         return requested
     if is_exact:
         return None
-    storage = attributes.target.resource
+    storage = versions.stored(attributes.target.resource)
     equivalents = [storage, *(view.resource for view in (versions.served_versions(storage) or {}).values())]
     return next(
         (each for rule in rules for each in equivalents if rule_matches(rule, attributes, each)), None
@@ -41,14 +40,14 @@ async def in_version(
 ) -> Attributes:
     """Return a request with its objects converted to `resource`.
 
-    This is the request itself if `resource` is the storage version. Otherwise, it is a copy that shares the
+    This is the request itself if it is processed in that version. Otherwise, it is a copy that shares the
     warnings and the audit annotations.
 
     Raises:
         StatusError: A conversion webhook failed.
     """
-    view = versions.of(resource)
-    if view is None:
+    view = versions.of(resource) or versions.of(attributes.target.resource)
+    if view is None or resource.api_version == attributes.target.resource.api_version:
         return attributes
     converted = msgspec.structs.replace(
         attributes,
@@ -56,17 +55,20 @@ async def in_version(
         requested=attributes.requested or attributes.target.resource,
     )
     if attributes.kind is None:
-        converted.obj = await view.to_served(_copy(attributes.obj))
-        converted.old = attributes.old and await view.to_served(_copy(attributes.old))
+        [converted.obj] = await view.convert([_copy(attributes.obj)], resource.api_version)
+        if attributes.old:
+            [converted.old] = await view.convert([_copy(attributes.old)], resource.api_version)
     return converted
 
 
-async def stored_object(converted: Attributes, *, versions: VersionRegistry) -> JsonObject:
-    """Return the object of a request from `in_version`, converted back to the storage version."""
-    view = versions.of(converted.target.resource)
+async def converted_back(
+    converted: Attributes, original: Attributes, *, versions: VersionRegistry
+) -> JsonObject:
+    """Return the object of a request from `in_version`, in the version of the original request."""
+    view = versions.of(converted.target.resource) or versions.of(original.target.resource)
     if view is None or converted.kind is not None:
         return _copy(converted.obj)
-    return await view.to_storage(_copy(converted.obj))
+    return (await view.convert([_copy(converted.obj)], original.target.resource.api_version))[0]
 
 
 def _copy(tree: JsonObject) -> JsonObject:

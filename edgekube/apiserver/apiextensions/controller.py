@@ -15,19 +15,21 @@ import msgspec
 from edgekube.api.cel import compiled_rules
 from edgekube.api.custom_resources import ANY_OBJECT, Rules
 from edgekube.api.errors import Expired, NotFound, StatusError, Timeout, is_rejection
+from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS as DEFINITIONS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.apiextensions import crd_status
 from edgekube.apiserver.apiextensions.resources import (
+    defined_resources,
     fingerprint,
-    served_resources,
     storage_version,
     with_compact_schemas,
 )
 from edgekube.apiserver.base.offload import Offload
 from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.base.user import SERVER_USER
+from edgekube.apiserver.cache import CacheEntry
 from edgekube.apiserver.cache.loop_errors import LoopErrors
 from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -77,7 +79,16 @@ class _ServedDefinition:
     """The API resources that this server serves for one CustomResourceDefinition."""
 
     resources: Sequence[AnyResource]
+    storage: AnyResource
     fingerprint: bytes
+
+
+class _StatusOnly(msgspec.Struct):
+    status: JsonObject = msgspec.field(default_factory=dict)
+
+
+def _group_of(definition_name: str) -> str:
+    return definition_name.partition(".")[2]
 
 
 class CrdController:
@@ -103,6 +114,7 @@ class CrdController:
         self._errors = LoopErrors(errors, caches, resource=DEFINITIONS)
         self._served: dict[str, _ServedDefinition] = {}
         self._cleaning: set[str] = set()
+        self._conflicting: set[str] = set()
 
     async def load(self) -> None:
         """Start serving the resources of all established CustomResourceDefinitions.
@@ -149,18 +161,26 @@ class CrdController:
                 name = event.entry.name
                 if event.type.value == "DELETED":
                     self._drop(name)
-                    continue
-                try:
-                    with self._errors.isolate(name):
-                        await self._reconcile(msgspec.json.decode(event.entry.raw), group)
-                except StatusError as error:
-                    # Another writer changed the definition first. The next event or restart reconciles it.
-                    log.warning(
-                        "cannot reconcile CustomResourceDefinition %s: %s",
-                        name,
-                        error,
-                        extra=expected_if(is_rejection(error)),
-                    )
+                    self._conflicting.discard(name)
+                else:
+                    await self._try_reconcile(event.entry, group)
+                # The change may have released a name that another definition requests.
+                for other in sorted(self._conflicting - {name}):
+                    if _group_of(other) == _group_of(name) and (entry := cache.get("", other)):
+                        await self._try_reconcile(entry, group)
+
+    async def _try_reconcile(self, entry: CacheEntry, group: TaskGroup) -> None:
+        try:
+            with self._errors.isolate(entry.name):
+                await self._reconcile(msgspec.json.decode(entry.raw), group)
+        except StatusError as error:
+            # Another writer changed the definition first. The next event or restart reconciles it.
+            log.warning(
+                "cannot reconcile CustomResourceDefinition %s: %s",
+                entry.name,
+                error,
+                extra=expected_if(is_rejection(error)),
+            )
 
     async def _reconcile(self, definition: JsonObject, group: TaskGroup) -> None:
         meta = definition["metadata"]
@@ -170,10 +190,14 @@ class CrdController:
                 group.create_task(self._clean(meta["name"]), name=f"cleanup-{meta['name']}")
             return
         status = definition.get("status") or {}
-        desired = crd_status.naming_status(
-            definition, self._other_resources(meta["name"]), format_time(utcnow())
-        )
+        has_names = status.get("acceptedNames") == definition["spec"]["names"]
+        others = () if has_names else await self._names_of_others(meta["name"])
+        desired = crd_status.naming_status(definition, others, format_time(utcnow()))
         definition = {**definition, "status": {**status, **desired}}
+        if is_condition_true(definition, crd_status.ACCEPTED):
+            self._conflicting.discard(meta["name"])
+        else:
+            self._conflicting.add(meta["name"])
         if crd_status.is_established(definition):
             # Serve the resources before the status reports them as established.
             await self._serve(definition)
@@ -182,9 +206,16 @@ class CrdController:
             # status later.
             await self._write_status(meta["name"], definition["status"], version=meta["resourceVersion"])
 
-    def _other_resources(self, name: str) -> Sequence[AnyResource]:
-        own = {id(resource) for resource in (self._served[name].resources if name in self._served else ())}
-        return [resource for resource in self._scheme if id(resource) not in own]
+    async def _names_of_others(self, name: str) -> Sequence[JsonObject]:
+        """Return the names that built-in resources and other definitions hold in a definition's API group."""
+        group = _group_of(name)
+        built_in = [each for each in self._scheme if each.group == group and each.custom is None]
+        accepted = [
+            msgspec.json.decode(entry.raw, type=_StatusOnly).status.get("acceptedNames") or {}
+            for entry in (await self._caches.fresh(DEFINITIONS)).page().entries
+            if entry.name != name and _group_of(entry.name) == group
+        ]
+        return [*map(crd_status.names_of, built_in), *accepted]
 
     async def _serve(self, definition: JsonObject) -> None:
         name = definition["metadata"]["name"]
@@ -196,14 +227,11 @@ class CrdController:
         offload.note_stored(msgspec.json.encode(definition))
         definition = await offload.run(with_compact_schemas, definition)
         rules = await offload.run(compile_rules, definition)
-        resources = await offload.run(served_resources, definition, rules=rules)
-        if "deletionTimestamp" in definition["metadata"]:
-            resources = [
-                replace(resource, verbs=tuple(verb for verb in resource.verbs if verb != "create"))
-                for resource in resources
-            ]
-        storage = await offload.run(self._storage_resource, definition, rules)
-        await self._caches.serve(storage)
+        defined = await offload.run(defined_resources, definition, rules=rules)
+        served = {version["name"] for version in definition["spec"]["versions"] if version.get("served")}
+        resources = [resource for resource in defined if resource.version in served]
+        storage = next(resource for resource in defined if resource.version == storage_version(definition))
+        await self._caches.serve(storage, defined)
         for resource in previous.resources if previous else ():
             if all(
                 (resource.group, resource.version, resource.plural) != (r.group, r.version, r.plural)
@@ -211,26 +239,30 @@ class CrdController:
             ):
                 self._scheme.remove(resource)
                 self._versions.drop(resource)
-        self._register_versions(definition, resources, storage)
+        unserved = [resource for resource in defined if resource.version not in served]
+        self._register_versions(definition, resources, storage=storage, unserved=unserved)
         for resource in resources:
             self._scheme.replace(resource)
-        self._served[name] = _ServedDefinition(resources, new_fingerprint)
+        self._served[name] = _ServedDefinition(resources, storage, new_fingerprint)
+        if "deletionTimestamp" in definition["metadata"]:
+            self._refuse_new_objects(name)
 
-    @staticmethod
-    def _storage_resource(definition: JsonObject, rules: Mapping[str, Rules]) -> AnyResource:
-        """Return the API resource for the storage version of a CustomResourceDefinition.
-
-        This also works if that version is not served.
-        """
-        stored = storage_version(definition)
-        all_served = [{**version, "served": True} for version in definition["spec"]["versions"]]
-        resources = served_resources(
-            {**definition, "spec": {**definition["spec"], "versions": all_served}}, rules=rules
-        )
-        return next(resource for resource in resources if resource.version == stored)
+    def _refuse_new_objects(self, name: str) -> None:
+        served = self._served[name]
+        if any("create" in resource.verbs for resource in served.resources):
+            verbs = tuple(verb for verb in served.storage.verbs if verb != "create")
+            resources = [replace(resource, verbs=verbs) for resource in served.resources]
+            self._served[name] = replace(served, resources=resources)
+            for resource in resources:
+                self._scheme.replace(resource)
 
     def _register_versions(
-        self, definition: JsonObject, resources: Sequence[AnyResource], storage: AnyResource
+        self,
+        definition: JsonObject,
+        resources: Sequence[AnyResource],
+        *,
+        storage: AnyResource,
+        unserved: Sequence[AnyResource],
     ) -> None:
         """Register the conversions between a custom resource's served and storage versions."""
         single = len(definition["spec"]["versions"]) == 1
@@ -243,14 +275,15 @@ class CrdController:
         if definition["spec"].get("conversion", {}).get("strategy") == "Webhook":
             convert = self._converter(definition) if self._converter else refuse_conversion
         for resource in resources:
-            self._versions.put(ServedVersion(resource, storage, convert))
+            self._versions.put(ServedVersion(resource, storage, convert, unserved))
 
     def _drop(self, name: str) -> None:
         served = self._served.pop(name, None)
         for resource in served.resources if served else ():
             self._scheme.remove(resource)
             self._versions.drop(resource)
-            self._caches.drop(resource)
+        if served:
+            self._caches.drop(served.storage)
 
     async def _clean(self, name: str) -> None:
         """Delete all custom resources of a deleted CustomResourceDefinition, then remove its finalizer."""
@@ -301,7 +334,8 @@ class CrdController:
         if name not in self._served and not crd_status.is_established(definition):
             return 0
         await self._serve(definition)
-        resource = self._storage_resource(definition, {})
+        self._refuse_new_objects(name)
+        resource = self._served[name].storage
         async for obj in self._registry.storage.iterate(resource, ""):
             meta = obj["metadata"]
             target = RequestTarget(resource, meta.get("namespace", ""), meta["name"])

@@ -4,9 +4,10 @@ The status has the conditions NamesAccepted, Established and Terminating. The fu
 I/O.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from edgekube.api.helpers.conditions import is_condition_true
+from edgekube.api.patch.tree import restore_field
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.apiextensions.resources import storage_version
 from edgekube.apiserver.registry.deletion import CRD_FINALIZER
@@ -18,34 +19,25 @@ TERMINATING = "Terminating"
 FINALIZER = CRD_FINALIZER
 
 
-def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: str) -> JsonObject:
+def naming_status(definition: JsonObject, others: Iterable[JsonObject], now: str) -> JsonObject:
     """Return a CustomResourceDefinition's status after checking its names for conflicts.
 
     The names must be unique in the API group.
 
     Args:
         definition: The CustomResourceDefinition.
-        others: The served resources that do not belong to this definition.
+        others: The accepted names of the other resources in the group.
         now: The current time as an RFC 3339 string, for conditions that change.
 
     Returns:
         The status with the NamesAccepted and Established conditions, the accepted names and the stored
         versions.
     """
-    spec = definition["spec"]
     status = definition.get("status") or {}
-    desired = spec["names"]
-    group = spec["group"]
-    resources = [
-        resource for resource in others if resource.group == group and resource.plural != desired["plural"]
-    ]
-    conflict = _find_conflict(desired, resources)
-    accepted = dict(status.get("acceptedNames") or {})
-    if conflict is None:
-        accepted = dict(desired)
-        state = ("True", "NoConflicts", "no conflicts found")
-    else:
-        state = ("False", conflict[0], f"{conflict[1]} is already in use")
+    accepted, conflict = _accept(
+        definition["spec"]["names"], status.get("acceptedNames") or {}, others=others
+    )
+    state = ("True", "NoConflicts", "no conflicts found") if conflict is None else ("False", *conflict)
     conditions = list(status.get("conditions") or ())
     _set_condition(conditions, ACCEPTED, state, now)
     before = next((c for c in conditions if c["type"] == ESTABLISHED), None)
@@ -89,29 +81,42 @@ def terminating_status(status: JsonObject, reason: str, message: str, now: str) 
     return {**status, "conditions": conditions}
 
 
-def _find_conflict(desired: JsonObject, resources: Iterable[AnyResource]) -> tuple[str, str] | None:
-    """Find the first name of a CustomResourceDefinition that another resource already uses.
+def names_of(resource: AnyResource) -> JsonObject:
+    """Return the names of a built-in resource in the format of `status.acceptedNames`."""
+    return {
+        "plural": resource.plural,
+        "singular": resource.singular or resource.kind.lower(),
+        "shortNames": resource.short_names,
+        "kind": resource.kind,
+        "listKind": resource.list_kind,
+    }
+
+
+def _accept(
+    desired: JsonObject, before: JsonObject, *, others: Iterable[JsonObject]
+) -> tuple[JsonObject, tuple[str, str] | None]:
+    """Accept each field of `spec.names` whose new names are free. The other fields keep their value.
 
     Returns:
-        The reason for the NamesAccepted condition and the quoted name, or None if there is no conflict.
+        The accepted names, and the reason and the message of the last conflict, if there is one.
     """
-    resources = tuple(resources)
-    plurals = {
-        name
-        for resource in resources
-        for name in (resource.plural, resource.singular or resource.kind.lower(), *resource.short_names)
-    }
-    kinds = {name for resource in resources for name in (resource.kind, resource.list_kind)}
-    for field, reason in (("plural", "PluralConflict"), ("singular", "SingularConflict")):
-        if desired.get(field) in plurals:
-            return reason, f'"{desired[field]}"'
-    for short in desired.get("shortNames") or ():
-        if short in plurals:
-            return "ShortNamesConflict", f'"{short}"'
-    for field, reason in (("kind", "KindConflict"), ("listKind", "ListKindConflict")):
-        if desired.get(field) in kinds:
-            return reason, f'"{desired[field]}"'
-    return None
+    holders = (before, *others)
+    accepted = dict(desired)
+    conflict = None
+    for fields in (("plural", "singular", "shortNames"), ("kind", "listKind")):
+        used = {name for holder in holders for field in fields for name in _listed(holder, field)}
+        for field in fields:
+            taken = used.difference(_listed(before, field))
+            if texts := [f'"{name}" is already in use' for name in _listed(desired, field) if name in taken]:
+                message = texts[0] if len(texts) == 1 else f"[{', '.join(texts)}]"
+                conflict = (f"{field[0].upper()}{field[1:]}Conflict", message)
+                restore_field(accepted, before, field)
+    return accepted, conflict
+
+
+def _listed(names: JsonObject, field: str) -> Sequence[str]:
+    value = names.get(field) or ()
+    return (value,) if isinstance(value, str) else value
 
 
 def _set_condition(conditions: list[JsonObject], kind: str, state: tuple[str, str, str], now: str) -> None:

@@ -1,4 +1,4 @@
-"""Builds a `Resource` for each served version of a CustomResourceDefinition.
+"""Builds a `Resource` for each version of a CustomResourceDefinition.
 
 The functions in this module do no I/O.
 """
@@ -15,18 +15,17 @@ from edgekube.api.scheme import version_order
 from edgekube.lib.json_types import JsonObject
 
 
-def served_resources(
+def defined_resources(
     definition: JsonObject, *, rules: Mapping[str, Rules] | None = None
 ) -> Sequence[AnyResource]:
-    """Return a resource for each served version.
+    """Return a resource for each version.
 
     Args:
         definition: The CustomResourceDefinition.
         rules: The compiled CEL rules, by version name.
     """
-    spec = definition["spec"]
-    served = [version for version in spec["versions"] if version.get("served")]
-    return [_build_resource(definition, version, (rules or {}).get(version["name"])) for version in served]
+    versions = definition["spec"]["versions"]
+    return [_build_resource(definition, version, (rules or {}).get(version["name"])) for version in versions]
 
 
 def with_compact_schemas(definition: JsonObject) -> JsonObject:
@@ -127,7 +126,6 @@ def fingerprint(definition: JsonObject) -> bytes:
         [
             definition["spec"],
             accepted_names(definition),
-            bool(definition["metadata"].get("deletionTimestamp")),
         ]
     )
     return sha256(encoded).digest()

@@ -72,6 +72,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     query: Mapping[str, str] = msgspec.field(default_factory=dict)
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     body: bytes = b""
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """The warnings for the client, which it also receives if the request fails."""
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """The annotations to add to the audit event of the request."""
     audit_reference: dict[str, str] = msgspec.field(default_factory=dict)

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 
 import msgspec
 
@@ -19,7 +18,6 @@ from edgekube.apiserver.cache import (
 from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.store.base import Record, Store
 from edgekube.lib.aio import Signal
-from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.lib.supervisor import Component, LoopGroup
 from edgekube.lib.tasks import time_limit
@@ -56,58 +54,28 @@ def _selectable(resource: AnyResource) -> dict[str, SelectableField]:
     }
 
 
-def _defaults(schema: JsonObject) -> JsonObject:
-    """Reduce an OpenAPI schema to its default values and the fields that contain them.
+def _decoder(resource: AnyResource, versions: Iterable[AnyResource]) -> Decode:
+    """Return a function that decodes a store record into a cache entry.
 
-    The result is {} if the schema has no defaults.
+    A custom resource is pruned and gets defaults by the current schema of the version in which it is stored.
     """
-    result: JsonObject = {"default": schema["default"]} if "default" in schema else {}
-    properties = {
-        name: nested
-        for name, inner in (schema.get("properties") or {}).items()
-        if (nested := _defaults(inner))
-    }
-    if properties:
-        result["properties"] = properties
-    for keyword in ("items", "additionalProperties"):
-        if isinstance(schema.get(keyword), dict) and (nested := _defaults(schema[keyword])):
-            result[keyword] = nested
-    return result
+    decode = entry_decoder(_selectable(resource))
+    kinds = {each.api_version: each.custom for each in versions}
 
+    def with_schema(record: Record) -> CacheEntry:
+        tree = msgspec.json.decode(record.value, type=dict)
+        custom = kinds.get(str(tree.get("apiVersion")))
+        if custom is None:
+            return decode(record)
+        custom.prune(tree)
+        try:
+            custom.fill(tree)
+        except RequestEntityTooLarge:
+            # The defaults were added to the schema later. The object must stay readable and deletable.
+            return decode(record)
+        return decode(msgspec.structs.replace(record, value=msgspec.json.encode(tree)))
 
-@dataclass(frozen=True, slots=True)
-class _EntryDecoders:
-    """The selectable fields and schema defaults that are used to decode objects for a watch cache."""
-
-    selectable: Mapping[str, SelectableField]
-    defaults: JsonObject
-
-    @classmethod
-    def of(cls, resource: AnyResource) -> "_EntryDecoders":
-        return cls(
-            _selectable(resource), _defaults(resource.custom.schema) if resource.custom is not None else {}
-        )
-
-    def decoder(self, resource: AnyResource) -> Decode:
-        """Return a function that decodes a store record into a cache entry.
-
-        For a custom resource, the function also applies the schema defaults that the stored object lacks.
-        """
-        decode = entry_decoder(self.selectable)
-        custom = resource.custom
-        if not self.defaults or custom is None:
-            return decode
-
-        def filled(record: Record) -> CacheEntry:
-            tree = msgspec.json.decode(record.value)
-            try:
-                custom.fill(tree)
-            except RequestEntityTooLarge:
-                # The defaults were added to the schema later. The object must stay readable and deletable.
-                return decode(record)
-            return decode(msgspec.structs.replace(record, value=msgspec.json.encode(tree)))
-
-        return filled
+    return with_schema if kinds else decode
 
 
 class WatchCaches:
@@ -122,19 +90,16 @@ class WatchCaches:
         self._last_written: dict[Path, int] = {}
         self._group: LoopGroup | None = None
         self._tasks: dict[Path, asyncio.Task[None]] = {}
-        self._decoders: dict[Path, _EntryDecoders] = {}
         self._changed_bytes = 0
         for resource in resources:
             self._add(resource)
 
-    def _add(self, resource: AnyResource) -> WatchCache:
+    def _add(self, resource: AnyResource, versions: Iterable[AnyResource] = ()) -> WatchCache:
         path = (resource.group, resource.plural)
-        decoders = _EntryDecoders.of(resource)
-        self._decoders[path] = decoders
         cache = self._caches[path] = WatchCache(
             self.store,
             prefix_of(resource),
-            decoders.decoder(resource),
+            _decoder(resource, versions),
             model=resource.type,
             on_quarantine_change=self._collect_quarantined,
             on_changes=self._limit_old_versions,
@@ -158,16 +123,18 @@ class WatchCaches:
         self.quarantined = {name: cache.quarantined for name, cache in self if cache.quarantined}
         self.quarantine_changed.notify()
 
-    async def serve(self, resource: AnyResource) -> None:
+    async def serve(self, resource: AnyResource, versions: Iterable[AnyResource]) -> None:
         """Add the cache for a custom resource and wait for its initial list.
 
-        An existing cache is replaced if the selectable fields or defaults have changed.
+        An existing cache is replaced. This ends its watches, which still use the previous definition.
+
+        Args:
+            resource: The storage version.
+            versions: All versions in which objects may be stored.
         """
         path = (resource.group, resource.plural)
-        if path in self._caches and self._decoders[path] == _EntryDecoders.of(resource):
-            return
         self.drop(resource)
-        cache = self._add(resource)
+        cache = self._add(resource, versions)
         if self._group is not None:
             self._start(path, cache, self._group)
             await cache.ready.wait()
@@ -181,7 +148,6 @@ class WatchCaches:
         if cache is not None:
             cache.close()
             self._collect_quarantined()
-        self._decoders.pop(path, None)
 
     def _start(self, path: Path, cache: WatchCache, group: LoopGroup) -> None:
         self._tasks[path] = group.start(Component(f"{path[1]}.{path[0]}".removesuffix("."), cache.run))

@@ -225,7 +225,7 @@ def _group_item(group: str, resources: Sequence[Part]) -> JsonObject:
         _version_item(version, [resource for resource in resources if resource.version == version])
         for version in _versions(resources)
     ]
-    return {"metadata": {"name": group, "creationTimestamp": None}, "versions": versions}
+    return {"metadata": {"name": group}, "versions": versions}
 
 
 def _version_item(version: str, resources: Sequence[Part]) -> JsonObject:

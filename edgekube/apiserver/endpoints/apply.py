@@ -2,11 +2,12 @@
 
 from collections.abc import Awaitable, Callable
 
-from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
+from edgekube.api.errors import BadRequest, Cause, Conflict, MethodNotAllowed, NotFound
 from edgekube.api.helpers import last_applied
 from edgekube.api.managed_fields import entries as managed_fields
 from edgekube.api.managed_fields import field_sets, versioned_entries
 from edgekube.api.managed_fields.compare import SchemaMismatch, unchanged_paths
+from edgekube.api.managed_fields.custom_types import check_types
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.api.validation.common.metadata import ANNOTATIONS_LIMIT
 from edgekube.apiserver.base.codec import check_kind, from_json, from_yaml
@@ -45,6 +46,8 @@ async def apply(context: RequestContext, *, strategy: SubresourceStrategy = WHOL
             "uid mismatch: the applied configuration has a UID, but the object does not exist",
         )
     context.authorize_creation()
+    if "create" not in context.target.resource.verbs:
+        raise MethodNotAllowed("the server does not allow this method on the requested resource")
     return answer(await context.services.registry.create(write, await update({})))
 
 
@@ -106,7 +109,7 @@ class _ApplyPatch:
 
         `live` is the current object, or {} if the object does not exist yet.
         """
-        view = self._context.view
+        view = self._context.built_in_view
         if view is None:
             return await self._applied(live)
         return await view.to_storage(await self._applied(await view.to_served(live) if live else live))
@@ -147,6 +150,8 @@ class _ApplyPatch:
         now = format_time(registry.now())
         ignored_fields = reset_fields(resource, target.subresource)
         try:
+            if resource.custom:
+                await self._context.offload.run(check_types, self._config, resource.custom.schema)
             if any(owned.api_version != resource.api_version for owned in before.values()) and (
                 forms := registry.fields.forms(target.resource)
             ):

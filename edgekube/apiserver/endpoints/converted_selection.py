@@ -13,7 +13,7 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver.base.request import Event, Events, Response
-from edgekube.apiserver.cache import WatchEvent, field_selectors
+from edgekube.apiserver.cache import WatchEvent, field_selectors, with_revision
 from edgekube.apiserver.cache.lists import item_batches, list_of, without_items
 from edgekube.apiserver.cache.watch_stream import DerivedEvents, close
 from edgekube.apiserver.endpoints import verbs
@@ -109,11 +109,11 @@ class ConvertedSelection:
             matches = await self._matches([msgspec.json.decode(form) for form in states])
         if not any(matches):
             return None
-        return (
-            item
-            if all(matches)
-            else Event("ADDED" if matches[-1] else "DELETED", item.raw, None, item.source_bytes)
-        )
+        if all(matches):
+            return item
+        if matches[-1]:
+            return Event("ADDED", item.raw, None, item.source_bytes)
+        return Event("DELETED", with_revision(states[0], item.line.entry.revision), None, item.source_bytes)
 
     async def _matches(self, stored: list[JsonObject]) -> Sequence[bool]:
         paths = field_selectors.paths_of(self.view.resource)

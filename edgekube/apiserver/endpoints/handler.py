@@ -156,7 +156,10 @@ class ApiHandler:
 
         # Joining takes seconds, and would otherwise occupy the seats that anonymous clients share with users.
         is_route = self.routes.find(request.method, request.path) is not None
-        return await self.filters.run(request, serve, is_throttled=not is_route)
+        response = await self.filters.run(request, serve, is_throttled=not is_route)
+        if response.code >= 400:
+            _add_warnings(response, request.warnings)
+        return response
 
     async def dispatch(self, request: Request) -> Response:
         """Serve a request without auditing, flow control or metrics. Raise StatusError on failure."""
@@ -216,10 +219,7 @@ class ApiHandler:
                 f"cannot serve the request because the cluster's datastore is unavailable: {error}",
                 retry_after=1,
             ) from error
-        if context.warnings:
-            response.headers += [
-                ("Warning", f"299 - {_quoted(text)}") for text in _truncate_warnings(context.warnings)
-            ]
+        _add_warnings(response, context.warnings)
         return response
 
     async def _convert(self, context: RequestContext, response: Response) -> Response:
@@ -292,9 +292,9 @@ class ApiHandler:
             target = self._resolve(address)
         custom = target.resource.custom
         deprecation = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
-        return RequestContext(
-            self.services, request, verb, target, media, [deprecation] if deprecation else []
-        )
+        if deprecation:
+            request.warnings.append(deprecation)
+        return RequestContext(self.services, request, verb, target, media, request.warnings)
 
     def _resolve(self, address: RequestInfo) -> RequestTarget:
         """Look up a request's resource. If its definition is quarantined, do not report it as missing."""
@@ -380,7 +380,7 @@ async def _serve_converted(context: RequestContext, view: ServedVersion, serve: 
     requested_target = context.target
     context.view = view
     is_whole_object = requested_target.subresource in WHOLE_OBJECT_SUBRESOURCES
-    if is_whole_object and context.verb in {"create", "update"}:
+    if context.built_in_view and is_whole_object and context.verb in {"create", "update"}:
         tree = context.tree()
         strictness = context.query.get("fieldValidation", "")
         normalize = context.services.codec.normalize
@@ -395,7 +395,8 @@ async def _serve_converted(context: RequestContext, view: ServedVersion, serve: 
             name = requested_target.name or (normalized.tree.get("metadata") or {}).get("name", "")
             raise errors.invalid(view.resource.kind, view.resource.group, name, all_causes)
         context.sent = await view.to_storage(normalized.tree)
-    context.target = msgspec.structs.replace(requested_target, resource=view.storage)
+    if context.built_in_view:
+        context.target = msgspec.structs.replace(requested_target, resource=view.storage)
     if selector := context.query.get("fieldSelector"):
         serve = selection_handler(view, context.verb, selector=selector) or serve
         query = {**context.query, "fieldSelector": convert_selector(view.resource, selector)}
@@ -428,6 +429,11 @@ def _verb_handlers(context: RequestContext) -> Mapping[str, VerbHandler]:
     if target.resource.group == POD_METRICS.group and target.resource.custom is None:
         return resource_metrics.VERBS
     return VERBS if context.verb in target.resource.verbs else {}
+
+
+def _add_warnings(response: Response, warnings: Sequence[str]) -> None:
+    if warnings:
+        response.headers += [("Warning", f"299 - {_quoted(text)}") for text in _truncate_warnings(warnings)]
 
 
 def _truncate_warnings(warnings: Iterable[str]) -> Sequence[str]:

@@ -82,6 +82,11 @@ class RequestContext(msgspec.Struct):
         """The query parameters."""
         return self.request.query
 
+    @property
+    def built_in_view(self) -> ServedVersion | None:
+        """The served version if the request is processed in the storage version, as for built-in kinds."""
+        return None if self.target.resource.custom else self.view
+
     def _manager(self) -> str:
         """Return the `fieldManager` parameter, or else the program name from the User-Agent header."""
         agent = self.request.headers.get("user-agent", "").partition("/")[0]

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.custom_resources import ScalePaths
+from edgekube.api.errors import InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.base.label_selector_text import selector_text
 from edgekube.apiserver.base.request import Response
@@ -62,8 +63,18 @@ def _get_path(tree: Any, path: tuple[str, ...]) -> Any:
 
 async def get(context: RequestContext) -> Response:
     """Return the Scale of the target object."""
-    stored = await context.services.registry.stored(context.target)
-    scale = scale_of(context.target.resource, stored.tree(), str(stored.revision))
+    return await _respond(context, await context.services.registry.get(context.target))
+
+
+async def _respond(context: RequestContext, stored: bytes) -> Response:
+    obj = msgspec.json.decode(await context.view.body(stored) if context.view else stored)
+    path = scale_paths_of(context.target.resource).spec
+    if context.verb == "get" and context.target.resource.custom and _get_path(obj, path) is None:
+        # An autoscaler would read a missing value as zero replicas.
+        raise InternalError(
+            f'Internal error occurred: the spec replicas field ".{".".join(path)}" does not exist'
+        )
+    scale = scale_of(context.target.resource, obj, obj["metadata"]["resourceVersion"])
     return Response(body=msgspec.json.encode(scale))
 
 
@@ -87,8 +98,7 @@ async def _update_scale(context: RequestContext, update: Callable[[JsonObject], 
     write = context.action()
     write.reviewed = True
     outcome = await context.services.registry.guaranteed_update(write, scaled)
-    obj = msgspec.json.decode(outcome.body)
-    return Response(body=msgspec.json.encode(scale_of(resource, obj, obj["metadata"]["resourceVersion"])))
+    return await _respond(context, outcome.body)
 
 
 async def update(context: RequestContext) -> Response:
@@ -131,8 +141,7 @@ async def _apply(context: RequestContext) -> Response:
     write = context.action()
     write.applied = write.reviewed = True
     outcome = await context.services.registry.guaranteed_update(write, scaled)
-    obj = msgspec.json.decode(outcome.body)
-    return Response(body=msgspec.json.encode(scale_of(resource, obj, obj["metadata"]["resourceVersion"])))
+    return await _respond(context, outcome.body)
 
 
 def _set_path(tree: JsonObject, path: tuple[str, ...], value: Any) -> None:

@@ -96,7 +96,7 @@ async def patch_(context: RequestContext, *, strategy: SubresourceStrategy = WHO
         return await run(apply_patch, context, tree, resource.api_version, resource.kind)
 
     async def patch_converted(tree: JsonObject) -> JsonObject:
-        view = context.view
+        view = context.built_in_view
         assert view is not None
         patched = await run(
             apply_patch, context, await view.to_served(tree), view.resource.api_version, view.resource.kind
@@ -112,7 +112,7 @@ async def patch_(context: RequestContext, *, strategy: SubresourceStrategy = WHO
             )
         return await view.to_storage(normalized.tree)
 
-    update = patch_stored if context.view is None else patch_converted
+    update = patch_stored if context.built_in_view is None else patch_converted
     try:
         return answer(
             await context.services.registry.guaranteed_update(context.action(), update, strategy=strategy)

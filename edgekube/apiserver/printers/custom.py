@@ -18,7 +18,6 @@ from edgekube.lib.json_types import JsonObject
 
 AGE = Definition("Age", "date", ".metadata.creationTimestamp")
 """The column that is shown if a definition specifies no columns."""
-MAX_JOINED_LENGTH = 4096
 
 
 def printer(kind: CustomKind) -> Printer:
@@ -28,7 +27,7 @@ def printer(kind: CustomKind) -> Printer:
 
 @lru_cache(maxsize=256)
 def _printer(definitions: tuple[Definition, ...]) -> Printer:
-    columns = [Column(d.name, d.type, d.format, d.priority) for d in definitions]
+    columns = [Column(d.name, d.type, d.format, d.priority, d.description) for d in definitions]
     try:
         paths = [jsonpath.parse(d.path) for d in definitions]
     except jsonpath.JsonPathError:
@@ -47,15 +46,11 @@ def _cell(kind: str, values: list[Any], now: datetime) -> Any:
         return None
     if kind == "date":
         return _format_date(values[0], now)
+    if kind == "integer" and isinstance(values[0], float):
+        return int(values[0])
     if kind in _KINDS:
         return values[0] if isinstance(values[0], _KINDS[kind]) else None
-    # The values of a recursive path contain each other, so together they can be much larger than the object.
-    text = _text(values[0])
-    for value in values[1:]:
-        if len(text) > MAX_JOINED_LENGTH:
-            return f"{text},..."
-        text += f",{_text(value)}"
-    return text
+    return _text(values[0])
 
 
 _KINDS: Mapping[str, type | tuple[type, ...]] = {"integer": int, "number": (int, float), "boolean": bool}

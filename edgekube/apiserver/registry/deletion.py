@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from edgekube.api.errors import BadRequest, Cause, Invalid
+from edgekube.api.helpers.conditions import conditions_with
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.patch.tree import set_or_remove
 from edgekube.api.resource import AnyResource
@@ -120,7 +121,10 @@ def plan(resource: AnyResource, obj: JsonObject, options: DeleteOptions, now: da
         return DeletionDecision(remove=True)
     marked = copy.deepcopy(obj)
     set_or_remove(marked["metadata"], "finalizers", finalizers)
-    _mark(marked, grace, now, explicit=options.grace is not None)
+    if cleanup:
+        _mark_definition(marked, now)
+    else:
+        _mark(marked, grace, now, explicit=options.grace is not None)
     for hook in ON_TERMINATION.get(resource.group_resource, ()):
         hook(marked)
     return DeletionDecision(remove=False, marked=None if marked == obj else marked)
@@ -155,6 +159,21 @@ def _mark(obj: JsonObject, grace: int, now: datetime, *, explicit: bool) -> None
         if fields.get("generation"):
             fields["generation"] += 1
     fields["deletionGracePeriodSeconds"] = grace
+
+
+def _mark_definition(definition: JsonObject, now: datetime) -> None:
+    """Mark a CustomResourceDefinition for deletion. Unlike other objects, it keeps its generation."""
+    if "deletionTimestamp" in definition["metadata"]:
+        return
+    definition["metadata"]["deletionTimestamp"] = format_time(now)
+    pending = {
+        "type": "Terminating",
+        "status": "True",
+        "reason": "InstanceDeletionPending",
+        "message": "CustomResourceDefinition marked for deletion; CustomResource deletion will begin soon",
+    }
+    status = definition.setdefault("status", {})
+    status["conditions"] = conditions_with(status, pending, now=format_time(now))
 
 
 def _finalizers(present: list[str], propagation: str) -> list[str]:

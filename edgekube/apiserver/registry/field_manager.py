@@ -94,15 +94,16 @@ class FieldManager:
         entries = ((owned or {}).get("metadata") or {}).get("managedFields") or ()
         return version != resource.api_version or any(entry.get("apiVersion") != version for entry in entries)
 
-    def forms(self, storage: AnyResource) -> versioned_entries.Forms:
+    def forms(self, resource: AnyResource) -> versioned_entries.Forms:
         """Return the server-side apply schema and the conversion function for each API version.
 
-        `storage` is the resource in its storage version. The result is keyed by apiVersion.
+        The result is keyed by apiVersion.
         """
-        views = self._versions.served_versions(storage) or {}
+        views = self._versions.served_versions(resource) or {}
         forms = {version: self._form(view.resource, view.convert) for version, view in views.items()}
         for view in views.values():
-            forms.setdefault(storage.api_version, self._form(storage, view.convert))
+            for other in (view.storage, *view.unserved):
+                forms.setdefault(other.api_version, self._form(other, view.convert))
         return forms
 
     def _form(self, resource: AnyResource, convert: Convert) -> versioned_entries.VersionedSchema:
@@ -128,7 +129,7 @@ class FieldManager:
         The objects are converted between those versions as needed.
 
         Args:
-            resource: The storage version of the resource. Both `new` and `old` use this version.
+            resource: The resource in the version that `new` and `old` use.
             version: The apiVersion that the write request uses.
         """
         if resource.durability is Durability.VOLATILE:

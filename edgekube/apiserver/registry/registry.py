@@ -29,6 +29,12 @@ from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
 from edgekube.apiserver.cache.footprint import footprint_of
 from edgekube.apiserver.registry import deletion, errors, metadata, quarantine
+from edgekube.apiserver.registry.custom_objects import (
+    as_read,
+    in_request_version,
+    is_stored,
+    value_to_store,
+)
 from edgekube.apiserver.registry.deferred_writes import may_be_deferred
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.field_manager import FieldManager
@@ -194,7 +200,7 @@ class Registry:
             await attributes.run_callbacks(written=False)
             raise
         await attributes.run_callbacks(written=not request.dry_run)
-        return WriteResult(stored.body, created=True)
+        return WriteResult(await as_read(request, stored.body), created=True)
 
     async def _insert(self, request: WriteRequest, obj: JsonObject, *, tries: int) -> StoredObject:
         """Store a new object. If its generated name is taken, retry with a new random name."""
@@ -204,7 +210,7 @@ class Registry:
             if attempt:
                 fields["name"] = metadata.generated_name(fields["generateName"])
             key = Key(request.target.namespace, fields["name"])
-            value = encode(obj)
+            value = await value_to_store(request, obj)
             check_object(value)
             with self.sizes.reserve(request, obj, growth=footprint_of(value), is_new=True):
                 if request.dry_run:
@@ -228,7 +234,7 @@ class Registry:
         self, request: WriteRequest, obj: JsonObject, revision: int
     ) -> StoredObject:
         target = request.target
-        value = encode(obj)
+        value = await value_to_store(request, obj)
         check_object(value)
         if request.dry_run:
             return StoredObject(value, 0)
@@ -305,8 +311,9 @@ class Registry:
             del request.warnings[warning_count:]
             stored = await self.stored(target)
             request.offload.note_stored(stored.body)
-            old = await request.offload.run(stored.tree)
-            desired = update if isinstance(update, dict) else update(stored.tree(versioned=True))
+            current = await in_request_version(request, stored)
+            old = await request.offload.run(current.tree)
+            desired = update if isinstance(update, dict) else update(current.tree(versioned=True))
             if not isinstance(desired, dict):
                 desired = await desired
             check_identity(target, desired, old, stored)
@@ -356,15 +363,18 @@ class Registry:
         new = normalized.tree
         new["metadata"].pop("resourceVersion", None)
         metadata.keep_immutable_metadata(new, old)
-        await request.offload.run(defaults.apply, resource, new)
+        if resource.custom is None or request.target.subresource != "scale":
+            await request.offload.run(defaults.apply, resource, new)
         if strategy is WHOLE_OBJECT:
             request.warnings += warnings.dropped(resource, new, old)
+        # As in Kubernetes, the managed fields of a custom resource reflect what the client sent.
+        sent = encode(new) if resource.custom else None
         strategy.prepare(resource, new, old)
         if normalized.missing:
             # Fields that this write may not change were restored from the stored object, so check again which
             # fields are missing.
             normalized = self.codec.normalize(new, resource, "Ignore", [])
-        sent = encode(new) if strategy.admitted else None
+        sent = sent or (encode(new) if strategy.admitted else None)
         attributes = self._attributes("update", request, new, old)
         # A status update can also change labels and annotations, which admission plugins protect.
         run_all_plugins = strategy.admitted or any(
@@ -404,10 +414,16 @@ class Registry:
         resource = request.target.resource
         key = request.target.key
         gone = deletion.is_finished(resource, new)
-        if new == old and not gone:
+        if new == old and not gone and resource.custom is None:
             return WriteResult(stored.body)
         await self._update_managed_fields(request, new, old, sent=sent)
-        value = encode(new)
+        if (
+            resource.custom
+            and not gone
+            and await is_stored(self.storage.caches.store, request, new=new, old=old)
+        ):
+            return WriteResult(stored.body)
+        value = encode(new) if gone else await value_to_store(request, new)
         check_object(value, stored=stored.body)
         if gone and not request.dry_run:
             removed = await self.storage.remove(
@@ -422,7 +438,7 @@ class Registry:
             request, new, growth=0 if gone else footprint_of(body) - footprint_of(stored.body), is_new=False
         ):
             if request.dry_run:
-                return WriteResult(body, gone=gone)
+                return WriteResult(body if gone else await as_read(request, body), gone=gone)
             written = await self.storage.write(
                 resource,
                 key,
@@ -431,7 +447,7 @@ class Registry:
                 durability=durability,
                 is_trusted=request.is_trusted,
             )
-        return WriteResult(written.body)
+        return WriteResult(await as_read(request, written.body))
 
     async def _update_managed_fields(
         self, request: WriteRequest, new: JsonObject, old: JsonObject | None, *, sent: bytes | None
@@ -480,7 +496,7 @@ class Registry:
             if revision := await self.storage.quarantined_revision(target.resource, target.key):
                 return await self._delete_quarantined(request, options, revision)
             stored = await self.stored(target)
-            old = stored.tree()
+            old = (await in_request_version(request, stored)).tree()
             check_preconditions(target, options, old, stored)
             return await self._delete(request, options, old, stored)
 
@@ -522,18 +538,21 @@ class Registry:
             )
             await attributes.run_callbacks(written=True)
             return WriteResult(with_revision(stored.body, removed), gone=True)
-        if decision.marked is None:
+        marked = decision.marked or old
+        if decision.marked is None and (
+            resource.custom is None or await is_stored(self.storage.caches.store, request, new=old, old=old)
+        ):
             return WriteResult(stored.body)
-        durability = durability_of(resource, decision.marked, old)
+        durability = durability_of(resource, marked, old)
         written = await self.storage.write(
             resource,
             key,
-            encode(decision.marked),
+            await value_to_store(request, marked),
             expected=stored.revision,
             durability=durability,
             is_trusted=request.is_trusted,
         )
-        return WriteResult(written.body)
+        return WriteResult(await as_read(request, written.body))
 
     async def delete_if_exists(
         self, request: WriteRequest, target: RequestTarget, options: DeleteOptions
@@ -549,6 +568,7 @@ class Registry:
             user=request.user,
             dry_run=request.dry_run,
             warnings=request.warnings,
+            view=request.view,
             requested=request.requested,
         )
         try:
@@ -568,9 +588,9 @@ class Registry:
         await attributes.run_callbacks(written=True)
 
     def _normalize(self, request: WriteRequest, tree: JsonObject) -> Normalized:
-        resource = (
-            replace(request.target.resource, custom=CustomKind()) if request.view else request.target.resource
-        )
+        resource = request.target.resource
+        if request.is_merged and resource.custom:
+            resource = replace(resource, custom=CustomKind())
         return self.codec.normalize(tree, resource, request.validation, request.warnings)
 
     def _attributes(

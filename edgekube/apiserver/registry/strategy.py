@@ -208,6 +208,15 @@ def set_definition_defaults(definition: JsonObject) -> None:
     }
 
 
+def add_stored_version(new: JsonObject, old: JsonObject) -> None:
+    """List the storage version of a changed CustomResourceDefinition before any object is stored in it."""
+    if new["spec"] != old["spec"]:
+        status = new.get("status") or {}
+        current = [each.get("name") for each in new["spec"].get("versions", ()) if each.get("storage")]
+        stored = dict.fromkeys([*(status.get("storedVersions") or ()), *current])
+        new["status"] = {**status, "storedVersions": list(stored)}
+
+
 DEFAULT = Strategy()
 PLAIN = Strategy(generation_of=())
 CUSTOM = Strategy(generation_of_rest=True, status_keeps=WRITABLE_METADATA)
@@ -254,7 +263,10 @@ STORAGE: Mapping[str, Strategy] = {
 }
 CONFIGURATION: Mapping[str, Strategy] = {
     "customresourcedefinitions.apiextensions.k8s.io": Strategy(
-        on_create=(set_definition_defaults,), status_durability=Durability.DURABLE, returns_deleted=True
+        on_create=(set_definition_defaults,),
+        on_update=(add_stored_version,),
+        status_durability=Durability.DURABLE,
+        returns_deleted=True,
     ),
     "priorityclasses.scheduling.k8s.io": Strategy(
         generation_of=("value", "globalDefault", "description", "preemptionPolicy"),
@@ -417,12 +429,13 @@ def prepare_update(resource: AnyResource, new: JsonObject, old: JsonObject) -> N
         restore_field(new, old, "status")
     for hook in strategy.on_update:
         hook(new, old)
-    generation_fields = strategy.generation_of
     if strategy.generation_of_rest:
-        generation_fields = tuple((new.keys() | old.keys()) - {"metadata", "kind", "apiVersion"})
-    if generation_fields and any(
-        _generation_field(new, f) != _generation_field(old, f) for f in generation_fields
-    ):
+        is_changed = {**new, "metadata": None} != {**old, "metadata": None}
+    else:
+        is_changed = any(
+            _generation_field(new, f) != _generation_field(old, f) for f in strategy.generation_of
+        )
+    if is_changed:
         new["metadata"]["generation"] = old["metadata"].get("generation", 0) + 1
 
 

@@ -1,7 +1,8 @@
 """Converts objects between their served API versions and their storage version.
 
-Every served version of a resource is read and written through the storage version. The conversions of
-built-in kinds are predefined. A custom resource is converted as its CustomResourceDefinition specifies.
+A request for a built-in kind is converted first, and is then processed in the storage version. Each version
+of a custom resource has its own schema and subresources. Its requests are therefore processed in their own
+version, and objects are converted when they are read and stored.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from edgekube.api.conversion import convert
-from edgekube.api.errors import Cause, InternalError
+from edgekube.api.errors import InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.base.request import Event, Events, Response
@@ -32,39 +33,28 @@ class ServedVersion:
     resource: AnyResource
     storage: AnyResource
     convert: Convert
+    unserved: Sequence[AnyResource] = ()
+    """The versions that are defined but not served. Managed fields can still refer to them."""
     watch_slots: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(CONVERTING_WATCHES), compare=False
     )
 
     async def to_storage(self, tree: JsonObject) -> JsonObject:
-        """Convert an object to the storage version.
-
-        A custom resource first gets the defaults of the served version.
-        """
-        if self.resource.custom is not None:
-            self.resource.custom.fill(tree)
-        return (await self.convert([tree], self.storage.api_version))[0]
+        """Convert an object to the storage version."""
+        return (await self._convert_and_prune([tree], self.storage))[0]
 
     async def to_served(self, tree: JsonObject) -> JsonObject:
         """Convert an object from its storage version to this served API version."""
-        return (await self.convert([tree], self.resource.api_version))[0]
+        return (await self._convert_and_prune([tree], self.resource))[0]
 
-    async def validate(
-        self, rules: Callable[..., Awaitable[Sequence[Cause]]], new: JsonObject, *old: JsonObject
-    ) -> Sequence[Cause]:
-        """Validate a custom resource against the schema of this version.
-
-        Afterward, the fields that the storage version does not define are pruned from `new`.
-
-        Args:
-            rules: The validation function, which is called with the resource and the converted objects.
-            new: The new object, in the storage version.
-            old: The stored object, if this is an update.
-        """
-        assert self.storage.custom is not None
-        causes = await rules(self.resource, *await self.convert([new, *old], self.resource.api_version))
-        self.storage.custom.prune(new)
-        return causes
+    async def _convert_and_prune(self, trees: list[JsonObject], target: AnyResource) -> list[JsonObject]:
+        converted = list(await self.convert(trees, target.api_version))
+        for index, original in enumerate(trees):
+            if target.custom is not None and original.get("apiVersion") != target.api_version:
+                # The converted object may share its values with the original.
+                converted[index] = msgspec.json.decode(msgspec.json.encode(converted[index]))
+                target.custom.prune(converted[index])
+        return converted
 
     async def body(self, body: bytes) -> bytes:
         """Convert the object in a response body to this served API version.
@@ -80,7 +70,7 @@ class ServedVersion:
         """Convert a list response to this served API version, a few items at a time."""
         items: list[bytes] = []
         async for batch in item_batches(stored):
-            trees = await self.convert(list(map(msgspec.json.decode, batch)), self.resource.api_version)
+            trees = await self._convert_and_prune(list(map(msgspec.json.decode, batch)), self.resource)
             items += map(msgspec.json.encode, trees)
         return list_of(self.resource, items, metadata=without_items(stored)["metadata"])
 

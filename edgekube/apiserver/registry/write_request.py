@@ -1,7 +1,6 @@
 """Defines the parameters and the result of an API request that writes an object."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 
 import msgspec
 
@@ -26,10 +25,7 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     version: str = ""
     """The apiVersion of the request, or "" if it is the storage version."""
     view: ServedVersion | None = None
-    """The served version of a custom resource, if it is not the storage version.
-
-    Its schema is used to validate.
-    """
+    """Converts a custom resource with several versions between the target's version and the stored one."""
     requested: AnyResource | None = None
     """The version of the resource that the client used, or None if it is the storage version."""
     applied: bool = False
@@ -48,6 +44,14 @@ class WriteRequest(msgspec.Struct, kw_only=True):
         """Whether the user is a node, a component of the control plane or a cluster administrator."""
         return not {MASTERS, "system:nodes"}.isdisjoint(self.user.groups)
 
+    @property
+    def is_merged(self) -> bool:
+        """Whether the server built the new object from an applied configuration or a Scale.
+
+        Such a custom resource is validated as it is, and pruned only when it is stored.
+        """
+        return self.applied or self.target.subresource == "scale"
+
     def validate(
         self, rules: Callable[..., Sequence[Cause]], *trees: JsonObject
     ) -> Awaitable[Sequence[Cause]]:
@@ -56,8 +60,6 @@ class WriteRequest(msgspec.Struct, kw_only=True):
         Args:
             trees: The new object. For an update, the stored object is passed as well.
         """
-        if self.view:
-            return self.view.validate(partial(self.offload.validate, rules), *trees)
         return self.offload.validate(rules, self.target.resource, *trees)
 
 

@@ -83,9 +83,9 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
         if new.get("names", {}).get(field) != before.get("names", {}).get(field):
             errors.invalid(f"spec.names.{field}", new.get("names", {}).get(field), IMMUTABLE)
     version_names = {version.get("name") for version in new.get("versions", ())}
-    for stored in old.get("status", {}).get("storedVersions", ()):
+    for number, stored in enumerate(old.get("status", {}).get("storedVersions", ())):
         if stored not in version_names:
-            errors.invalid("status.storedVersions[0]", stored, "must appear in spec.versions")
+            errors.invalid(f"status.storedVersions[{number}]", stored, "must appear in spec.versions")
 
 
 def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:

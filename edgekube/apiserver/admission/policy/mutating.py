@@ -20,7 +20,7 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.cel_authorizer import offload_for_expressions
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy
-from edgekube.apiserver.admission.versions import stored_object
+from edgekube.apiserver.admission.versions import converted_back
 from edgekube.apiserver.admission.webhook.plugin import Normalizer, replace_object
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.admission_reinvocation import ReinvocationContext
@@ -85,7 +85,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
         offload = offload_for_expressions(invocation.policy.spec, attributes)
         changed = await offload.run(self._mutate, invocation, invocation.request)
         if changed and invocation.request is not attributes:
-            tree = await stored_object(invocation.request, versions=self._versions)
+            tree = await converted_back(invocation.request, attributes, versions=self._versions)
             replace_object(attributes, tree, self._renew, source=invocation.policy.name)
         return changed
 

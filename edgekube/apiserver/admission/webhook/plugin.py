@@ -27,7 +27,7 @@ from edgekube.apiserver.admission.cel_authorizer import (
     offload_for_expressions,
 )
 from edgekube.apiserver.admission.matching import is_exempt
-from edgekube.apiserver.admission.versions import in_version, matching_resource, stored_object
+from edgekube.apiserver.admission.versions import converted_back, in_version, matching_resource
 from edgekube.apiserver.admission.webhook.source import Webhook, WebhookSource
 from edgekube.apiserver.admission.webhook_client import (
     WebhookClient,
@@ -285,7 +285,7 @@ class MutatingWebhooks(_WebhookDispatcher):
             return None
         changed = await self._apply(hook, converted)
         if changed and converted is not attributes:
-            tree = await stored_object(converted, versions=self._versions)
+            tree = await converted_back(converted, attributes, versions=self._versions)
             replace_object(attributes, tree, self._renew, source=hook.name)
             attributes.changed = True
         return changed

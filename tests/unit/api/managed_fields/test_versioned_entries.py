@@ -75,11 +75,8 @@ def test_field_omitted_from_apply_is_removed_in_any_api_version(first, second):
     managers, live = apply(managers, live, config(second, size=1), "me")
     assert live["spec"] == {"size": 1}
     assert [one.api_version for one in managers.values()] == [second]
-    expected = {"f:size": {}} if second == "v1" else {"f:dimensions": {"f:size": {}}}
-    assert (
-        owned(managers, "me").fields["f:spec"] == expected
-        or owned(managers, "me").fields["f:spec"].keys() == expected.keys()
-    )
+    expected = {"f:size": {}} if second == "v1" else {"f:dimensions": {".": {}, "f:size": {}}}
+    assert owned(managers, "me").fields["f:spec"] == {".": {}, **expected}
 
 
 @pytest.mark.parametrize(("owner_version", "applier_version"), [("v1", "v2"), ("v2", "v1")])

@@ -55,7 +55,7 @@ async def test_update_is_recorded_in_managed_fields_with_its_api_version(api):
     assert list(await owners(api)) == [("maker", "Update", "example.com/v1beta1")]
     await api.patch(f"{WIDGETS}/w?fieldManager=other", {"spec": {"title": "blue"}})
     assert await owners(api) == {
-        ("maker", "Update", "example.com/v1beta1"): {"f:color": {}, "f:size": {}},
+        ("maker", "Update", "example.com/v1beta1"): {".": {}, "f:color": {}, "f:size": {}},
         ("other", "Update", "example.com/v1"): {"f:title": {}},
     }
 
