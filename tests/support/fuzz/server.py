@@ -113,13 +113,13 @@ class AdminClient:
 
 
 @contextlib.contextmanager
-def served(**options):
-    """Serve a new cluster's API until the block ends. `options` are fields of `ApiServerConfig`."""
+def served(store=None, **options):
+    """Serve a cluster's API until the block ends. `options` are fields of `ApiServerConfig`."""
     ready = threading.Event()
     state = {}
 
     def main():
-        asyncio.run(_serve(state, ready, options))
+        asyncio.run(_serve(state, ready, options, store=store or MemoryStore()))
 
     thread = threading.Thread(target=main, daemon=True)
     thread.start()
@@ -133,14 +133,14 @@ def served(**options):
         thread.join(30)
 
 
-async def _serve(state, ready, options):
+async def _serve(state, ready, options, *, store):
     tokens = ServiceAccountTokenConfig(
         key=pki.new_key(), issuer="https://kubernetes.default.svc", audiences=("api",)
     )
     config = ApiServerConfig(
         tokens={"admin-token": ADMIN}, account_tokens=tokens, service_cidr="10.43.0.0/16", **options
     )
-    server = ApiServer(MemoryStore(), Schemas.load(), config)
+    server = ApiServer(store, Schemas.load(), config)
     sock = socket.create_server(("127.0.0.1", 0))
     stop = asyncio.Event()
     tasks = [asyncio.create_task(server.run()), asyncio.create_task(server.serve([sock], None))]

@@ -1,6 +1,6 @@
-"""Lists why edgekube rejects some requests that kube-apiserver accepts.
+"""Lists the known differences between edgekube and kube-apiserver, with their reasons.
 
-docs/reference/api-differences.md describes these differences for users. Add a reason only if
+docs/reference/api-differences.md describes these differences for users. Add a refusal only if
 accepting the request would do harm, or if kube-apiserver's verdict is a mistake that nothing can depend on.
 """
 
@@ -43,7 +43,91 @@ REFUSALS = {
 }
 """The regular expressions for each reason. They match edgekube's message, followed by the request."""
 
+SEQUENCE_DIFFERENCES = {
+    "Both servers refuse a bad request, but kube-apiserver responds with 500.": (
+        r"code: 500 != 4(00|09|22)",
+    ),
+    "Kubernetes added the `observedGeneration` of CRDs after 1.34.": (r'observedGeneration: "<absent>"',),
+    "Clients decode an absent value and an empty one in the same way.": (
+        r'metadata.continue: "" != "<absent>"',
+        r"status.conditions: null != \[\]",
+    ),
+    'The managed fields of built-in kinds have fewer "." keys.': (
+        r'(definitions|apiservices).*\.\.: {} != "<absent>"',
+    ),
+    "kube-apiserver omits a time or a hash that edgekube provides.": (
+        r'(>\.time|storageVersionHash): "<absent>"',
+    ),
+    "Only the wording or the number of the reasons for a refusal differs.": (
+        r"customresourcedefinitions/\S+ \.(message|details.causes).*storedVersions",
+        r"/scale \.(message|details.causes).*Apply failed",
+        r"\.message: .*(accessor error|strict decoding error|object is being deleted)",
+        r"/(status|scale) \.(message|details): .* (not found|does not exist)$",
+        r"details.causes: .*rejected our request due to an error",
+        r"code: 415 != 404",
+    ),
+    "kube-apiserver keeps a removed version of a CRD in OpenAPI v3 until it restarts.": (
+        r'/openapi/v3/\S+ \.(paths\.\S+|schemas.com.example(\.\w+){3}): .* != "<absent>"',
+    ),
+    "A status write does not check the unchanged spec again only to warn about it.": (
+        r"/status \.warnings: .*(failed rule|Forbidden: too long)",
+    ),
+    "Generated descriptions have another text.": (r'\.description: "(?!The (size|spec)\.)',),
+    "`deletecollection` returns the objects after they were marked for deletion, and no list version.": (
+        r"DELETE \S+ \.(items\[\].metadata.(deletion\w+|generation)|metadata.resourceVersion):",
+    ),
+}
+"""The differences in a generated sequence that do not affect its later steps."""
+
+NOT_ESTABLISHED = {
+    "In legacy discovery, kube-apiserver lists the versions of a CRD that it does not serve yet.": (
+        r"GET (groups|apiservices|/apis/[^/ ]+) ",
+    ),
+}
+"""The differences while a CRD waits for its names."""
+
+LOST_OWNERS = {
+    "kube-apiserver 1.34 drops all managed fields if a manager's version lacks one of the object's fields.": (
+        r'metadata.managedFields: "<absent>" != ',
+    ),
+}
+"""The differences after which the managed fields differ, so that a later apply may have another result."""
+
+OWNERS_AFTER_SCALING = {
+    "A write to `scale` on kube-apiserver 1.34 can record no owner, or record the same manager twice.": (
+        r"metadata.managedFields",
+        r"code: (200 != 409|409 != 200)",
+        r"Apply failed with",
+    ),
+}
+"""The same as `LOST_OWNERS`, but only after a write to `scale`."""
+
+DIVERGING_WRITES = {
+    "kube-apiserver 1.34 fails if a field manager's version lacks one of the object's fields.": (
+        r"(?s)code: 500 != 200 (?!failed to create typed patch).*field not declared in schema",
+    ),
+    "kube-apiserver 1.34 cannot apply a Scale unless a manager already owns the replicas.": (
+        r"/scale code: 500 != 200 .*invalid group/version: autoscaling/v1",
+    ),
+    "kube-apiserver 1.34 sends an object without metadata to the conversion webhook, and then refuses it.": (
+        r"code: 500 != 200 failed to prune fields.*returned invalid metadata",
+    ),
+    "kube-apiserver reports a conflict if a Scale with zero replicas is applied to zero replicas.": (
+        r"/scale code: 409 != 200 .*spec.replicas",
+    ),
+    "After a schema change, kube-apiserver leaves the empty parents of fields that are no longer applied.": (
+        r'\.spec\.\w+: ({"metadata": {}}|{}|null) != "<absent>"',
+    ),
+    "kube-apiserver validates an unchanged spec again if it contains preserved unknown fields.": (
+        r'code: 422 != 200 .*is invalid: \[?spec(.size: Required value|: Invalid value: "object": failed rule)',
+    ),
+}
+"""The defects of kube-apiserver after which the servers store different objects."""
+
+
+def matches(reasons, text):
+    return any(re.search(pattern, text) for patterns in reasons.values() for pattern in patterns)
+
 
 def is_known_refusal(request, message):
-    text = f"{message} {request}"
-    return any(re.search(pattern, text) for patterns in REFUSALS.values() for pattern in patterns)
+    return matches(REFUSALS, f"{message} {request}")

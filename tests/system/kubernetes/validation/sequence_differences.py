@@ -1,0 +1,168 @@
+"""Compares what a client observed during the same sequence on kube-apiserver and on edgekube."""
+
+import json
+import re
+from typing import Any, NamedTuple
+
+from tests.system.kubernetes.validation.known_differences import (
+    DIVERGING_WRITES,
+    LOST_OWNERS,
+    NOT_ESTABLISHED,
+    OWNERS_AFTER_SCALING,
+    SEQUENCE_DIFFERENCES,
+    matches,
+)
+from tests.system.kubernetes.validation.sequence_runner import Observation
+from tests.system.kubernetes.validation.sequences import APPLY
+
+ABSENT = "<absent>"
+UNPREDICTABLE = frozenset(
+    {
+        "uid",
+        "resourceVersion",
+        "time",
+        "creationTimestamp",
+        "deletionTimestamp",
+        "lastTransitionTime",
+        "clientConfig",
+    }
+)
+OBJECTS = re.compile(r"/apis/[^/]+\.example\.com/[^/]+/.+")
+VERSION_DOCUMENT = re.compile(r"(/openapi/v3)?/apis/[^/]+/[^/]+")
+
+
+class Difference(NamedTuple):
+    field: str
+    expected: Any
+    found: Any
+    kubernetes: Observation
+    edgekube: Observation
+
+    def __str__(self):
+        step = self.kubernetes.step
+        values = f"{json.dumps(self.expected)} != {json.dumps(self.found)}"
+        return f"{step.method} {step.path} {self.field}: {values} {self.kubernetes.body.get('message', '')}"
+
+
+def compare(kubernetes, edgekube):
+    """Yield the differences without a known reason for each pair of observations that can be compared."""
+    yield from _compare_definitions(_of_definitions(kubernetes), _of_definitions(edgekube))
+    yield from _compare_objects(_of_objects(kubernetes), _of_objects(edgekube))
+
+
+def _of_objects(observations):
+    return [each for each in observations if OBJECTS.fullmatch(each.step.path)]
+
+
+def _of_definitions(observations):
+    # kube-apiserver also lists the versions of a CRD that is not established. They have no documents.
+    return [
+        each
+        for each in observations
+        if not OBJECTS.fullmatch(each.step.path)
+        and (each.code == 200 or not VERSION_DOCUMENT.fullmatch(each.step.path))
+    ]
+
+
+def _compare_definitions(kubernetes, edgekube):
+    is_established = True
+    for expected, found in zip(kubernetes, edgekube, strict=False):
+        if expected.step.path == "definitions":
+            is_established = "NotAccepted" not in json.dumps(expected.body)
+        differences = _differences(expected, found)
+        yield [each for each in differences if is_established or not matches(NOT_ESTABLISHED, str(each))]
+
+
+def _compare_objects(kubernetes, edgekube):
+    """Compare the requests for objects, until a defect of kube-apiserver makes the objects differ."""
+    has_same_owners = True
+    has_scaled = False
+    for expected, found in zip(kubernetes, edgekube, strict=False):
+        if "events" in expected.body and "too old resource version" in str(expected.body):
+            # kube-apiserver started its watch cache only after it had served the list.
+            continue
+        differences = _differences(expected, found)
+        text = "\n".join(map(str, differences))
+        is_apply = expected.step.content_type == APPLY
+        if matches(LOST_OWNERS, text) or (has_scaled and matches(OWNERS_AFTER_SCALING, text)):
+            has_same_owners = False
+        if matches(DIVERGING_WRITES, text) or (
+            is_apply and not has_same_owners and _without_owners(differences)
+        ):
+            if "dryRun" not in expected.step.query and min(expected.code, found.code) < 300:
+                return
+            continue
+        has_scaled |= expected.step.method != "GET" and expected.body.get("kind") == "Scale"
+        yield differences if has_same_owners else _without_owners(differences)
+
+
+def _without_owners(differences):
+    return [each for each in differences if "managedFields" not in each.field]
+
+
+def _differences(expected, found):
+    if expected.code != found.code:
+        values = [("code", expected.code, found.code)]
+    elif not expected.body:
+        # For an unknown path, kube-apiserver responds with plain text instead of a Status.
+        values = []
+    else:
+        values = _different_values(_comparable(expected), _comparable(found), path="")
+    differences = [Difference(*each, expected, found) for each in values]
+    return [each for each in differences if not matches(SEQUENCE_DIFFERENCES, str(each))]
+
+
+def _comparable(observation):
+    body = _normalized(observation.body)
+    if body.get("details", {}).get("causes") and observation.code != 500:
+        # The message repeats the causes in no fixed order.
+        body["message"] = body["message"].partition(":")[0]
+    if "events" in body:
+        body["events"] = list(_changes(body["events"]))
+    return {"warnings": sorted(observation.warnings), **body}
+
+
+def _changes(events):
+    """Omit the events that change only managed fields. Their number depends on the clock."""
+    latest = {}
+    for event in events:
+        metadata = event["object"]["metadata"]
+        content = event["object"] | {"metadata": metadata | {"managedFields": None}}
+        if event["type"] != "MODIFIED" or latest.get(metadata["name"]) != content:
+            yield event
+        latest[metadata.get("name")] = content
+
+
+def _normalized(value, name=""):
+    """Replace the values and the orders that differ between two runs on kube-apiserver itself."""
+    if name in UNPREDICTABLE and value:
+        return "<set>"
+    if isinstance(value, dict):
+        return {key: _normalized(inner, key) for key, inner in value.items()}
+    if not isinstance(value, list):
+        return "<age>" if isinstance(value, str) and re.fullmatch(r"(\d+[ms])+", value) else value
+    items = [_normalized(item) for item in value]
+    match name:
+        case "managedFields":
+            keys = ("manager", "operation", "apiVersion", "subresource")
+            return {"<" + " ".join(item.get(key, "") for key in keys) + ">": item for item in items}
+        case "resources":
+            return {f"<{item.get('name') or item['resource']}>": item for item in items}
+        case "causes":
+            return sorted(items, key=lambda item: (item.get("field", ""), item.get("message", "")))
+        case "verbs":
+            return sorted(items)
+    return items
+
+
+def _different_values(expected, found, *, path):
+    if isinstance(expected, dict) and isinstance(found, dict):
+        for key in sorted(expected.keys() | found.keys()):
+            yield from _different_values(
+                expected.get(key, ABSENT), found.get(key, ABSENT), path=f"{path}.{key}"
+            )
+    elif isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
+        for pair in zip(expected, found, strict=True):
+            yield from _different_values(*pair, path=f"{path}[]")
+    elif expected != found:
+        yield path, expected, found
