@@ -173,13 +173,12 @@ class NamespaceReconciler:
 
     async def _delete_all_content(self, namespace: str) -> RemainingContent:
         remaining = RemainingContent()
-        resources = [
-            resource
-            for resource in self._scheme
-            if resource.namespaced and {"list", "delete"} <= set(resource.verbs)
-        ]
-        resources.sort(key=lambda row: row.group_resource != "pods")
-        for resource in resources:
+        # Deleting an object again through an older version would remove fields that its finalizers may need.
+        preferred: dict[str, AnyResource] = {}
+        for resource in self._scheme:
+            if resource.namespaced and {"list", "delete"} <= set(resource.verbs):
+                preferred.setdefault(resource.group_resource, resource)
+        for resource in sorted(preferred.values(), key=lambda each: each.group_resource != "pods"):
             try:
                 await self._delete_resource(resource, namespace, remaining)
             except (NotFound, MethodNotAllowed):
