@@ -98,6 +98,7 @@ OWNERS_AFTER_SCALING = {
         r"metadata.managedFields",
         r"code: (200 != 409|409 != 200)",
         r"Apply failed with",
+        r" \.events: ",
     ),
 }
 """The same as `LOST_OWNERS`, but only after a write to `scale`."""
@@ -115,11 +116,15 @@ DIVERGING_WRITES = {
     "kube-apiserver reports a conflict if a Scale with zero replicas is applied to zero replicas.": (
         r"/scale code: 409 != 200 .*spec.replicas",
     ),
+    "If an apply leaves a map or a list empty, kube-apiserver 1.34 replaces it with null or removes it.": (
+        r'(code: 422 != 200|details.causes:) .*must be of type (object|array): "null"',
+        r' \.spec(\.\w+)?: "<absent>" != ({"\w+": \[\]}|{}|\[\]) ',
+    ),
     "After a schema change, kube-apiserver leaves the empty parents of fields that are no longer applied.": (
         r'\.spec\.\w+: ({"metadata": {}}|{}|null) != "<absent>"',
     ),
     "kube-apiserver validates an unchanged spec again if it contains preserved unknown fields.": (
-        r'code: 422 != 200 .*is invalid: \[?spec(.size: Required value|: Invalid value: "object": failed rule)',
+        r'code: 422 != 200 .*invalid: \[?spec(.size: Required|: Invalid value: "object": failed rule)',
     ),
 }
 """The defects of kube-apiserver after which the servers store different objects."""

@@ -28,7 +28,7 @@ UNPREDICTABLE = frozenset(
     }
 )
 OBJECTS = re.compile(r"/apis/[^/]+\.example\.com/[^/]+/.+")
-VERSION_DOCUMENT = re.compile(r"(/openapi/v3)?/apis/[^/]+/[^/]+")
+GROUP_VERSION = re.compile(r"/apis/[^/]+/[^/]+")
 
 
 class Difference(NamedTuple):
@@ -55,18 +55,22 @@ def _of_objects(observations):
 
 
 def _of_definitions(observations):
-    # kube-apiserver also lists the versions of a CRD that is not established. They have no documents.
-    return [
-        each
-        for each in observations
-        if not OBJECTS.fullmatch(each.step.path)
-        and (each.code == 200 or not VERSION_DOCUMENT.fullmatch(each.step.path))
-    ]
+    # kube-apiserver also lists the versions of a CRD that is not established. Their documents are omitted.
+    is_served = {}
+    for each in observations:
+        path = each.step.path
+        if GROUP_VERSION.fullmatch(path):
+            is_served[path] = each.code == 200
+        if not OBJECTS.fullmatch(path) and is_served.get(path.removeprefix("/openapi/v3"), True):
+            yield each
 
 
 def _compare_definitions(kubernetes, edgekube):
     is_established = True
     for expected, found in zip(kubernetes, edgekube, strict=False):
+        if (expected.step.method == "DELETE") != (found.step.method == "DELETE"):
+            # Only one server removed the objects' finalizers. The comparison of the objects covers that.
+            return
         if expected.step.path == "definitions":
             is_established = "NotAccepted" not in json.dumps(expected.body)
         differences = _differences(expected, found)
@@ -97,7 +101,8 @@ def _compare_objects(kubernetes, edgekube):
 
 
 def _without_owners(differences):
-    return [each for each in differences if "managedFields" not in each.field]
+    """Omit managed fields, and the number of watch events, because a change of owners is an event too."""
+    return [each for each in differences if "managedFields" not in each.field and each.field != ".events"]
 
 
 def _differences(expected, found):
@@ -117,20 +122,7 @@ def _comparable(observation):
     if body.get("details", {}).get("causes") and observation.code != 500:
         # The message repeats the causes in no fixed order.
         body["message"] = body["message"].partition(":")[0]
-    if "events" in body:
-        body["events"] = list(_changes(body["events"]))
     return {"warnings": sorted(observation.warnings), **body}
-
-
-def _changes(events):
-    """Omit the events that change only managed fields. Their number depends on the clock."""
-    latest = {}
-    for event in events:
-        metadata = event["object"]["metadata"]
-        content = event["object"] | {"metadata": metadata | {"managedFields": None}}
-        if event["type"] != "MODIFIED" or latest.get(metadata["name"]) != content:
-            yield event
-        latest[metadata.get("name")] = content
 
 
 def _normalized(value, name=""):
