@@ -69,7 +69,7 @@ def remove(tree: Any, candidates: Fields, owned: Fields, field_schema: FieldSche
 
     If no field manager owns anything inside a parent field, the whole parent is removed, including its
     defaulted fields. As in Kubernetes, a list item that is no longer applied is kept only if another manager
-    owns the item itself. Ownership of a field inside the item is not enough.
+    owns the item itself. Ownership of a field inside the item is not enough. The same holds for map entries.
 
     Args:
         tree: A dict or a list.
@@ -97,9 +97,10 @@ def _remove_fields(
         if element not in candidates:
             remaining[name] = item
         elif element in owned:
-            remaining[name] = _remove_nested(
-                item, candidates[element], owned[element], field_schema.children[name]
-            )
+            child = field_schema.children[name]
+            is_declared = name in field_schema.children
+            if is_declared or member(owned[element]) or not member(candidates[element]):
+                remaining[name] = _remove_nested(item, candidates[element], owned[element], child)
     return remaining
 
 

@@ -28,12 +28,7 @@ async def in_request_version(request: WriteRequest, stored: StoredObject) -> Sto
 
 async def value_to_store(request: WriteRequest, tree: JsonObject) -> bytes:
     """Encode the object of a request in the storage version."""
-    if request.view:
-        tree = await request.view.to_storage(tree)
-    if request.is_merged and (custom := _storage_of(request).custom):
-        tree = msgspec.json.decode(encode(tree))
-        await request.offload.run(custom.prune, tree)
-    return encode(tree)
+    return encode(await request.view.to_storage(tree) if request.view else tree)
 
 
 async def is_stored(store: Store, request: WriteRequest, *, new: JsonObject, old: JsonObject) -> bool:
@@ -56,19 +51,16 @@ def _without_times(tree: JsonObject) -> JsonObject:
     return {**tree, "metadata": {**tree["metadata"], "managedFields": owned}}
 
 
-def _storage_of(request: WriteRequest) -> AnyResource:
-    return request.view.storage if request.view else request.target.resource
-
-
 async def as_read(request: WriteRequest, body: bytes) -> bytes:
-    """Add the defaults of the storage version to an object that was just written, as the next read will."""
-    storage = _storage_of(request)
-    return await request.offload.run(_with_defaults, storage, body) if storage.custom else body
+    """Apply the schema of the storage version to an object that was just written, as the next read will."""
+    storage = request.view.storage if request.view else request.target.resource
+    return await request.offload.run(_with_schema, storage, body) if storage.custom else body
 
 
-def _with_defaults(resource: AnyResource, body: bytes) -> bytes:
+def _with_schema(resource: AnyResource, body: bytes) -> bytes:
     assert resource.custom is not None
     tree = msgspec.json.decode(body)
+    resource.custom.prune(tree)
     with suppress(RequestEntityTooLarge):
         resource.custom.fill(tree)
         return msgspec.json.encode(tree)

@@ -48,7 +48,7 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     def is_merged(self) -> bool:
         """Whether the server built the new object from an applied configuration or a Scale.
 
-        Such a custom resource is validated as it is, and pruned only when it is stored.
+        Such a custom resource is validated as it is, and pruned only when it is converted or read.
         """
         return self.applied or self.target.subresource == "scale"
 

@@ -65,6 +65,7 @@ SEQUENCE_DIFFERENCES = {
         r"/(status|scale) \.(message|details): .* (not found|does not exist)$",
         r"details.causes: .*rejected our request due to an error",
         r"code: 415 != 404",
+        r"/scale code: 409 != 400",
     ),
     "kube-apiserver keeps a removed version of a CRD in OpenAPI v3 until it restarts.": (
         r'/openapi/v3/\S+ \.(paths\.\S+|schemas.com.example(\.\w+){3}): .* != "<absent>"',
@@ -72,9 +73,16 @@ SEQUENCE_DIFFERENCES = {
     "A status write does not check the unchanged spec again only to warn about it.": (
         r"/status \.warnings: .*(failed rule|Forbidden: too long)",
     ),
+    "kube-apiserver first tries a patch on its cached object, and keeps the warnings if that was outdated.": (
+        r"PATCH \S+ \.warnings: \[[^,]*failed rule[^,]*\] != \[\]",
+    ),
+    "In OpenAPI, kube-apiserver uses a list kind that was requested but not accepted.": (
+        r"/openapi/\S+ \.schemas\.\S+\.(Things|\w+List): ",
+    ),
     "Generated descriptions have another text.": (r'\.description: "(?!The (size|spec)\.)',),
     "`deletecollection` returns the objects after they were marked for deletion, and no list version.": (
-        r"DELETE \S+ \.(items\[\].metadata.(deletion\w+|generation)|metadata.resourceVersion):",
+        r"DELETE \S+ \.items\[\].(metadata.(deletion\w+|generation)|spec\S*|status\S*):",
+        r"DELETE \S+ \.metadata.resourceVersion:",
     ),
 }
 """The differences in a generated sequence that do not affect its later steps."""
@@ -104,8 +112,8 @@ OWNERS_AFTER_SCALING = {
 """The same as `LOST_OWNERS`, but only after a write to `scale`."""
 
 DIVERGING_WRITES = {
-    "kube-apiserver 1.34 fails if a field manager's version lacks one of the object's fields.": (
-        r"(?s)code: 500 != 200 (?!failed to create typed patch).*field not declared in schema",
+    "kube-apiserver 1.34 fails if the object does not fit the schema of a field manager's version.": (
+        r"(?s)code: 500 != 200 (?!failed to create typed).*(field not declared|explicit null|duplicate)",
     ),
     "kube-apiserver 1.34 cannot apply a Scale unless a manager already owns the replicas.": (
         r"/scale code: 500 != 200 .*invalid group/version: autoscaling/v1",
@@ -119,9 +127,10 @@ DIVERGING_WRITES = {
     "If an apply leaves a map or a list empty, kube-apiserver 1.34 replaces it with null or removes it.": (
         r'(code: 422 != 200|details.causes:) .*must be of type (object|array): "null"',
         r' \.spec(\.\w+)?: "<absent>" != ({"\w+": \[\]}|{}|\[\]) ',
+        r' \.spec: "<absent>" != .*": \[\]',
     ),
     "After a schema change, kube-apiserver leaves the empty parents of fields that are no longer applied.": (
-        r'\.spec\.\w+: ({"metadata": {}}|{}|null) != "<absent>"',
+        r'\.spec\.\w+: ({"metadata": {}}|{}|\[\]|null) != "<absent>"',
     ),
     "kube-apiserver validates an unchanged spec again if it contains preserved unknown fields.": (
         r'code: 422 != 200 .*invalid: \[?spec(.size: Required|: Invalid value: "object": failed rule)',
