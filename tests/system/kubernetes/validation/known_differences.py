@@ -55,9 +55,7 @@ SEQUENCE_DIFFERENCES = {
     'The managed fields of built-in kinds have fewer "." keys.': (
         r'(definitions|apiservices).*\.\.: {} != "<absent>"',
     ),
-    "kube-apiserver omits a time or a hash that edgekube provides.": (
-        r'(>\.time|storageVersionHash): "<absent>"',
-    ),
+    "kube-apiserver sometimes omits a hash that edgekube provides.": (r'storageVersionHash: "<absent>"',),
     "Only the wording or the number of the reasons for a refusal differs.": (
         r"customresourcedefinitions/\S+ \.(message|details.causes).*storedVersions",
         r"/scale \.(message|details.causes).*Apply failed",
@@ -95,6 +93,9 @@ NOT_ESTABLISHED = {
 """The differences while a CRD waits for its names."""
 
 LOST_OWNERS = {
+    "kube-apiserver records no manager for an applied spec that has only an empty list.": (
+        r'Apply [^>]*>.fieldsV1.f:spec: "<absent>" != {} ',
+    ),
     "kube-apiserver 1.34 drops all managed fields if a manager's version lacks one of the object's fields.": (
         r'metadata.managedFields: "<absent>" != ',
     ),
@@ -128,6 +129,9 @@ DIVERGING_WRITES = {
         r'(code: 422 != 200|details.causes:) .*must be of type (object|array): "null"',
         r' \.spec(\.\w+)?: "<absent>" != ({"\w+": \[\]}|{}|\[\]) ',
         r' \.spec: "<absent>" != .*": \[\]',
+    ),
+    "kube-apiserver keeps a field that is no longer applied if its parent is atomic in another version.": (
+        r'PATCH \S+ \.spec.secret.key: "x" != "<absent>"',
     ),
     "After a schema change, kube-apiserver leaves the empty parents of fields that are no longer applied.": (
         r'\.spec\.\w+: ({"metadata": {}}|{}|\[\]|null) != "<absent>"',

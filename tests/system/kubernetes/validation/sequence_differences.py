@@ -20,7 +20,6 @@ UNPREDICTABLE = frozenset(
     {
         "uid",
         "resourceVersion",
-        "time",
         "creationTimestamp",
         "deletionTimestamp",
         "lastTransitionTime",
@@ -111,10 +110,20 @@ def _differences(expected, found):
     elif not expected.body:
         # For an unknown path, kube-apiserver responds with plain text instead of a Status.
         values = []
+    elif len(expected.body.get("events", ())) > len(found.body.get("events", ())):
+        # kube-apiserver also stores some writes that change only the time of a field manager.
+        values = _different_values(_distinct_events(expected), _distinct_events(found), path=".events")
     else:
         values = _different_values(_comparable(expected), _comparable(found), path="")
     differences = [Difference(*each, expected, found) for each in values]
     return [each for each in differences if not matches(SEQUENCE_DIFFERENCES, str(each))]
+
+
+def _distinct_events(observation):
+    objects = [
+        (event["type"] == "DELETED", event["object"]) for event in _normalized(observation.body["events"])
+    ]
+    return [list(each) for index, each in enumerate(objects) if each not in objects[:index]]
 
 
 def _comparable(observation):
@@ -137,7 +146,10 @@ def _normalized(value, name=""):
     match name:
         case "managedFields":
             keys = ("manager", "operation", "apiVersion", "subresource")
-            return {"<" + " ".join(item.get(key, "") for key in keys) + ">": item for item in items}
+            return {
+                "<" + " ".join(item.get(key, "") for key in keys) + ">": item | {"time": None}
+                for item in items
+            }
         case "resources":
             return {f"<{item.get('name') or item['resource']}>": item for item in items}
         case "causes":
