@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import shlex
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
@@ -11,12 +13,22 @@ import aiohttp
 
 from edgekube.host.network.netns import run_inside
 from tests.support.e2e.harness import LabCluster
+from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 
 CLIENT_MACHINE = "client1"
 PASSWORD = "correct-horse"
 TIMEOUT_SECONDS = 240
 """The time that an application gets to start and respond. Home Assistant is the slowest."""
+
+
+def start_name_server(cluster):
+    """Give the pods an upstream DNS server until the lab stops. Some programs look up external names."""
+    address = cluster.lab.address(CLIENT_MACHINE)
+    command = shlex.join([sys.executable, str(REPO_ROOT / "tests/support/name_server.py"), address])
+    cluster.lab.run(CLIENT_MACHINE, ["sh", "-c", f"{command} >/dev/null 2>&1 &"])
+    servers = f"--from-literal=upstreamNameservers={json.dumps([address])}"
+    cluster.kubectl("-n", "kube-system", "create", "configmap", "edgekube-dns", servers)
 
 
 @dataclass(frozen=True)

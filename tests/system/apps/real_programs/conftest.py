@@ -1,16 +1,13 @@
 """Starts a lab with one server and two nodes, installs the applications, and sets them up."""
 
 import json
-import shlex
 import shutil
-import sys
 from datetime import UTC, datetime
 
 import pytest
 
 from edgekube.lib import pki
 from tests.support.e2e.harness import running_lab
-from tests.support.paths import REPO_ROOT
 from tests.support.registry import Registry
 from tests.system.apps.real_programs import objects
 from tests.system.apps.real_programs.clients import (
@@ -21,17 +18,9 @@ from tests.system.apps.real_programs.clients import (
     NodeRed,
     PostgreSql,
     Prometheus,
+    start_name_server,
 )
 from tests.system.apps.real_programs.images import RECIPES, build_image
-
-
-def start_name_server(cluster):
-    """Give the pods an upstream DNS server until the lab stops. Home Assistant looks up public names."""
-    address = cluster.lab.address(CLIENT_MACHINE)
-    command = shlex.join([sys.executable, str(REPO_ROOT / "tests/support/name_server.py"), address])
-    cluster.lab.run(CLIENT_MACHINE, ["sh", "-c", f"{command} >/dev/null 2>&1 &"])
-    servers = f"--from-literal=upstreamNameservers={json.dumps([address])}"
-    cluster.kubectl("-n", "kube-system", "create", "configmap", "edgekube-dns", servers)
 
 
 @pytest.fixture(scope="module")

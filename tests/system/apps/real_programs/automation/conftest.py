@@ -15,7 +15,7 @@ from tests.support import argo_cd
 from tests.support.e2e.harness import running_lab
 from tests.support.registry import Registry
 from tests.system.apps.real_programs.automation.shop import HOST, Repository, application
-from tests.system.apps.real_programs.clients import CLIENT_MACHINE
+from tests.system.apps.real_programs.clients import CLIENT_MACHINE, start_name_server
 from tests.system.apps.real_programs.images import Contents, Recipe, build_image
 from tests.system.apps.real_programs.objects import apply, wait_for_workloads
 
@@ -68,6 +68,7 @@ def cluster(tmp_path_factory):
             wait_for_workloads(cluster, ("default", argo_cd.NAMESPACE))
         shutil.rmtree(folder / "registry")
         cluster.lab.power(CLIENT_MACHINE, "on")
+        start_name_server(cluster)
         yield cluster
     shutil.rmtree(folder / "lab/disks")
 
