@@ -253,5 +253,5 @@ def decode_frame(message: Message) -> Frame | None:
         frame = Frame._make(unpacker.unpack() for _ in Frame._fields)
     except (msgpack.UnpackException, ValueError):
         return None
-    is_whole = length == len(frame) and unpacker.tell() == len(message.payload)
-    return frame if is_whole and tuple(map(type, frame)) == (int, int, int, bytes) else None
+    has_no_extra_data = length == len(frame) and unpacker.tell() == len(message.payload)
+    return frame if has_no_extra_data and tuple(map(type, frame)) == (int, int, int, bytes) else None

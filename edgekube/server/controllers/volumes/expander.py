@@ -31,7 +31,7 @@ def requested_expansion(claim: Claim) -> str:
 
 
 def expansion_obstacle(claim: Claim, volume: Volume | None) -> str:
-    """Return what the owner must do before a claim of a static volume can grow, or ""."""
+    """Return the reason why a claim of a static volume cannot grow and the remedy, or ""."""
     size = requested_expansion(claim)
     if not size or volume is None or not _is_static(volume) or _has_capacity(volume, size):
         return ""

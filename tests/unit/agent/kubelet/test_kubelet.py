@@ -729,7 +729,8 @@ async def test_placeholder_token_is_replaced_as_soon_as_the_server_responds(
     await harness.stop()
     harness.machine.power_off()
     shutil.rmtree(volumes)
-    create, run = ContainerCreator.create, ContainerRunner.run
+    create = ContainerCreator.create
+    run = ContainerRunner.run
     at_start = []
 
     async def connect_and_create(*args):
