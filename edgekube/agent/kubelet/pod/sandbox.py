@@ -42,13 +42,15 @@ from edgekube.lib.aio import cancel_and_wait, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError, problem_reason_of
-from edgekube.lib.tasks import gather
+from edgekube.lib.tasks import gather, time_limit
 
 HEAD_START_SECONDS = 0.03
 """The longest time for which network setup waits so that other work can use the event loop first.
 
 The volumes and the container specification go first, because the runtime cannot begin without them.
 """
+TOKEN_RETRY_SECONDS = 2.0
+"""The longest delay of a container's start for a second token request. The connection may be dead."""
 INGRESS = "kubernetes.io/ingress-bandwidth"
 EGRESS = "kubernetes.io/egress-bandwidth"
 MIN_BITS_PER_SECOND = 1000
@@ -124,6 +126,13 @@ class PodTokens:
             if source.service_account_token is not None
         ]
         await gather(*requests)
+
+    async def prefetch_quickly(self, pod: core_v1.Pod) -> bool:
+        """Prefetch the pod's tokens, and return whether one has arrived within `TOKEN_RETRY_SECONDS`."""
+        with contextlib.suppress(TimeoutError):
+            async with time_limit(TOKEN_RETRY_SECONDS):
+                await self.prefetch(pod)
+        return bool(self._prefetched)
 
     async def get(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
         """Return a service account token and its expiration time. A prefetched token is used only once.
@@ -291,7 +300,7 @@ class SandboxVolumes:
 
     async def retry_tokens(self, pod: core_v1.Pod) -> None:
         """Replace placeholder tokens if the server responds now. Many programs read a token only once."""
-        if self.worker_state.lacks_token:
+        if self.worker_state.lacks_token and await self.tokens.prefetch_quickly(pod):
             await self.make(pod, MakeVolumes())
 
     async def _token(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
