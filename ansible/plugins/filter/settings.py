@@ -57,6 +57,7 @@ COMMA_SEPARATED = {
     "kubelet-allow-cidr",
     "node-labels",
     "register-with-taints",
+    "runtime-handlers",
     "ssh-ports",
 }
 
