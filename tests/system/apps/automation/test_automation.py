@@ -12,7 +12,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from tests.support import argo_cd
 from tests.support.waiting import eventually
-from tests.system.apps.real_programs.automation.shop import BROKEN, HOST, summary, workload_health
+from tests.system.apps.automation.shop import BROKEN, HOST, summary, workload_health
 from tests.system.apps.real_programs.clients import TIMEOUT_SECONDS, Browser
 from tests.system.apps.real_programs.objects import apply
 

@@ -1,6 +1,6 @@
 """Starts a lab with Argo CD and Pebble.
 
-These programs have their own lab, because Traefik replaces the built-in ingress in the other one.
+These programs have their own suite, because Traefik replaces the built-in ingress in `real_programs`.
 """
 
 import shutil
@@ -14,7 +14,7 @@ from edgekube.lib.formats import yaml
 from tests.support import argo_cd
 from tests.support.e2e.harness import running_lab
 from tests.support.registry import Registry
-from tests.system.apps.real_programs.automation.shop import HOST, Repository, application
+from tests.system.apps.automation.shop import HOST, Repository, application
 from tests.system.apps.real_programs.clients import CLIENT_MACHINE, start_name_server
 from tests.system.apps.real_programs.images import Contents, Recipe, build_image
 from tests.system.apps.real_programs.objects import apply, wait_for_workloads
