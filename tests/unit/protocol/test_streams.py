@@ -1,6 +1,7 @@
 """Tests for streams between the server and a node, over an in-memory broker."""
 
 import asyncio
+import tracemalloc
 from contextlib import asynccontextmanager
 
 import msgspec
@@ -208,6 +209,21 @@ async def test_server_closes_a_stream_when_the_node_violates_the_streaming_proto
 )
 def test_malformed_frame_is_dropped(payload):
     assert decode_frame(Message("topic", payload)) is None
+
+
+def test_nested_arrays_in_a_frame_are_not_built():
+    assert decode_frame(Message("topic", Frame(1, FrameType.ACCEPT).encode()))  # This imports msgpack.
+    tree = []
+    for _ in range(9):
+        tree = [tree] * 4
+    payload = msgspec.msgpack.encode(tree)
+    tracemalloc.start()
+    try:
+        assert decode_frame(Message("topic", payload)) is None
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10 * len(payload)
 
 
 async def test_closing_a_stream_on_the_server_cancels_its_unresponsive_handler_on_the_node(monkeypatch):
