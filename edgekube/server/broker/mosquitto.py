@@ -129,6 +129,9 @@ def render(options: BrokerOptions, *, settings: Mapping[str, object], listener: 
         "set_tcp_nodelay": "true",
         "sys_interval": "0",
         "log_dest": "stderr",
+        # Otherwise, Mosquitto 2.0.11 leaves the error of a failed TLS handshake in OpenSSL's queue, and later
+        # disconnects another client for it. These messages are notices, which no broker logs.
+        "connection_messages": "true",
         # This keeps Mosquitto from switching users by itself. It already starts as its own user.
         "user": "root",
     }
@@ -173,8 +176,7 @@ def configuration(options: BrokerOptions) -> str:
         # disconnects a client or exits.
         "memory_limit": min(options.memory_bytes or machine_memory_bytes() // 4, 1 << 30),
         "max_keepalive": "300",
-        "log_type": ("error", "warning", "notice"),
-        "connection_messages": "false",
+        "log_type": ("error", "warning"),
     }
     return render(options, settings=settings, listener=listener)
 

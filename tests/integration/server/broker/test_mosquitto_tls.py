@@ -1,6 +1,8 @@
 """Tests the TLS sessions and ciphers of the broker for nodes."""
 
 import asyncio
+import os
+import signal
 import socket
 import ssl
 from functools import partial
@@ -14,6 +16,8 @@ from tests.support.mqtt import ONE, MqttLab
 
 CONNECT = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01x"
 ACCEPTED = b"\x20\x02\x00\x00"
+PING = b"\xc0\x00"
+PONG = b"\xd0\x00"
 
 
 @pytest.mark.attack("stolen board", "resumes a TLS session to use an expired certificate")
@@ -39,6 +43,43 @@ async def test_broker_does_not_resume_tls_sessions(tmp_path):
         context.maximum_version = ssl.TLSVersion.TLSv1_2
         with pytest.raises(ssl.SSLError, match="PROTOCOL_VERSION"):
             await asyncio.to_thread(connect)
+    finally:
+        await lab.kill_broker()
+
+
+@pytest.mark.attack("LAN host", "disconnects a node from the broker with a failed TLS handshake")
+@pytest.mark.parametrize("request_bytes", [b"", b"GET /"])
+async def test_failed_handshake_does_not_disconnect_another_client(tmp_path, request_bytes):
+    lab = MqttLab(tmp_path)
+    lab.issue(ONE)
+    context = verifying_context(cafile=tmp_path / "ca.crt")
+    context.load_cert_chain(tmp_path / f"{ONE}.crt", tmp_path / f"{ONE}.key")
+
+    def fail_handshake():
+        # The pause makes the request arrive before Mosquitto accepts the connection, as on a busy server.
+        os.kill(lab.broker.pid, signal.SIGSTOP)
+        with socket.create_connection(("127.0.0.1", lab.port), timeout=30) as stranger:
+            stranger.sendall(request_bytes)
+            stranger.shutdown(socket.SHUT_WR)
+            os.kill(lab.broker.pid, signal.SIGCONT)
+            stranger.recv(100)
+
+    def ping_in_two_parts():
+        with (
+            socket.create_connection(("127.0.0.1", lab.port), timeout=30) as plain,
+            context.wrap_socket(plain, server_hostname="127.0.0.1") as tls,
+        ):
+            tls.sendall(CONNECT)
+            assert tls.recv(4) == ACCEPTED
+            fail_handshake()
+            tls.sendall(PING[:1])
+            fail_handshake()  # Afterward, Mosquitto has read the first part.
+            tls.sendall(PING[1:])
+            return tls.recv(2)
+
+    await lab.start_broker()
+    try:
+        assert await asyncio.to_thread(ping_in_two_parts) == PONG
     finally:
         await lab.kill_broker()
 
