@@ -39,7 +39,7 @@ from edgekube.host.runtime.podman.oom_score import clamp_oom_score, oom_score_fl
 from edgekube.host.runtime.podman.private_files.bundles import read_process, read_user
 from edgekube.host.runtime.podman.private_files.conmon import has_lost_conmon
 from edgekube.host.runtime.podman.private_files.event_log import ACTIONS, EventLog, PodmanEvent
-from edgekube.host.runtime.podman.private_files.handlers import is_gvisor
+from edgekube.host.runtime.podman.private_files.handlers import check_gvisor_version, is_gvisor
 from edgekube.host.runtime.podman.private_files.oci_runtime import StartRecords
 from edgekube.host.runtime.podman.processes import ContainerProcesses
 from edgekube.host.runtime.podman.translate import (
@@ -396,10 +396,12 @@ class PodmanContainers:
         if self._executor is None:
             if spec.handler not in await self.handlers():
                 raise RuntimeHandlerNotFound(spec.handler)
-        elif is_gvisor(self._executor.handlers.find(spec.handler)) and spec.pid_of:
-            raise InvalidContainerSpec(
-                "with gVisor, a container cannot use hostPID, shareProcessNamespace or targetContainerName"
-            )
+        elif is_gvisor(program := self._executor.handlers.find(spec.handler)):
+            check_gvisor_version(await self._executor.version_of(program))
+            if spec.pid_of:
+                raise InvalidContainerSpec(
+                    "gVisor does not support hostPID, shareProcessNamespace or targetContainerName"
+                )
 
     def _has_own_kernel(self, container: str) -> bool:
         """Return whether the processes in a container's cgroup are those of gVisor, and not of the app."""

@@ -230,6 +230,13 @@ class OciExecutor:
                 f"cannot update the limits: {result.output.decode(errors='replace').strip()}"
             )
 
+    async def version_of(self, program: str) -> str:
+        """Return the output of a runtime's `--version`, or raise ContainerRuntimeError."""
+        try:
+            return (await self._call((program, "--version"))).output.decode(errors="replace")
+        except OSError as error:
+            raise ContainerRuntimeError(f"cannot run {program}: {error}") from error
+
     async def _call(self, command: Sequence[str], stdin: bytes = b"") -> ExecResult:
         process = await asyncio.create_subprocess_exec(
             *self._enter,

@@ -5,17 +5,31 @@ agent links the handler's program into the container's directory. The script and
 for as long as the container exists, so a later change of the handlers does not affect the container.
 """
 
+import re
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from edgekube.host.runtime.base import ContainerRuntimeError, RuntimeHandlerNotFound
+from edgekube.host.runtime.base import ContainerRuntimeError, InvalidContainerSpec, RuntimeHandlerNotFound
 from edgekube.host.runtime.podman.private_files.oci_runtime import BUNDLES, GVISOR, PROGRAM_LINK
+
+MIN_GVISOR_RELEASE = "20240729"
+"""Debian 13's release. With Debian 12's, a blocking read from a socket fails with EAGAIN."""
 
 
 def is_gvisor(program: str) -> bool:
     """Return whether an OCI runtime is gVisor, whose containers have their own kernel."""
     return Path(program).name == GVISOR
+
+
+def check_gvisor_version(output: str) -> None:
+    """Raise InvalidContainerSpec if the output of `runsc --version` names a release that breaks apps."""
+    release = re.search(r"\b20\d{6}\b", output)
+    if release and release[0] < MIN_GVISOR_RELEASE:
+        raise InvalidContainerSpec(
+            f"gVisor {release[0]} is too old. Install release {MIN_GVISOR_RELEASE} or later on the node, "
+            "such as the runsc package of Debian 13"
+        )
 
 
 class RuntimeHandlers:

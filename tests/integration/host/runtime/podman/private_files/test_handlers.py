@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.host.runtime.base import RuntimeHandlerNotFound
+from edgekube.host.runtime.base import InvalidContainerSpec, RuntimeHandlerNotFound
 from edgekube.host.runtime.podman.private_files.oci_runtime import oci_runtime_program
 from edgekube.host.runtime.podman.runtime import open_runtime
 from edgekube.host.runtime.spec import ResourceLimits
@@ -53,3 +53,17 @@ async def test_uninstalled_runtime_is_reported_and_its_container_can_be_removed(
     await configured.containers.stop(container, grace=0)
     await configured.containers.remove(container)
     assert not await configured.containers.list()
+
+
+async def test_gvisor_of_debian_12_is_refused_until_it_is_upgraded(node, tmp_path):
+    program = tmp_path / "runsc"
+    program.write_text("#!/bin/sh\necho runsc version 0.0~20221219.0\n")
+    program.chmod(0o755)
+    runtime = open_runtime(node.machine.service.url, handlers={"safe": str(program)})
+    try:
+        with pytest.raises(InvalidContainerSpec, match="gVisor 20221219 is too old"):
+            await runtime.containers.create(node.spec(handler="safe"))
+        program.write_text("#!/bin/sh\necho runsc version 0.0~20240729.0\n")
+        await runtime.containers.remove(await runtime.containers.create(node.spec(handler="safe")))
+    finally:
+        await runtime.close()
