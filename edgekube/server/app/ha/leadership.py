@@ -16,6 +16,7 @@ from edgekube.apiserver.store.replicated import ReplicatedStore
 from edgekube.client.control.informer import Informers
 from edgekube.config.options import ServerOptions
 from edgekube.host.network.neighbors import virtual_ip
+from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.supervisor import Component, LoopGroup, Restart
 from edgekube.server.app.control_plane import ControlPlane
 from edgekube.server.app.ha.brokers import BrokerLinks
@@ -142,4 +143,6 @@ def _servers_slice(servers: Sequence[ServerIdentity], options: ServerOptions) ->
         "etcd": options.etcd_port,
         "etcd-peer": options.etcd_port + 1,
     }
-    return endpoint_slice(SERVERS_SLICE.name, [each.address for each in servers], ports=ports)
+    # The API refuses a loopback address here, and no other machine could use it.
+    addresses = [each.address for each in servers if not is_loopback(each.address)]
+    return endpoint_slice(SERVERS_SLICE.name, addresses, ports=ports)

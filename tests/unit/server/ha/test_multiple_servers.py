@@ -3,15 +3,19 @@
 tests/system/high_availability tests complete clusters.
 """
 
+from types import SimpleNamespace
+
 import pytest
 
 from edgekube.agent.app.broker_list import BrokerList
 from edgekube.api.edge.servers import SERVERS_SLICE
+from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.apiserver.bootstrap import endpoint_slice
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.config.options import ServerOptions
 from edgekube.protocol.mqtt import open_transport
 from edgekube.protocol.options import TransportOptions
+from edgekube.server.app.ha.leadership import _servers_slice
 from edgekube.server.controllers.context import ControllerOptions
 from edgekube.server.ha.state import MembershipError, MemberState, Phase, effective_options
 
@@ -30,6 +34,11 @@ def test_joined_server_uses_the_settings_of_the_cluster_and_keeps_its_own_ip_add
     )
     with pytest.raises(MembershipError, match="--advertise"):
         effective_options(ServerOptions(advertise="10.9.9.9"), state)
+
+
+async def test_server_with_only_a_loopback_address_can_publish_the_list_of_servers(api_client):
+    listed = _servers_slice([SimpleNamespace(address="127.0.0.1")], ServerOptions())
+    assert not (await api_client.create(ENDPOINT_SLICES, listed)).endpoints
 
 
 def test_agent_discovers_the_mqtt_brokers_of_servers_that_are_added_to_the_cluster():
