@@ -80,7 +80,10 @@ class ObjectChecks:
 
     name = "object-checks"
 
-    def __init__(self, client: Client, informers: Informers, *, clock: Clock = time.time) -> None:
+    def __init__(
+        self, client: Client, informers: Informers, *, external_cloud: bool = False, clock: Clock = time.time
+    ) -> None:
+        self._external_cloud = external_cloud
         self._client = client
         self._informers = informers
         self._cluster = Cluster(informers, clock)
@@ -138,7 +141,9 @@ class ObjectChecks:
         for slow in (
             each(PERSISTENT_VOLUME_CLAIMS, states.check_claim, PODS, PERSISTENT_VOLUMES, STORAGE_CLASSES),
             each(HORIZONTAL_POD_AUTOSCALERS, states.check_autoscaler),
-            each(NODES, states.check_cloud_node),
+            each(
+                NODES, states.check_cloud_node if self._external_cloud else states.check_unexpected_instance
+            ),
             each(DEPLOYMENTS, states.check_deployment),
             each(STATEFUL_SETS, states.check_update_strategy),
             each(DAEMON_SETS, states.check_update_strategy),

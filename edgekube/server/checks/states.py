@@ -32,7 +32,7 @@ from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.controllers.pod_gc import is_out_of_service
 from edgekube.server.controllers.volumes import local_path_provisioner as local_path
-from edgekube.server.controllers.volumes.expander import expansion_obstacle
+from edgekube.server.controllers.volumes.expander import expansion_obstacle, requested_expansion
 from edgekube.server.health.claim_failures import binding_failure, claim_of, is_made_to_measure
 from edgekube.server.health.pod_failures import workload_of
 
@@ -44,12 +44,9 @@ SAME_APPLY_SECONDS = 60.0
 
 def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a claim cannot grow, or if it has no volume and no waiting pod reports that."""
-    if failure := find_condition(claim.status.conditions, "NodeResizeError"):
-        yield Problem(reason="ObjectNotReady", message=failure.message, values={"resource": "pvc"})
     if claim.status.phase == "Bound":
-        volume = cluster.of(PERSISTENT_VOLUMES).get(Key("", claim.spec.volume_name))
-        if obstacle := expansion_obstacle(claim, volume):
-            yield Problem(reason="ObjectNotReady", message=obstacle, values={"resource": "pvc"})
+        if message := _expansion_failure(claim, cluster):
+            yield Problem(reason="ObjectNotReady", message=message, values={"resource": "pvc"})
         return
     waiting = (pod for pod in cluster.within(PODS, claim.metadata.namespace) if not pod.spec.node_name)
     if any(key == key_of(claim) for pod in waiting for key, _ in pod_claims(pod)):
@@ -70,6 +67,26 @@ def check_claim(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Itera
         known = ", ".join(sorted(classes)) or "none"
         message = f'No volume matches, and there is no StorageClass "{name}". Existing classes: {known}.'
     yield Problem(reason="ClaimWithoutVolume", message=message.strip())
+
+
+def _expansion_failure(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> str:
+    """Return why a bound claim does not have the size that it requests, or ""."""
+    conditions = claim.status.conditions
+    for kind in ("ControllerResizeError", "NodeResizeError"):
+        if failure := find_condition(conditions, kind):
+            return failure.message
+    size = requested_expansion(claim)
+    # A file system grows only when a pod uses it.
+    if not size or find_condition(conditions, "FileSystemResizePending"):
+        return ""
+    volume = cluster.of(PERSISTENT_VOLUMES).get(Key("", claim.spec.volume_name))
+    if obstacle := expansion_obstacle(claim, volume):
+        return obstacle
+    if find_condition(conditions, "Resizing"):
+        return cluster.last_warning(claim, "VolumeResizeFailed")
+    return (
+        f"The claim requests {size}, but its driver has not begun to expand it. Check the driver's resizer."
+    )
 
 
 def check_claim_copies(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -> Iterator[Problem]:
@@ -122,6 +139,15 @@ def check_cloud_node(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]
     elif is_instance(node.spec.provider_id) and not provided <= listed:
         message = "The cloud controller has not listed the agent's address, so other nodes cannot use it."
         yield Problem(reason="WaitingForCloud", message=message)
+
+
+def check_unexpected_instance(node: core_v1.Node, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a node expects a vendor's cloud controller. Use it without `cloud=external`."""
+    if is_uninitialized(node) or (
+        is_instance(node.spec.provider_id) and PROVIDED_IP_ANNOTATION in node.metadata.annotations
+    ):
+        message = "Without the server's setting, that controller would also manage your boards."
+        yield Problem(reason="ExternalCloudNotSet", message=message)
 
 
 def check_autoscaler(scaler: autoscaling_v2.HorizontalPodAutoscaler, _cluster: Cluster) -> Iterator[Problem]:

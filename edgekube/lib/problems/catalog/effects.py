@@ -13,6 +13,7 @@ NODE_TAINTS = {
     "NetworkUnavailable",
     "ReadonlyFilesystem",
     "WaitingForCloud",
+    "ExternalCloudNotSet",
 }
 """The problems that only keep new pods off a node."""
 WITHOUT_EFFECTS = {

@@ -331,6 +331,13 @@ ENTRIES = {
         command="kubectl get pods -n kube-system -o wide",
         docs="nodes.md#a-node-is-waiting-for-the-cloud-controller",
     ),
+    "ExternalCloudNotSet": Entry(
+        is_external=True,
+        summary="uses a vendor's cloud controller, but the server is not set up for one",
+        remedy="Run this on every server. Load balancers without a class then belong to that controller:",
+        command="sudo edgekube config set cloud=external",
+        docs="nodes.md#a-node-is-waiting-for-the-cloud-controller",
+    ),
     "VolumeNotReclaimed": Entry(
         summary="cannot be reclaimed",
         remedy="Save or delete its data yourself. Then delete the object:",

@@ -1,5 +1,7 @@
 """Tests the checks that need only the status of one object."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -78,3 +80,43 @@ def test_configuration_that_the_pods_do_not_get_is_a_problem():
         ("ConfigDiffers", "DaemonSet", "undone"),
     ]
     assert findings(states.check_rollout_config, StagedRollout) == []
+
+
+@pytest.mark.parametrize(
+    ("condition", "event", "expected"),
+    [
+        ("", "", "Check the driver's resizer."),
+        ("Resizing", "", ""),
+        ("Resizing", "quota exceeded", "quota exceeded"),
+        ("ControllerResizeError", "", "no space"),
+        ("NodeResizeError", "", "no space"),
+        ("FileSystemResizePending", "an earlier failure", ""),
+    ],
+)
+def test_expansion_is_a_problem_unless_its_driver_makes_progress(condition, event, expected):
+    conditions = [{"type": condition, "status": "True", "message": "no space"}] if condition else []
+    claim = {
+        "metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"volumeName": "disk", "resources": {"requests": {"storage": "2Gi"}}},
+        "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}, "conditions": conditions},
+    }
+    cluster = Mock(of=lambda _: {}, last_warning=lambda *_: event)
+    found = states.check_claim(msgspec.convert(claim, core_v1.PersistentVolumeClaim), cluster)
+    assert [each.message.endswith(expected) for each in found] == ([True] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        ({"providerID": "aws:///a/i-1"}, ["ExternalCloudNotSet"]),
+        (
+            {"taints": [{"key": "node.cloudprovider.kubernetes.io/uninitialized", "effect": "NoSchedule"}]},
+            ["ExternalCloudNotSet"],
+        ),
+        ({"providerID": "edge://pi"}, []),
+    ],
+)
+def test_instance_is_a_problem_if_the_server_expects_no_cloud_controller(spec, expected):
+    meta = {"annotations": {"alpha.kubernetes.io/provided-node-ip": "192.0.2.1"}}
+    found = findings(states.check_unexpected_instance, core_v1.Node, metadata=meta, spec=spec)
+    assert [reason for reason, _, _ in found] == expected
