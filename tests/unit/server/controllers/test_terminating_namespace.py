@@ -1,4 +1,4 @@
-"""Tests that controllers stop creating objects in a namespace that is being deleted."""
+"""Tests how controllers treat the objects in a namespace that is being deleted."""
 
 import asyncio
 
@@ -10,6 +10,7 @@ from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from tests.support import waiting
+from tests.support.controllers.widgets import create_widget, define_widgets, version
 from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
@@ -53,3 +54,15 @@ async def test_controllers_do_not_retry_in_a_terminating_namespace(control_plane
     # The fixture started its kubelet before virtual time began, so that one does not wake up.
     async with running(control_plane.kubelet()):
         await waiting.until(is_deleted, interval=0.5)
+
+
+async def test_custom_resource_keeps_the_fields_that_an_old_version_lacks(control_plane):
+    without_spec = version("v1alpha1", storage=False) | {"schema": {"openAPIV3Schema": {"type": "object"}}}
+    widgets = await define_widgets(control_plane, without_spec, version("v1"))
+    await create(control_plane, core.NAMESPACES, "shop", {}, namespace="")
+    await create_widget(control_plane, widgets, "a", namespace="shop", finalizers=["example.com/hold"])
+    await control_plane.client.delete(core.NAMESPACES, Key("", "shop"))
+    await asyncio.sleep(10)
+    widget = await control_plane.client.get(widgets, Key("shop", "a"))
+    assert widget["metadata"]["deletionTimestamp"]
+    assert widget["spec"] == {"size": 1}
