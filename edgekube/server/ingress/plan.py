@@ -233,7 +233,7 @@ class _TableBuilder:
     def add_ingress(self, ingress: networking_v1.Ingress) -> None:
         """Add the routes and certificates of one Ingress."""
         self._annotations = annotations = read_annotations(ingress.metadata.annotations)
-        self._needs_tls |= annotations.tls or bool(ingress.spec.tls)
+        self._needs_tls |= annotations.tls or annotations.forces_redirect or bool(ingress.spec.tls)
         for name, message in annotations.problems.items():
             if name in annotations.closed:
                 self._add_problem(ingress, "BadAnnotation", message, annotation=name)
@@ -263,8 +263,10 @@ class _TableBuilder:
         """Return the routing table for all Ingresses that were added."""
         hosts = sorted(self._routes, key=_rank)
         built_in = self._inputs.default_certificate if self._needs_tls else b""
+        wildcards = self._redirects - {ANY}
+        redirects = self._redirects | {host for host in hosts if wildcard_of(host) in wildcards}
         return RoutingTable(
-            tuple(VirtualHost(host, self._routes_of(host), host in self._redirects) for host in hosts),
+            tuple(VirtualHost(host, self._routes_of(host), host in redirects) for host in hosts),
             self._backends,
             plan_certificates(tuple(self._offers.values()), hosts, owners=self._owners, built_in=built_in),
             tuple(self._problems.values()),
@@ -301,6 +303,11 @@ class _TableBuilder:
     def _routes_of(self, host: str) -> tuple[Route, ...]:
         """Return the routes of a host in matching order. A default backend becomes the route for "/"."""
         routes = self._routes[host]
+        if routes and all(_is_challenge(route.path) for route in routes.values()):
+            # cert-manager's temporary Ingress must not hide the wildcard rule that serves the host.
+            wildcard = wildcard_of(host)
+            if wildcard not in {host, ANY} and wildcard in self._routes:
+                return tuple(sorted((*routes.values(), *self._routes_of(wildcard))))
         defaults = self._namespace_defaults.items()
         own_defaults = (route for namespace, route in defaults if self._owners.allows(namespace, host))
         if default := self._defaults.get(host) or next(own_defaults, None):
@@ -309,7 +316,7 @@ class _TableBuilder:
 
     def _redirect_of(self, path: str) -> bool | None:
         """Return `Route.redirect` for a path of the Ingress that is currently being added."""
-        if self._annotations.redirect is False or f"{path}/".startswith(ACME_CHALLENGES):
+        if self._annotations.redirect is False or _is_challenge(path):
             return False
         return True if self._annotations.forces_redirect else None
 
@@ -499,6 +506,10 @@ class _TableBuilder:
     def _add_problem(self, ingress: networking_v1.Ingress, reason: str, message: str, **values: str) -> None:
         problem = Problem(subject=subject_of(ingress), reason=reason, message=message, values=values)
         self._problems[key_of(ingress), message] = problem
+
+
+def _is_challenge(path: str) -> bool:
+    return f"{path}/".startswith(ACME_CHALLENGES)
 
 
 def _hosts_with_tls(ingress: networking_v1.Ingress, hosts: set[str]) -> set[str]:

@@ -324,8 +324,14 @@ async def test_ingress_inherits_the_redirect_of_its_host_unless_it_has_its_own_s
         ingress_for("/", name="d", host="no-tls.test", settings=on),
         ingress_for("/forced", name="e", host="no-tls.test", settings={"force-ssl-redirect": "true"}),
         ingress_for("/", name="f", host="implied.test", settings=on, tls=(networking_v1.IngressTLS(),)),
+        ingress_for("/", name="g", host="*.secure.test", settings=on, tls=(networking_v1.IngressTLS(),)),
+        ingress_for("/", name="h", host="own.secure.test"),
+        ingress_for("/", name="i", host="*.plain.test"),
+        ingress_for("/.well-known/acme-challenge/t", name="j", host="new.plain.test"),
     ):
         for host, path, status in (
+            ("own.secure.test", "/", "308"),
+            ("new.plain.test", "/", "200"),
             ("web.example", "/", "308"),
             ("web.example", "/plain", "200"),
             ("web.example", "/plain/inherited", "308"),

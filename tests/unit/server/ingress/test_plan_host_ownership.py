@@ -155,3 +155,9 @@ async def test_order_of_claims_decides_regardless_of_the_age_of_the_ingresses(ap
     assert await served() == {SHOP: {"shop"}, "new.example.org": {"shop"}}
     await api_client.delete(INGRESSES, Key("shop", "second"))
     assert await served() == {SHOP: {"third"}}
+
+
+def test_forced_redirect_leads_to_the_built_in_certificate_if_no_ingress_has_tls():
+    forced = {"ingress.kubernetes.io/force-ssl-redirect": "true"}
+    assert not table_of(owner(rule(SHOP, ROOT))).certificates
+    assert table_of(owner(rule(SHOP, ROOT), annotations=forced)).certificates
