@@ -84,12 +84,13 @@ def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Liste
 def _examine(worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None]) -> str | None:
     pod = worker.pod
     attachment = worker.state.attachment
-    # The runtime of a RuntimeClass may have its own network stack.
-    for pid in worker.pids if targets and worker.ready and not pod.spec.runtime_class_name else ():
+    for pid in worker.pids if targets and worker.ready else ():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/ns/net").samefile(attachment.netns if attachment else "/proc/self/ns/net"):
                 folder = Path(f"/proc/{pid}/net")
                 sockets = set(read_listeners(folder))
+                if pod.spec.runtime_class_name and not sockets:
+                    return None  # The runtime may have its own network stack.
                 ipv4_only = (sockets & ipv6).difference(read_listeners(folder, ipv4=False) if ipv6 else ())
                 return describe(targets, sockets, ipv4_only=ipv4_only)
     return None

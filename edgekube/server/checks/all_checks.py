@@ -168,7 +168,7 @@ class ObjectChecks:
         return [*self.reported.values(), *unexplained, *self.inspector.mistakes(), *self._polled]
 
     async def run(self) -> None:
-        """Repeat the checks that need requests, until canceled. A healthy, idle cluster needs no request."""
+        """Repeat the checks that need requests, until canceled. An idle cluster needs almost none."""
         for informer in self._informers:
             await informer.synced.wait()
         await asyncio.sleep(SETTLE_SECONDS)
@@ -180,6 +180,7 @@ class ObjectChecks:
     async def poll(self) -> None:
         """Run the checks that need requests once."""
         await self.inspector.read_changed()
+        await self.inspector.conversions.poll()
         self._polled = [*await self._ingress_problems(), *await self._add_on_problems()]
 
     async def _ingress_problems(self) -> Iterable[Problem]:

@@ -26,6 +26,7 @@ from edgekube.lib.tasks import time_limit
 from edgekube.server.checks import helm
 from edgekube.server.checks.annotations import find_mistake
 from edgekube.server.checks.cluster import Cluster
+from edgekube.server.checks.conversions import ConversionChecks
 from edgekube.server.checks.states import unapplied_update
 from edgekube.server.controllers.garbage_collector.graph import FOREGROUND
 from edgekube.server.health.pod_failures import service_selects, workload_of
@@ -78,6 +79,7 @@ class ObjectInspector:
 
     Attributes:
         add_on_objects: The objects that need an add-on, with their resource.
+        conversions: The checks of the CRDs that have a conversion webhook.
     """
 
     def __init__(self, client: Client, cluster: Cluster) -> None:
@@ -90,6 +92,7 @@ class ObjectInspector:
         self._mistakes: dict[Identity, Problem] = {}
         self._failing: dict[Identity, Problem] = {}
         self._webhooks: dict[Identity, set[Key]] = {}
+        self.conversions = ConversionChecks(client)
 
     def observe(self, resource: AnyResource, old: Any, new: Any) -> None:
         """Record the change of an object, of which only the metadata may be known."""
@@ -123,9 +126,13 @@ class ObjectInspector:
 
     async def read_changed(self) -> None:
         """Read some of the objects that have changed since they were last read."""
+        unreadable: set[str] = set()
         for identity, resource in list(islice(self._unread.items(), READS_PER_ROUND)):
-            _, subject = identity
+            name, subject = identity
             self._unread.pop(identity, None)
+            if name in unreadable:
+                self._unread[identity] = resource  # It is now last, so that it delays no other resource.
+                continue
             try:
                 async with time_limit(READ_SECONDS):
                     key = Key(subject.namespace, subject.name)
@@ -135,7 +142,10 @@ class ObjectInspector:
             except (StatusError, Unreachable, TimeoutError) as error:
                 log.warning("cannot check an object of %s: %s", resource.group_resource, error)
                 self._unread.setdefault(identity, resource)
-                return
+                unreadable.add(name)
+                continue
+            if resource.kind == "CustomResourceDefinition" and not resource.custom:
+                self.conversions.observe(subject, tree)
             self._failing.pop(identity, None)
             self._webhooks.pop(identity, None)
             if problem := _condition_problem(resource, subject, tree=tree):
@@ -151,6 +161,7 @@ class ObjectInspector:
     def stalls(self) -> Iterator[Problem]:
         """Yield the states that are normal for a short time."""
         yield from self._failing.values()
+        yield from self.conversions.problems.values()
         yield from helm.check_releases(self._helm_revisions.values(), self._cluster)
         yield from _deletion_problems(self._deleting, self._cluster.now())
         for (_, subject), keys in self._webhooks.items():

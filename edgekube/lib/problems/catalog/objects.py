@@ -470,6 +470,12 @@ ENTRIES = {
         command="kubectl delete {kind}/{name}",
         docs=_NO_EFFECT,
     ),
+    "ConversionFailing": Entry(
+        summary="has objects that cannot be read, because its conversion webhook fails",
+        remedy="Repair the add-on that owns it. Deleting it would delete all its objects. Show the webhook:",
+        command="kubectl get crd {name} -o custom-columns=WEBHOOK:.spec.conversion.webhook.clientConfig",
+        docs=_NO_EFFECT,
+    ),
     "NamespaceFull": Entry(
         severity="Warning",
         summary="has reached the size limit for its objects",

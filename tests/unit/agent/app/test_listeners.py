@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from edgekube.agent.app.listeners import read_listeners, report_closed_ports
+from edgekube.agent.app.listeners import _examine, read_listeners, report_closed_ports
 from edgekube.api.edge.listeners import Listener
 from edgekube.api.types import core_v1, meta_v1
 from tests.support.served_api import tasks_of
@@ -62,3 +62,11 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
             services[0] = core_v1.Service(spec=replace(spec, ip_families=families))
             await asyncio.sleep(50)
             assert reports[-1] == expected
+
+
+@pytest.mark.parametrize(("sockets", "expected"), [([Listener(8080, "TCP")], "8080/TCP"), ([], None)])
+def test_pod_with_a_runtime_class_is_checked_if_the_kernel_has_its_sockets(monkeypatch, sockets, expected):
+    monkeypatch.setattr("edgekube.agent.app.listeners.read_listeners", lambda _folder: sockets)
+    pod = core_v1.Pod(spec=core_v1.PodSpec(containers=(), runtime_class_name="safe"))
+    worker = SimpleNamespace(pod=pod, state=SimpleNamespace(attachment=None), pids=[os.getpid()], ready=True)
+    assert _examine(worker, {Listener(80, "TCP")}, ipv6=set()) == expected

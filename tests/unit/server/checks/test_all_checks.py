@@ -23,6 +23,7 @@ from edgekube.server.controllers.cloud import load_balancers
 from edgekube.server.controllers.context import ControllerContext, ControllerOptions
 from edgekube.server.controllers.garbage_collector.controller import GarbageCollector
 from edgekube.server.ingress.controller import ensure_class
+from tests.support.controllers.widgets import DEFINITIONS, WIDGETS, create_widget, version
 from tests.support.ingress.certificates import GOOD, NOW, pair
 from tests.support.served_api import tasks_of
 
@@ -105,9 +106,9 @@ def busy_cron_job(seconds):
 
 
 def release(*statuses):
-    for version, status in enumerate(statuses, 9):
-        labels = {"owner": "helm", "name": "web", "status": status, "version": str(version)}
-        yield obj("Secret", {"name": f"web.v{version}", "labels": labels})
+    for number, status in enumerate(statuses, 9):
+        labels = {"owner": "helm", "name": "web", "status": status, "version": str(number)}
+        yield obj("Secret", {"name": f"web.v{number}", "labels": labels})
 
 
 def on_delete(updated):
@@ -666,3 +667,30 @@ def test_app_without_ipv6_fails_only_an_ipv6_service(family, expected):
     cluster = SimpleNamespace(pods_of=lambda _: pods, within=lambda *_: ())
     found = check_service(msgspec.convert(service(ipFamilies=[family]), core_v1.Service), cluster)
     assert [each.reason for each in found] == expected
+
+
+async def test_failing_conversion_webhook_is_a_problem_only_if_a_list_needs_it(cluster):
+    webhook = {
+        "conversionReviewVersions": ["v1"],
+        "clientConfig": {"service": {"namespace": "a", "name": "b"}},
+    }
+    spec = {
+        "group": "example.com",
+        "scope": "Namespaced",
+        "names": {"plural": "widgets", "kind": "Widget"},
+        "versions": [version("v1alpha1", storage=False), version("v1")],
+        "conversion": {"strategy": "Webhook", "webhook": webhook},
+    }
+
+    async def reasons_with(change):
+        await cluster.client.patch(DEFINITIONS, WIDGETS, {"spec": change})
+        await asyncio.sleep(30)
+        return await cluster.reasons()
+
+    await cluster.client.create(DEFINITIONS, {"metadata": {"name": WIDGETS.name}, "spec": spec})
+    await asyncio.sleep(2)
+    await create_widget(cluster, cluster.scheme.by_path("example.com", "v1", "widgets"), "a")
+    assert await cluster.reasons() == []
+    newer = [version("v1"), version("v2", storage=False)]
+    assert await reasons_with({"versions": newer}) == ["ConversionFailing"]
+    assert await reasons_with(spec) == []
