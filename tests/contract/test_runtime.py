@@ -385,12 +385,15 @@ async def test_reported_runtime_handlers_are_accepted(harness: RuntimeHarness) -
     handlers = (await harness.runtime.info()).handlers
     assert handlers
     for handler in handlers:
+        await harness.runtime.inspect_handler(handler)
         await harness.runtime.containers.create(harness.spec(handler=handler))
 
 
 async def test_container_with_an_unknown_runtime_handler_is_rejected(harness: RuntimeHarness) -> None:
     with pytest.raises(InvalidContainerSpec, match='no runtime for "nosuch" is configured'):
         await harness.runtime.containers.create(harness.spec(handler="nosuch"))
+    with pytest.raises(InvalidContainerSpec, match='no runtime for "nosuch" is configured'):
+        await harness.runtime.inspect_handler("nosuch")
     assert list(await harness.runtime.containers.list()) == []
 
 

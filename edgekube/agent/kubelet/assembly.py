@@ -48,6 +48,7 @@ from edgekube.agent.kubelet.pod.cgroups import PodCgroups
 from edgekube.agent.kubelet.pod.container_spec import ContainerSpecBuilder, pod_cgroup
 from edgekube.agent.kubelet.pod.factory import WorkerFactory
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
+from edgekube.agent.kubelet.pod.start_checks import StartChecks
 from edgekube.agent.kubelet.pod.status_checkpoint import StatusCheckpoint
 from edgekube.agent.kubelet.pod.timings import PodTimings
 from edgekube.agent.kubelet.pod.worker import PodWorker
@@ -314,6 +315,7 @@ class KubeletAssembly:
             images=self._images,
             devices=self._devices,
             admission=self._admission,
+            checks=self._start_checks,
             events=self._events,
             boot_id=self._facts.boot_id,
             clock=self._clock,
@@ -452,7 +454,10 @@ class KubeletAssembly:
 
         new_features = self._hooks.volume_features
         features = new_features(self._freezer, self._budget) if new_features else base.VolumeFeatures()
-        tasks = (*features.tasks, standby_images.image_task(self._images, self._cache.secrets))
+        tasks = (
+            *features.tasks,
+            standby_images.image_task(self._images, self._cache.secrets, checks=self._start_checks),
+        )
         return manager.LocalVolumes(
             self._config,
             self._cache.local_volumes,
@@ -472,8 +477,15 @@ class KubeletAssembly:
         )
 
     @cached_property
+    def _start_checks(self) -> StartChecks:
+        return StartChecks(
+            config=self._config, runtime=self._runtime, runtime_classes=self._cache.runtime_classes
+        )
+
+    @cached_property
     def _specs(self) -> ContainerSpecBuilder:
         return ContainerSpecBuilder(
+            checks=self._start_checks,
             config=self._config,
             facts=self._facts,
             cache=self._cache,

@@ -5,6 +5,7 @@ from functools import partial
 
 from edgekube.agent.kubelet.images.manager import NodeImages
 from edgekube.agent.kubelet.local_volumes.base import VolumeHandle, VolumeTask
+from edgekube.agent.kubelet.pod.start_checks import StartChecks
 from edgekube.api.edge.pod_rollouts import DOWNLOADING, PodUpdate
 from edgekube.api.edge.standby_images import image_holder
 from edgekube.api.types import core_v1
@@ -17,13 +18,20 @@ SLOW_MESSAGE = "The download has been running for more than 10 minutes."
 PUSH_CHECK_SECONDS = 10.0
 
 
-def image_task(images: NodeImages, secrets: ObjectCache[core_v1.Secret]) -> VolumeTask:
+def image_task(
+    images: NodeImages, secrets: ObjectCache[core_v1.Secret], *, checks: StartChecks
+) -> VolumeTask:
     """Return the task that follows `spec.standbyImages`."""
-    return VolumeTask(name="standby-images", role="Standby", run=_StandbyImages(images, secrets).run)
+    return VolumeTask(
+        name="standby-images", role="Standby", run=_StandbyImages(images, secrets, checks=checks).run
+    )
 
 
 class _StandbyImages:
-    def __init__(self, images: NodeImages, secrets: ObjectCache[core_v1.Secret]) -> None:
+    def __init__(
+        self, images: NodeImages, secrets: ObjectCache[core_v1.Secret], *, checks: StartChecks
+    ) -> None:
+        self._checks = checks
         self._images = images
         self._secrets = secrets
 
@@ -61,6 +69,7 @@ class _StandbyImages:
         download = downloads.ImageDownload(
             downloads.announced_images(image_holder(handle.volume), update),
             images=self._images,
+            checks=self._checks,
             secrets=self._secrets,
             record_event=lambda _reason, _message: None,
             on_progress=report,

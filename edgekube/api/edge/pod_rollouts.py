@@ -108,6 +108,8 @@ class PodUpdate(_Value, frozen=True, kw_only=True):
     never_pull: tuple[str, ...] = ()
     """The images whose pull policy is Never."""
     pull_secrets: tuple[str, ...] = ()
+    outlines: tuple[core_v1.PodSpec, ...] = ()
+    """The settings of the future pods that the node checks after the download."""
     window: MaintenanceWindow | None = None
     pins: tuple[ImagePin, ...] = ()
     is_recovery: bool = False

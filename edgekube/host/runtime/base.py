@@ -474,6 +474,13 @@ class RuntimeInfo:
     """The RuntimeClass handlers that containers can use, in alphabetical order."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HandlerInfo:
+    """The OCI runtime that a RuntimeClass handler selects."""
+
+    is_gvisor: bool
+
+
 class ContainerRuntime(Protocol):
     """A container runtime, which manages containers, exec sessions and images."""
 
@@ -490,6 +497,10 @@ class ContainerRuntime(Protocol):
     @property
     def images(self) -> ImageManager:
         """The interface for managing the node's images."""
+        ...
+
+    async def inspect_handler(self, handler: str) -> HandlerInfo:
+        """Return the OCI runtime of a handler. Raise InvalidContainerSpec if it is missing or too old."""
         ...
 
     async def info(self) -> RuntimeInfo:

@@ -293,7 +293,7 @@ def _stays_plain(volume: LocalVolume) -> bool:
 def _takeover_problems(volume: LocalVolume) -> Iterator[tuple[str, str]]:
     for node in downloading_nodes(volume):
         if (report := report_of(volume, node)) and report.image_error:
-            yield "StandbyNotReady", f"Node {node} lacks the images of the pod. {report.image_error}"
+            yield "StandbyNotReady", f"Node {node} is not prepared for the pod. {report.image_error}"
     if volume.status.failover_obstacle:
         yield "StandbyNotReady", volume.status.failover_obstacle
 

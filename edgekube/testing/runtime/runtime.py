@@ -14,6 +14,7 @@ from edgekube.host.runtime.base import (
     ContainerRuntimeError,
     ContainerStats,
     ExecResult,
+    HandlerInfo,
     ImageInfo,
     ImageNotFound,
     ImagePullError,
@@ -371,6 +372,12 @@ class FakeRuntime:
         self.containers = FakeContainers(self.machine)
         self.sessions = FakeSessions(self.machine)
         self.images = FakeImages(self.machine)
+
+    async def inspect_handler(self, handler: str) -> HandlerInfo:
+        """Return the OCI runtime of a handler, or raise InvalidContainerSpec."""
+        if handler not in HANDLERS:
+            raise RuntimeHandlerNotFound(handler)
+        return HandlerInfo(is_gvisor=handler == "hardened")
 
     async def info(self) -> RuntimeInfo:
         """Return the runtime's name and version."""

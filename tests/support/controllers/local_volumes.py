@@ -20,12 +20,13 @@ CLAIM = core_v1.PersistentVolumeClaim(
 )
 
 
-def node(name, *, ready=True, labels=(("edgekube.io/fencing", "process"),), path="/ssd", **spec):
+def node(name, *, ready=True, labels=(("edgekube.io/fencing", "process"),), path="/ssd", handlers=(), **spec):
     tree = {
         "metadata": {"name": name, "labels": dict(labels), "annotations": {"edgekube.io/storage-path": path}},
         "spec": spec,
         "status": {
             "allocatable": ALLOCATABLE,
+            "runtimeHandlers": [{"name": each} for each in handlers],
             "conditions": [{"type": "Ready", "status": "True" if ready else "Unknown"}],
         },
     }

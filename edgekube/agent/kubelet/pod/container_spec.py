@@ -25,6 +25,7 @@ from edgekube.agent.kubelet.pod.allocation import effective_resources, resources
 from edgekube.agent.kubelet.pod.pod_devices import PodDevices
 from edgekube.agent.kubelet.pod.runtime_settings import limits_of, security_of
 from edgekube.agent.kubelet.pod.size_limits import check_pod_size
+from edgekube.agent.kubelet.pod.start_checks import StartChecks, check_container
 from edgekube.agent.kubelet.pod.state import WorkerState
 from edgekube.agent.kubelet.status.allocatable import NodeResources
 from edgekube.agent.kubelet.status.network_state import NetworkState
@@ -35,7 +36,6 @@ from edgekube.agent.kubelet.volumes.manager import VolumeManager
 from edgekube.agent.kubelet.volumes.pod_namespaces import pod_namespace
 from edgekube.agent.state.cluster_cache import ClusterCache, NotLoaded
 from edgekube.api.edge.node_conditions import has_memory_limit
-from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardFacts
@@ -43,9 +43,6 @@ from edgekube.host.runtime.base import HANDLER_LABEL, ContainerInfo, ImageInfo
 from edgekube.host.runtime.spec import ContainerSpec
 from edgekube.lib.oci.reference import parse_reference
 from edgekube.lib.process.namespaces import Namespace
-
-MAX_IMAGE_LABEL_BYTES = 256 << 10
-"""The maximum total size of an image's labels. Every container list repeats them for each container."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +56,7 @@ class ContainerSpecBuilder:
     config: KubeletConfig
     facts: BoardFacts
     cache: ClusterCache
+    checks: StartChecks
     volumes: VolumeManager
     devices: PodDevices
     network: NetworkState
@@ -86,6 +84,7 @@ class ContainerSpecBuilder:
 
         Raises:
             ConfigError: The container cannot be created with its current configuration.
+            ContainerRuntimeError: The node lacks the pod's OCI runtime.
         """
         if self.memory_cgroup_problem and has_memory_limit(pod.spec):
             # The pod was bound without the scheduler, or before a reboot that disabled the memory controller.
@@ -93,17 +92,8 @@ class ContainerSpecBuilder:
         if too_many := check_pod_size(pod):
             # Check again, because ephemeral containers are added after the sandbox is created.
             raise ConfigError(too_many)
-        if image.label_bytes > MAX_IMAGE_LABEL_BYTES:
-            raise ConfigError(
-                f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, '
-                f"which exceeds the limit of {MAX_IMAGE_LABEL_BYTES >> 10} KiB"
-            )
-        if image.unsafe:
-            raise ConfigError(
-                f'image "{container.image}" has {image.unsafe}, which is not allowed. Rebuild the '
-                "image without it"
-            )
-        handler = self._handler(pod, existing)
+        check_container(container, image)
+        handler = await self.checks.select_handler(pod, existing)
         config = self.config
         await move_logs_to_disk(config)
         try:
@@ -187,27 +177,6 @@ class ContainerSpecBuilder:
             ),
             files=files,
         )
-
-    def _handler(self, pod: core_v1.Pod, existing: Iterable[ContainerInfo]) -> str:
-        """Return the OCI runtime handler of the pod's RuntimeClass, or "" if the pod names none.
-
-        A pod keeps the handler of its first container, even if the RuntimeClass is deleted or replaced.
-
-        Raises:
-            ConfigError: The RuntimeClass does not exist.
-        """
-        name = pod.spec.runtime_class_name
-        if not name:
-            return ""
-        for info in existing:
-            if handler := info.labels.get(HANDLER_LABEL):
-                return handler
-        found = self.cache.runtime_classes.get(Key("", name))
-        if found is None:
-            raise ConfigError(
-                f'failed to get runtime class "{name}": runtimeclass.node.k8s.io "{name}" not found'
-            )
-        return found.handler
 
 
 def image_identity(name: str, image: ImageInfo) -> str:

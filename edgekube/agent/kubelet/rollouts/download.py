@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from edgekube.agent.kubelet.common.pod_spec import all_containers
+from edgekube.agent.kubelet.env.environment import ConfigError
 from edgekube.agent.kubelet.images.manager import (
     ImageUnavailable,
     NodeImages,
@@ -13,6 +14,7 @@ from edgekube.agent.kubelet.images.manager import (
     logins_for,
     pull_policy,
 )
+from edgekube.agent.kubelet.pod.start_checks import StartChecks
 from edgekube.agent.kubelet.volumes.image import images_of
 from edgekube.api.edge.image_pins import ImagePin, find_pin, pod_images_of
 from edgekube.api.edge.pod_rollouts import (
@@ -29,6 +31,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.host.runtime.base import (
     ContainerRuntimeError,
+    ImageInfo,
     NoRoomForImage,
     PullTooLarge,
     RegistryUnavailable,
@@ -60,6 +63,8 @@ class DownloadRequest:
     pull_secrets: tuple[str, ...]
     pins: tuple[ImagePin, ...]
     is_recovery: bool
+    outlines: tuple[core_v1.PodSpec, ...] = field(default=(), compare=False)
+    """The pods that will use the images. They change only together with `id`."""
 
 
 class DownloadProgress(NamedTuple):
@@ -86,6 +91,7 @@ def announced_images(pod: core_v1.Pod, update: PodUpdate) -> DownloadRequest:
         pull_secrets=update.pull_secrets,
         pins=update.pins,
         is_recovery=update.is_recovery,
+        outlines=update.outlines,
     )
 
 
@@ -100,6 +106,7 @@ def own_images(pod: core_v1.Pod, update_id: str, *, update: PodUpdate | None) ->
         # During a switch in place, the pod still has the pins of its old revision.
         pins=update.pins if update and in_place_update_of(pod) else pod_images_of(pod).pins,
         is_recovery=update is not None and update.is_recovery,
+        outlines=(pod.spec,),
     )
 
 
@@ -128,7 +135,7 @@ def classify_error(error: ImageUnavailable, image: str, *, missing_secret: str) 
 
 
 class ImageDownload:
-    """Pulls the images of one update, and retries until they are all on the node.
+    """Pulls the images of one update, and retries until they are all on the node and can be started.
 
     Args:
         record_event: Receives the reason and the message of each event about a pull.
@@ -140,6 +147,7 @@ class ImageDownload:
         request: DownloadRequest,
         *,
         images: NodeImages,
+        checks: StartChecks,
         secrets: ObjectCache[core_v1.Secret],
         record_event: Callable[[str, str], None],
         on_progress: Callable[[], None],
@@ -148,7 +156,9 @@ class ImageDownload:
         self.progress = _RUNNING
         self.image_ids: dict[str, str] = {}
         """The IDs of the images that are complete, by reference."""
+        self._infos: dict[str, ImageInfo] = {}
         self._images = images
+        self._checks = checks
         self._secrets = secrets
         self._record_event = record_event
         self._on_progress = on_progress
@@ -159,11 +169,26 @@ class ImageDownload:
         return self.progress.reason == DOWNLOADED
 
     async def run(self) -> None:
-        """Return when all images are on the node."""
+        """Return when all images are on the node, and it accepts the settings of their pods."""
         with self._images.retries() as retry:
             for image, policy in self.request.images:
                 await self._download(core_v1.Container(name="", image=image, image_pull_policy=policy), retry)
+        while refusal := await self._find_refusal():
+            if refusal != self.progress:
+                self._set_progress(refusal)
+            await asyncio.sleep(RUNTIME_RETRY_SECONDS)
         self._set_progress(DownloadProgress(DOWNLOADED, "The images are on the node."))
+
+    async def _find_refusal(self) -> DownloadProgress | None:
+        """Return why the node could not start the images. The owner may still install what is missing."""
+        try:
+            for outline in self.request.outlines:
+                await self._checks.check_outline(outline, self._infos)
+        except (ConfigError, ContainerRuntimeError) as error:
+            text = f"The node could not start the new pod: {error}"[: MAX_MESSAGE_LENGTH // 2]
+            cause = problem_reason_of(error) or "StartFailed"
+            return DownloadProgress(DOWNLOAD_BLOCKED, text, cause, next(iter(self._infos), ""))
+        return None
 
     async def _download(self, container: core_v1.Container, retry: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
@@ -219,6 +244,7 @@ class ImageDownload:
             progress = DownloadProgress(DOWNLOAD_BLOCKED, text, "ImagePullFailed", container.image)
             return progress, RUNTIME_RETRY_SECONDS
         self.image_ids[container.image] = info.id
+        self._infos[container.image] = info
         return None
 
     def _set_progress(self, progress: DownloadProgress) -> None:

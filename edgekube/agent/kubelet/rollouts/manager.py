@@ -23,6 +23,7 @@ from edgekube.agent.kubelet.containers.cache import ContainerCache
 from edgekube.agent.kubelet.devices.manager import DeviceManager
 from edgekube.agent.kubelet.images.handovers import Handover
 from edgekube.agent.kubelet.images.manager import NodeImages
+from edgekube.agent.kubelet.pod.start_checks import StartChecks
 from edgekube.agent.kubelet.pod.state import TerminationReason, UpdateState
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.agent.kubelet.rollouts import switch
@@ -135,6 +136,7 @@ class PodRollouts:
         images: NodeImages,
         devices: DeviceManager,
         admission: PodAdmission,
+        checks: StartChecks,
         events: EventRecorder,
         boot_id: str,
         clock: Clock,
@@ -148,6 +150,7 @@ class PodRollouts:
         self._images = images
         self._devices = devices
         self._admission = admission
+        self._checks = checks
         self._events = events
         self._boot_id = boot_id
         self._clock = clock
@@ -333,6 +336,7 @@ class PodRollouts:
             download = ImageDownload(
                 request,
                 images=self._images,
+                checks=self._checks,
                 secrets=self._cache.secrets,
                 record_event=record_event,
                 on_progress=self.wake,

@@ -377,10 +377,6 @@ class VolumeManager:
         if volume is None:
             raise ConfigError(f'volume mount "{mount.name}" does not match any volume of the pod')
         source = self.data_path(pod, volume)
-        if mount.recursive_read_only == "Enabled":
-            raise ConfigError(
-                f'volume mount "{mount.name}": recursive read-only mounts are not supported by the runtime'
-            )
         sub_path = mount.sub_path
         if mount.sub_path_expr:
             if unknown := missing(mount.sub_path_expr, env):

@@ -4,7 +4,7 @@ import secrets
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.host.runtime.base import RuntimeInfo
+from edgekube.host.runtime.base import HandlerInfo, RuntimeHandlerNotFound, RuntimeInfo
 from edgekube.host.runtime.docker.connection import DockerSocket
 from edgekube.host.runtime.docker.containers import DockerContainers
 from edgekube.host.runtime.docker.images import DockerImages
@@ -34,6 +34,13 @@ class DockerRuntime:
         self.containers = DockerContainers(self._docker, self._logs, owner=owner)
         self.sessions = DockerSessions(self._docker, self._logs)
         self.images = DockerImages(DockerSocket(socket, timeout=IMAGE_TIMEOUT_SECONDS), state / "images")
+
+    async def inspect_handler(self, handler: str) -> HandlerInfo:
+        """Return the OCI runtime of a handler, or raise InvalidContainerSpec."""
+        found = (await self._docker.settings())["Runtimes"].get(handler)
+        if found is None:
+            raise RuntimeHandlerNotFound(handler)
+        return HandlerInfo(is_gvisor="runsc" in (found.get("path") or found.get("runtimeType") or ""))
 
     async def info(self) -> RuntimeInfo:
         """Return Docker's version, and the runtimes in its configuration."""

@@ -19,6 +19,7 @@ from edgekube.host.runtime.base import (
     ContainerPhase,
     ContainerRuntimeError,
     ContainerStats,
+    HandlerInfo,
     InvalidContainerSpec,
     ProcessUser,
     RuntimeHandlerNotFound,
@@ -125,8 +126,10 @@ class PodmanContainers:
 
     async def create(self, spec: ContainerSpec) -> str:
         """Create a container and return its ID. The image must already be on the node."""
-        if spec.handler:
-            await self._check_handler(spec)
+        if spec.handler and (await self.inspect_handler(spec.handler)).is_gvisor and spec.pid_of:
+            raise InvalidContainerSpec(
+                "gVisor does not support hostPID, shareProcessNamespace or targetContainerName"
+            )
         spec = clamp_oom_score(
             await self._image_mounts.resolve(await self._resolve_pid_namespace(spec)), self._oom_score_floor
         )
@@ -391,17 +394,16 @@ class PodmanContainers:
             self._handler = Path(system_info["host"]["ociRuntime"]["name"]).name
         return (self._handler,)
 
-    async def _check_handler(self, spec: ContainerSpec) -> None:
-        """Raise InvalidContainerSpec if the container's handler is missing or cannot run the container."""
+    async def inspect_handler(self, handler: str) -> HandlerInfo:
+        """Return the OCI runtime of a handler, or raise InvalidContainerSpec."""
         if self._executor is None:
-            if spec.handler not in await self.handlers():
-                raise RuntimeHandlerNotFound(spec.handler)
-        elif is_gvisor(program := self._executor.handlers.find(spec.handler)):
+            if handler not in await self.handlers():
+                raise RuntimeHandlerNotFound(handler)
+            return HandlerInfo(is_gvisor=is_gvisor(handler))
+        program = self._executor.handlers.find(handler)
+        if is_gvisor(program):
             check_gvisor_version(await self._executor.version_of(program))
-            if spec.pid_of:
-                raise InvalidContainerSpec(
-                    "gVisor does not support hostPID, shareProcessNamespace or targetContainerName"
-                )
+        return HandlerInfo(is_gvisor=is_gvisor(program))
 
     def _has_own_kernel(self, container: str) -> bool:
         """Return whether the processes in a container's cgroup are those of gVisor, and not of the app."""

@@ -6,7 +6,12 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.host.runtime.base import ContainerManager, ContainerRuntimeError, RuntimeInfo
+from edgekube.host.runtime.base import (
+    ContainerManager,
+    ContainerRuntimeError,
+    HandlerInfo,
+    RuntimeInfo,
+)
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.host.runtime.podman.client import PodmanClientPool
 from edgekube.host.runtime.podman.connection import PodmanSocket
@@ -89,6 +94,7 @@ class PodmanRuntime:
         self.containers: ContainerManager = containers
         self._find_unconfined = containers.find_unconfined
         self._handlers = containers.handlers
+        self._inspect_handler = containers.inspect_handler
         self.sessions = PodmanSessions(
             PodmanSocket(socket, timeout=timeout, idle_seconds=idle_seconds), executor
         )
@@ -118,6 +124,10 @@ class PodmanRuntime:
             if await self._find_unconfined():
                 return [PROFILE_UNLOADED]
         return []
+
+    async def inspect_handler(self, handler: str) -> HandlerInfo:
+        """Return the OCI runtime of a handler, or raise InvalidContainerSpec."""
+        return await self._inspect_handler(handler)
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version, taken from the response headers of its `/_ping` endpoint.

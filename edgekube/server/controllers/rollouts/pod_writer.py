@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from edgekube.api.edge import host_changes, pod_rollouts
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
+from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_rejection
 from edgekube.api.kinds import core_v1 as core
@@ -240,6 +241,7 @@ def pod_update(
         always_pull=() if goal.accepts_present_images else always_pull,
         never_pull=tuple(dict.fromkeys(image for image, policy in pulls if policy == "Never")),
         pull_secrets=tuple(secret.name for secret in pod.spec.image_pull_secrets),
+        outlines=(outline_of(pod.spec),),
         window=goal.window,
         pins=pins,
         is_recovery=goal.is_recovery,

@@ -104,6 +104,7 @@ async def test_app_can_save_its_files_when_all_pods_are_terminated(harness):
 
 @pytest.mark.parametrize("handler", ["gvisor"])
 async def test_gvisor_container_cannot_share_a_pid_namespace(harness):
+    assert (await harness.runtime.inspect_handler("gvisor")).is_gvisor
     container, _ = await harness.start_sleeper()
     with pytest.raises(InvalidContainerSpec, match="shareProcessNamespace"):
         await harness.run(harness.spec(pid_of=container))

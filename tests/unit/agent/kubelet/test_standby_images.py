@@ -25,7 +25,7 @@ async def test_download_is_reported_until_it_succeeds_and_is_repeated_after_a_pu
     images = Mock(ensure=AsyncMock(side_effect=ImageUnavailable("ErrImagePull", "denied", retry_after=5)))
     images.retries = lambda: nullcontext(asyncio.Event())
     handle = Mock(volume=VOLUME, changes=lambda: nullcontext(asyncio.Event()))
-    async with running(image_task(images, ObjectCache()).run(handle)):
+    async with running(image_task(images, ObjectCache(), checks=None).run(handle)):
         await asyncio.sleep(20)
         assert "denied" in handle.report_images.call_args.args[0]
         images.ensure = AsyncMock()
@@ -46,7 +46,7 @@ async def test_unfinished_download_follows_the_metered_hours(is_running):
     images = NodeImages(**{name: Mock() for name in signature(NodeImages).parameters})
     images.ensure = AsyncMock(side_effect=pull)
     handle = Mock(volume=VOLUME, changes=lambda: nullcontext(asyncio.Event()))
-    async with running(image_task(images, ObjectCache()).run(handle)):
+    async with running(image_task(images, ObjectCache(), checks=None).run(handle)):
         await asyncio.sleep(20)
         images.ensure.reset_mock()
         images.defer_large_pulls("metered" if is_running else "")

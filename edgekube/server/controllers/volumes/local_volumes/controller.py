@@ -12,6 +12,7 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_references import BACKUP_SECRET, has_volume_claims, pod_claims
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
+from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key, key_of
@@ -77,6 +78,7 @@ class LocalVolumeReconciler:
         self._persistent = of(core.PERSISTENT_VOLUMES)
         self._claims = of(core.PERSISTENT_VOLUME_CLAIMS)
         self._classes = of(STORAGE_CLASSES)
+        self._runtime_classes = of(RUNTIME_CLASSES)
         self._nodes = of(core.NODES)
         self._backup_secrets = of(core.SECRETS, fields=SECRET_FIELDS)
         self._all_pods = of(core.PODS)
@@ -111,6 +113,7 @@ class LocalVolumeReconciler:
         watch(pods, lambda pod: self._keys_of_claims(key for key, _ in pod_claims(pod)))
         self._next_pods.watch(self.controller, lambda pattern: map(key_of, self._by_pattern.of(pattern)))
         self.controller.wait_for(self._device_templates)
+        self.controller.wait_for(self._runtime_classes)
 
     def _keys_of_claim(self, claim: Claim) -> set[Key]:
         own = [Key("", claim.spec.volume_name)] if claim.spec.volume_name else []
@@ -236,6 +239,7 @@ class LocalVolumeReconciler:
             placement=placement,
             claim=claim,
             storage_class=self._classes.get(Key("", storage_class_name(persistent))) if persistent else None,
+            runtime_handlers={each.metadata.name: each.handler for each in self._runtime_classes},
             pods=pods,
             siblings=siblings,
             sibling_data=[

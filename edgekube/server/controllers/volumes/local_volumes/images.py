@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from edgekube.api.edge.image_pins import pod_images_of
+from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import PodUpdate
 from edgekube.server.controllers.rollouts.pod_writer import images_with_policies
 from edgekube.server.controllers.rollouts.workload import without_successors
@@ -27,12 +28,14 @@ def standby_images(state: VolumeState) -> PodUpdate | None:
     if not pulls:
         return previous
     pins = {pin for pod in pods for pin in pod_images_of(pod).pins}
+    outlines = {repr(each): each for each in (outline_of(pod.spec) for pod in pods)}
     images = PodUpdate(
         id="standby",
         images=tuple(dict.fromkeys(image for image, _ in pulls)),
         always_pull=tuple(image for image, policy in pulls if policy == "Always"),
         never_pull=tuple(image for image, policy in pulls if policy == "Never"),
         pull_secrets=tuple(sorted({each.name for pod in pods for each in pod.spec.image_pull_secrets})),
+        outlines=tuple(outlines[key] for key in sorted(outlines)),
         pins=tuple(sorted(pins, key=lambda pin: (pin.image, pin.digest, pin.source))),
     )
     # A template has no pins, so those of the last pod stay.

@@ -97,7 +97,12 @@ def _after_move(state: VolumeState, pod: core_v1.Pod) -> core_v1.Pod:
 def _configuration_refusal(state: VolumeState, node: core_v1.Node) -> str:
     if forbidden := permission_refusal(state, node.metadata.name):
         return forbidden
+    # The scheduler ignores handlers, as in Kubernetes. A node reports none while its runtime is down.
+    handlers = {each.name for each in node.status.runtime_handlers}
     for pod in state.pods or state.next_pods:
+        handler = state.runtime_handlers.get(pod.spec.runtime_class_name or "")
+        if handler and handlers and handler not in handlers:
+            return f"cannot run the pod (it lacks the runtime handler {handler})"
         if refusal := state.placement.lasting_refusal(_after_move(state, pod), node):
             return f"cannot run the pod ({refusal.message})"
     # A node sets its own directory. An invalid one would make every update of the LocalVolume fail.

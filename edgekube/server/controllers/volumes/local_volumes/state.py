@@ -40,6 +40,8 @@ class VolumeState:
     disks: DiskReports = field(default_factory=DiskReports)
     claim: Claim | None = None
     storage_class: storage_v1.StorageClass | None = None
+    runtime_handlers: Mapping[str, str] = field(default_factory=dict)
+    """The handler of each RuntimeClass."""
     pods: Sequence[core_v1.Pod] = ()
     """The pods that use the volume's claim. A terminated pod is included only while it is being deleted."""
     next_pods: Sequence[core_v1.Pod] = ()

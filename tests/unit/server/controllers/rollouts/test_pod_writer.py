@@ -4,6 +4,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import (
     IN_PLACE_ANNOTATION,
     UPDATE_ANNOTATION,
@@ -99,5 +100,6 @@ def test_download_covers_every_image_of_the_new_pod():
         always_pull=("init",),
         never_pull=("model",),
         pull_secrets=("login",),
+        outlines=(outline_of(pod("a", "new", spec=spec).spec),),
         window=WINDOW,
     )

@@ -106,3 +106,17 @@ def test_pull_secret_is_named_only_while_the_pod_may_run_on_all_standbys(labels,
         volume(reports={"a": {"state": "Missing"}}), claim=CLAIM, pods=[user], b={"labels": labels}
     )
     assert (spec.standby_images and spec.standby_images.pull_secrets) == secrets
+
+
+@pytest.mark.parametrize("path", ["new standby", "move"])
+@pytest.mark.parametrize("handler", ["crun", "gvisor"])
+def test_data_goes_only_to_a_node_with_the_runtime_handler_of_its_pod(path, handler):
+    spec = settled(
+        volume(**PATHS[path][0]),
+        claim=CLAIM,
+        pods=[pod(runtimeClassName="safe")],
+        runtime_handlers={"safe": "gvisor"},
+        b={"handlers": [handler]},
+    )
+    assert ("b" in roles_in(spec)) == (handler == "gvisor")
+    assert path == "move" or spec.standby_images.outlines[0].runtime_class_name == "safe"
