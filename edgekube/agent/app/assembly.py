@@ -296,6 +296,7 @@ def health_checks(agent: Agent) -> tuple[HealthCheck, ...]:
     return (
         health.disk_check(agent.options.data_dir),
         health.runtime_check(agent.runtime),
+        health.handler_check(agent.kubelet, agent.runtime),
         health.pod_check(agent.kubelet),
         health.ssh_check(agent.kubelet, agent.config),
         health.connection_check(

@@ -16,7 +16,12 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.config.options import AgentOptions
 from edgekube.config.websocket import FORWARDED_BROKER_URL
 from edgekube.host.network.base import NetworkError, ServiceRules
-from edgekube.host.runtime.base import ContainerNotFound, ContainerRuntime
+from edgekube.host.runtime.base import (
+    ContainerNotFound,
+    ContainerRuntime,
+    ContainerRuntimeError,
+    InvalidContainerSpec,
+)
 from edgekube.host.service.full_disks import find_full_disks
 from edgekube.host.service.health_socket import COMPANIONS, HealthFiles, find_companion_problems
 from edgekube.host.service.upgrade_status import find_rollbacks
@@ -189,6 +194,23 @@ def runtime_check(runtime: ContainerRuntime) -> HealthCheck:
         return ""
 
     return HealthCheck(run=check, problem=RUNTIME_FAILING)
+
+
+def handler_check(kubelet: Kubelet, runtime: ContainerRuntime) -> HealthCheck:
+    """Return the check that the pods with a RuntimeClass could start again, for example after a power cut."""
+
+    async def check() -> str:
+        handlers = {each.runtime_handler for each in kubelet.workers.values() if each.active}
+        try:
+            for handler in sorted(handlers - {""}):
+                await runtime.inspect_handler(handler)
+        except ContainerRuntimeError as error:
+            # `runtime_check` reports the other errors.
+            return str(error) if isinstance(error, InvalidContainerSpec) else ""
+        return ""
+
+    problem = Problem(reason="RuntimeHandlerLost", message="Some pods cannot start again after they stop.")
+    return HealthCheck(run=check, problem=problem, is_periodic=True)
 
 
 def pod_check(kubelet: Kubelet) -> HealthCheck:

@@ -13,7 +13,7 @@ from edgekube.config.paths import AgentPaths
 from edgekube.host.board.interfaces import own_addresses
 from edgekube.install.settings import AGENT, SERVER, Settings
 
-RUNTIME_FAULTS = frozenset({"RuntimeFailing", "PodmanNotStarting"})
+RUNTIME_FAULTS = frozenset({"RuntimeFailing", "RuntimeHandlerLost", "PodmanNotStarting"})
 SERVICE_FAULTS = frozenset(
     {
         "NotStarted",

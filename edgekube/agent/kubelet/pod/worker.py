@@ -55,7 +55,7 @@ from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
-from edgekube.host.runtime.base import ContainerPhase, RuntimeUnavailable
+from edgekube.host.runtime.base import HANDLER_LABEL, ContainerPhase, RuntimeUnavailable
 from edgekube.lib.aio import run_until_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
@@ -300,6 +300,12 @@ class PodWorker:
     def pids(self) -> list[int]:
         """The IDs of the main processes of the pod's running containers."""
         return [info.pid for info in self._observer.containers_of(self.pod) if info.pid]
+
+    @property
+    def runtime_handler(self) -> str:
+        """The handler that the pod's containers use, or "" if it has no RuntimeClass or no container."""
+        infos = self._observer.containers_of(self.pod) if self.pod.spec.runtime_class_name else ()
+        return next((info.labels.get(HANDLER_LABEL, "") for info in infos), "")
 
     def set_listeners(self, message: str | None) -> None:
         """Set the message of the condition PORT_CLOSED. None removes the condition."""

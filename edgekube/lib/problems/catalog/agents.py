@@ -70,6 +70,12 @@ ENTRIES = {
         command=LOG_COMMAND,
         docs="nodes.md#a-node-is-offline",
     ),
+    "RuntimeHandlerLost": Entry(
+        summary="no longer has an OCI runtime that its pods use",
+        remedy="Delete those pods, or install the runtime again. With podman, list all handlers on the node:",
+        command="sudo edgekube config set runtime-handlers=HANDLER=PROGRAM",
+        docs="pods.md#a-container-cannot-start",
+    ),
     "RuntimeFailing": Entry(
         summary="has a failing container runtime",
         remedy="If it does not respond in time, it is blocked or overloaded. Stop other programs that use "

@@ -80,6 +80,7 @@ def test_pods_run_only_with_the_runtime_of_their_class(tmp_path):
         for name, check in CHECKS.items():
             cluster.kubectl("exec", name, "--", "sh", "-c", check)
         assert are_served()
+        eventually(lambda: "RuntimeHandlerLost" in cluster.edgekube("status").stdout, "status warns", 150)
 
         flags.write_text(configured)
         lab.power("server1", "off")
@@ -92,9 +93,8 @@ def test_pods_run_only_with_the_runtime_of_their_class(tmp_path):
         flags.write_text("")
         lab.power("server1", "on")
         lab.power("node1", "on")
-        eventually(
-            lambda: "runtime-handlers=" in cluster.edgekube("status").stdout, "status has the remedy", 150
-        )
+        eventually(lambda: "RuntimeHandlerMissing" in cluster.edgekube("status").stdout, "the pods fail", 150)
+        assert "runtime-handlers=" in cluster.edgekube("status").stdout
         assert 'no runtime for "gvisor"' in cluster.kubectl("get", "events")
         assert not lab.run("node1", ["pidof", "conmon"]).stdout
 

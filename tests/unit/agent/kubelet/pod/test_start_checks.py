@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from edgekube.agent.app.health import handler_check
 from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_CAUSE, UPDATE_READY
 from edgekube.api.types import meta_v1, node_v1
+from edgekube.testing.runtime import FakeRuntime
 from tests.support.kubelet.updates import NEW, OLD, UpdatingNode, announcing, app_pod, replacing
 
 pytestmark = pytest.mark.looptime
@@ -85,3 +87,12 @@ async def test_gvisor_pod_may_have_one_writer_at_a_time(node):
     containers = [container("a"), container("b", readOnly=True)]
     await announce(node, GVISOR | {"containers": containers, "initContainers": [container("c")]})
     await node.reach("old", UPDATE_READY, "Downloaded")
+
+
+async def test_agent_is_unhealthy_if_it_loses_the_handler_of_a_running_pod(node, monkeypatch):
+    node.put(app_pod("never-started", OLD, spec={"runtimeClassName": "missing"}))
+    await node.run_pod(app_pod("safe", OLD, spec=GVISOR))
+    check = handler_check(node.kubelet, FakeRuntime(node.machine))
+    assert await check.run() == ""
+    monkeypatch.setattr("edgekube.testing.runtime.runtime.HANDLERS", ())
+    assert await check.run() == 'no runtime for "hardened" is configured'
