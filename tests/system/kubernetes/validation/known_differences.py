@@ -73,6 +73,7 @@ SEQUENCE_DIFFERENCES = {
     ),
     "kube-apiserver first tries a patch on its cached object, and keeps the warnings if that was outdated.": (
         r"PATCH \S+ \.warnings: \[[^,]*failed rule[^,]*\] != \[\]",
+        r'PATCH \S+ \.warnings: .* != \[\] \S+ "\w+" not found$',
     ),
     "In OpenAPI, kube-apiserver uses a list kind that was requested but not accepted.": (
         r"/openapi/\S+ \.schemas\.\S+\.(Things|\w+List): ",
