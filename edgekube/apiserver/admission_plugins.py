@@ -101,7 +101,7 @@ def admission_chain(  # noqa: PLR0913 - the dependencies of all plugins
             ServiceAccount(storage),
             DefaultTolerationSeconds(),
             TaintNodesByCondition(),
-            BoardDeletion(external_cloud=external_cloud),
+            BoardDeletion(storage, external_cloud=external_cloud),
             *((CloudNodeFields(),) if external_cloud else ()),
             RuntimeClass(storage),
             MirrorPodLabels(),

@@ -4,11 +4,20 @@ That controller assumes that every node is in its cloud. It deletes a node that 
 instance, adds every node to its load balancers, and reports that the network of an unknown node is down.
 """
 
+from contextlib import aclosing
+
 from edgekube.api.edge.board_annotations import KEY_ANNOTATION
-from edgekube.api.helpers.external_cloud import EXCLUDE_LABEL, is_instance, plan_exclusion
+from edgekube.api.helpers.external_cloud import (
+    EXCLUDE_LABEL,
+    PROVIDED_IP_ANNOTATION,
+    is_instance,
+    plan_exclusion,
+)
 from edgekube.api.helpers.node_labels import INSTANCE_LABELS
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.node.identity import node_of
+from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
 
 _CONTROLLER_USER_SUFFIXES = ("cloud-controller-manager", ":kube-system:node-controller")
@@ -19,8 +28,8 @@ class BoardDeletion:
     """Keeps a cloud controller from deleting the Node of a board, which would revoke the board's access.
 
     The controller's usual user names are always refused, because it may run before the server is configured
-    for it. With `cloud=external`, a controller with other credentials is recognized by its request. It sends
-    empty DeleteOptions, whereas kubectl always sends a propagation policy.
+    for it. If the server or a node expects a controller, one with other credentials is recognized by its
+    request. It sends empty DeleteOptions, whereas kubectl always sends a propagation policy.
 
     A foreign provider ID would not be enough. Each vendor interprets it differently, and a new Node is not
     Ready before its agent has reported whether it is an instance.
@@ -29,7 +38,8 @@ class BoardDeletion:
     verbs = frozenset({"delete"})
     resources = frozenset({"nodes"})
 
-    def __init__(self, *, external_cloud: bool) -> None:
+    def __init__(self, storage: ObjectStorage, *, external_cloud: bool) -> None:
+        self._storage = storage
         self._external_cloud = external_cloud
 
     async def validate(self, attributes: Attributes) -> None:
@@ -41,11 +51,21 @@ class BoardDeletion:
             raise attributes.forbid(
                 "the node is not a cloud instance, so a cloud controller cannot delete it"
             )
-        if self._external_cloud and not attributes.propagation:
+        if not attributes.propagation and (self._external_cloud or await self._expects_controller(node)):
             raise attributes.forbid(
                 "the node is not a cloud instance, so it is protected from the cloud controller. To delete "
                 "it, use kubectl, or set propagationPolicy in the request"
             )
+
+    async def _expects_controller(self, board: JsonObject) -> bool:
+        """Return whether another node has `--cloud-provider=external`. A board must not protect itself."""
+        async with aclosing(self._storage.iterate(NODES, "")) as nodes:
+            async for node in nodes:
+                meta = node["metadata"]
+                is_other = meta["name"] != board["metadata"]["name"]
+                if is_other and PROVIDED_IP_ANNOTATION in (meta.get("annotations") or {}):
+                    return True
+        return False
 
 
 class CloudNodeFields:

@@ -1,7 +1,7 @@
 """Reads objects from the watch caches and writes them to the store."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -103,7 +103,7 @@ class ObjectStorage:
 
     async def iterate(
         self, resource: AnyResource, namespace: str, *, limit: int = 0
-    ) -> AsyncIterator[JsonObject]:
+    ) -> AsyncGenerator[JsonObject, None]:
         """Yield the same objects as `list`, without blocking the event loop.
 
         Args:

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 import msgspec
 
 from edgekube.api.conversion import convert
-from edgekube.api.errors import InternalError
+from edgekube.api.errors import InternalError, StatusError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.base.request import Event, Events, Response
 from edgekube.apiserver.cache.lists import item_batches, list_of, without_items
-from edgekube.apiserver.cache.watch_stream import close
+from edgekube.apiserver.cache.watch_stream import close, error_event
 from edgekube.lib.json_types import JsonObject
 
 Convert = Callable[[list[JsonObject], str], Awaitable[list[JsonObject]]]
@@ -75,11 +75,13 @@ class ServedVersion:
         return list_of(self.resource, items, metadata=without_items(stored)["metadata"])
 
     async def events(self, events: Events) -> AsyncIterator[Sequence[Event]]:
-        """Convert the events of a watch to this served API version."""
+        """Convert the events of a watch to this served API version. A failure ends it with an ERROR event."""
         try:
             async for batch in events:
                 yield [item if item.type == "ERROR" else await self._event(item) for item in batch]
                 del batch  # An idle watch must not keep its last events in memory.
+        except StatusError as error:
+            yield [error_event(error)]
         finally:
             await close(events)
 

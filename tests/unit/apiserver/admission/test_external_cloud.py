@@ -76,3 +76,14 @@ async def test_only_the_agent_sets_network_unavailable(api_client, board):
     assert await write(api_client, "True") == []
     assert await write(board, "False") == await write(api_client, "True") == ["False"]
     assert await write(board, "True") == await write(api_client, "False") == ["True"]
+
+
+@pytest.mark.parametrize("api_config", [ApiServerConfig()])
+async def test_board_is_protected_as_soon_as_another_node_expects_a_controller(api_client):
+    meta = meta_v1.ObjectMeta(name="vm", annotations={"alpha.kubernetes.io/provided-node-ip": "192.0.2.1"})
+    await api_client.create(NODES, core_v1.Node(metadata=meta))
+    with pytest.raises(Forbidden, match="not a cloud instance"):
+        await api_client.delete(NODES, KEY)
+    await api_client.delete(NODES, Key("", "vm"))
+    await api_client.patch(NODES, KEY, {"metadata": {"annotations": meta.annotations}})
+    await api_client.delete(NODES, KEY)

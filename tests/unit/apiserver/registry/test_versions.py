@@ -1,8 +1,14 @@
 """Tests of objects that are written in one API version and read in another."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from edgekube.api.conversion import convert
+from edgekube.api.errors import InternalError
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.apiserver.base.request import Event
+from edgekube.apiserver.registry.versions import ServedVersion
 
 EVENTS = "/apis/events.k8s.io/v1/namespaces/default/events"
 CORE_EVENTS = "/api/v1/namespaces/default/events"
@@ -171,3 +177,11 @@ async def test_events_api_group_validates_more_fields_than_core_events(api):
         "type",
         "count",
     }
+
+
+async def test_failed_conversion_ends_a_watch_with_an_error_event():
+    async def stored():
+        yield [Event("ADDED", b"{}")]
+
+    version = ServedVersion(PODS, PODS, AsyncMock(side_effect=InternalError("the webhook failed")))
+    assert [each.type async for batch in version.events(stored()) for each in batch] == ["ERROR"]
