@@ -64,6 +64,8 @@ BOOT_SECONDS = 180.0
 """The time after the start in which the server may be booting too, as it is after a power cut."""
 BOOT_RETRY_SECONDS = 1.0
 """The longest delay in that time. Pods have no tokens until the node connects, even if they reach the API."""
+SERVER_START_SECONDS = 60.0
+"""The time after the start in which a refused connection means that the server is about to listen."""
 _NO_LISTENER = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH})
 """The errors after which another attempt cannot overload a broker."""
 METERED_KEEP_ALIVE_SECONDS = 74
@@ -111,6 +113,7 @@ class MqttTransport:
         """The class of `last_error`, which is "Login", "Tls", or "" for all other errors."""
         self.connected_host = ""
         """The host of the broker to which the transport is connected, or "" while it is disconnected."""
+        self._server_expected_until = -math.inf
         self._jitter = jitter
         self._delivery = MessageDelivery()
         self._watch = BrokerWatch()
@@ -119,7 +122,7 @@ class MqttTransport:
         """Connect and deliver messages until canceled. After a failure, try the next broker."""
         loop = asyncio.get_running_loop()
         address = self._addresses[0]
-        boot_ends = loop.time() + BOOT_SECONDS
+        booted_at = loop.time()
         for attempt in count(1):
             started = loop.time()
             may_be_booting = False
@@ -137,7 +140,10 @@ class MqttTransport:
                     log.info("broker %s: %s", self._options.shown_as or f"{address[1]}:{address[2]}", error)
                 self.last_error = str(error)
                 cause = error.__context__ or error
-                may_be_booting = started < boot_ends and getattr(cause, "errno", None) in _NO_LISTENER
+                code = getattr(cause, "errno", None)
+                may_be_booting = started < booted_at + BOOT_SECONDS and code in _NO_LISTENER
+                if code == errno.ECONNREFUSED:
+                    self._server_expected_until = booted_at + SERVER_START_SECONDS
                 is_tls = isinstance(cause, ssl.SSLError)
                 self.last_cause = "Login" if isinstance(error, MqttConnectError) else "Tls" if is_tls else ""
                 # aiomqtt keeps only the text of the TLS error.
@@ -221,6 +227,10 @@ class MqttTransport:
         if metered != self._is_metered:
             self._is_metered = metered
             self.reconnect()
+
+    def is_server_starting(self) -> bool:
+        """Return whether this transport has just started, and found a server's machine without its broker."""
+        return asyncio.get_running_loop().time() < self._server_expected_until
 
     def hosts(self) -> frozenset[str]:
         """Return the host names or IP addresses of all brokers."""

@@ -208,6 +208,7 @@ async def build_agent(
         agent_metrics=renewal.metrics,
         is_clock_trusted=time_sync.is_trusted,
         reaches_server=partial(_reaches_server, link, transport),
+        is_server_starting=transport.is_server_starting,
         is_in_sync=lambda: link.in_sync,
         volume_features=partial(volume_features, cache=link.cache, paths=paths, servers=servers),
         problems=problems,

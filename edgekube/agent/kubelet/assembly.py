@@ -328,6 +328,7 @@ class KubeletAssembly:
     @cached_property
     def _worker_factory(self) -> WorkerFactory:
         return WorkerFactory(
+            is_server_starting=self._hooks.is_server_starting,
             config=self._config,
             cache=self._cache,
             containers=self._containers,

@@ -60,6 +60,8 @@ class KubeletHooks:
     """Returns whether the wall clock is reliable enough to open the maintenance window of an update."""
     reaches_server: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, result=True)
     """Returns whether the server responds to a request. The trial of an update requires that."""
+    is_server_starting: Callable[[], bool] = lambda: False
+    """Returns whether the server is booting together with this node. That lasts for a limited time."""
     is_in_sync: Callable[[], bool] = lambda: True
     """Returns whether the node is connected and has the server's newest objects."""
     volume_features: "Callable[[Freezer, BudgetMeter], VolumeFeatures] | None" = None

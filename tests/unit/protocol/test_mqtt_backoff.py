@@ -20,7 +20,10 @@ async def test_attempts_are_frequent_only_after_a_start_and_if_they_cost_the_ser
     transport = MqttTransport(TransportOptions(brokers=("mqtt://127.0.0.1:1",), client_id="pi"))
     transport._connect = connect = AsyncMock(side_effect=OSError(code, "injected"))
     running = asyncio.create_task(transport.run())
-    await asyncio.sleep(200)
+    await asyncio.sleep(50)
+    assert transport.is_server_starting() is is_frequent
+    await asyncio.sleep(150)
+    assert not transport.is_server_starting()
     early = connect.call_count
     await asyncio.sleep(200)
     await cancel_and_wait(running)

@@ -72,6 +72,7 @@ class WorkerFactory:
     events: EventRecorder
     timings: PodTimings
     clock: Clock
+    is_server_starting: Callable[[], bool]
     times: RecordedTimes
     has_conflict: Callable[[core_v1.Pod], bool]
     on_status: Callable[[], None]
@@ -113,7 +114,7 @@ class WorkerFactory:
 
         They share the in-memory state of the pod's worker.
         """
-        tokens = PodTokens(self.reporter)
+        tokens = PodTokens(self.reporter, self.is_server_starting)
         sandbox_failures = SandboxFailures(worker_state, events=self.events, clock=self.clock)
         container_failures = ContainerFailures(worker_state, events=self.events, clock=self.clock)
         network = SandboxNetwork(

@@ -50,7 +50,7 @@ HEAD_START_SECONDS = 0.03
 The volumes and the container specification go first, because the runtime cannot begin without them.
 """
 TOKEN_RETRY_SECONDS = 2.0
-"""The longest delay of a container's start for a second token request. The connection may be dead."""
+"""The timeout of a repeated token request, and the pause before the next one. The connection may be dead."""
 INGRESS = "kubernetes.io/ingress-bandwidth"
 EGRESS = "kubernetes.io/egress-bandwidth"
 MIN_BITS_PER_SECOND = 1000
@@ -101,8 +101,9 @@ class SandboxFailures:
 class PodTokens:
     """Requests the service account tokens for one pod's projected volumes."""
 
-    def __init__(self, reporter: Reporter) -> None:
+    def __init__(self, reporter: Reporter, is_server_starting: Callable[[], bool]) -> None:
         self._reporter = reporter
+        self._is_server_starting = is_server_starting
         self._prefetched: dict[tuple[str, int], tuple[str, str]] = {}
 
     async def prefetch(self, pod: core_v1.Pod) -> None:
@@ -127,12 +128,19 @@ class PodTokens:
         ]
         await gather(*requests)
 
-    async def prefetch_quickly(self, pod: core_v1.Pod) -> bool:
-        """Prefetch the pod's tokens, and return whether one has arrived within `TOKEN_RETRY_SECONDS`."""
-        with contextlib.suppress(TimeoutError):
-            async with time_limit(TOKEN_RETRY_SECONDS):
-                await self.prefetch(pod)
-        return bool(self._prefetched)
+    async def prefetch_again(self, pod: core_v1.Pod) -> bool:
+        """Prefetch the pod's tokens before a container starts, and return whether one has arrived.
+
+        A pod with its own ServiceAccount probably needs the API, so it waits for a server that is starting.
+        """
+        may_wait = (pod.spec.service_account_name or "default") != "default"
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with time_limit(TOKEN_RETRY_SECONDS):
+                    await self.prefetch(pod)
+            if self._prefetched or not (may_wait and self._is_server_starting()):
+                return bool(self._prefetched)
+            await asyncio.sleep(TOKEN_RETRY_SECONDS)
 
     async def get(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
         """Return a service account token and its expiration time. A prefetched token is used only once.
@@ -300,7 +308,7 @@ class SandboxVolumes:
 
     async def retry_tokens(self, pod: core_v1.Pod) -> None:
         """Replace placeholder tokens if the server responds now. Many programs read a token only once."""
-        if self.worker_state.lacks_token and await self.tokens.prefetch_quickly(pod):
+        if self.worker_state.lacks_token and await self.tokens.prefetch_again(pod):
             await self.make(pod, MakeVolumes())
 
     async def _token(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:

@@ -152,9 +152,8 @@ def power_cut(cluster, shop_ingress):
     old = containers(cluster, NODES, labels="")
     with ThreadPoolExecutor() as pool:
         list(pool.map(cluster.lab.cut_power, (SERVER, *NODES)))
-    cluster.lab.start([SERVER])
+    cluster.lab.start([SERVER, *NODES])
     wait(lambda: cluster.kubectl("get", "--raw=/readyz", check=False).strip() == "ok", "the API is ready")
-    cluster.lab.start(NODES)
     cluster.lab.wait_ready(NODES)
     wait(lambda: len(containers(cluster, NODES, labels="") - old) >= len(old), "all containers are ready")
 
