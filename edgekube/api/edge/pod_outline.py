@@ -19,9 +19,15 @@ def outline_of(spec: core_v1.PodSpec) -> core_v1.PodSpec:
             ),
         )
 
+    containers = tuple(map(reduce, spec.containers))
+    init_containers = tuple(map(reduce, spec.init_containers))
+    mounted = {mount.name for each in (*containers, *init_containers) for mount in each.volume_mounts}
     return core_v1.PodSpec(
-        containers=tuple(map(reduce, spec.containers)),
-        init_containers=tuple(map(reduce, spec.init_containers)),
+        containers=containers,
+        init_containers=init_containers,
+        volumes=tuple(each for each in spec.volumes if each.host_path or each.name in mounted),
+        host_ipc=spec.host_ipc,
+        host_network=spec.host_network,
         host_pid=spec.host_pid,
         host_users=spec.host_users,
         runtime_class_name=spec.runtime_class_name,

@@ -238,7 +238,7 @@ def download_failure(pod: core_v1.Pod) -> DownloadFailure | None:
         return None
     cause = find_condition(pod.status.conditions, DOWNLOAD_CAUSE)
     # The image becomes part of a command that the owner runs, so a node must not choose it freely.
-    if cause is None or cause.message not in update.images:
+    if cause is None or cause.message not in ("", *update.images):
         return DownloadFailure("", "")
     return DownloadFailure(cause.reason, cause.message)
 

@@ -15,6 +15,7 @@ from edgekube.agent.kubelet.images.manager import (
     pull_policy,
 )
 from edgekube.agent.kubelet.pod.start_checks import StartChecks
+from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.agent.kubelet.volumes.image import images_of
 from edgekube.api.edge.image_pins import ImagePin, find_pin, pod_images_of
 from edgekube.api.edge.pod_rollouts import (
@@ -75,7 +76,7 @@ class DownloadProgress(NamedTuple):
     cause: str = ""
     """The problem reason of a blocked or failed download."""
     image: str = ""
-    """The image that `cause` is about."""
+    """The image that `cause` is about, or "" if it is about a setting."""
 
 
 _RUNNING = DownloadProgress(DOWNLOADING, "The node is downloading the images.")
@@ -184,10 +185,10 @@ class ImageDownload:
         try:
             for outline in self.request.outlines:
                 await self._checks.check_outline(outline, self._infos)
-        except (ConfigError, ContainerRuntimeError) as error:
+        except (ConfigError, ContainerRuntimeError, VolumeError) as error:
             text = f"The node could not start the new pod: {error}"[: MAX_MESSAGE_LENGTH // 2]
             cause = problem_reason_of(error) or "StartFailed"
-            return DownloadProgress(DOWNLOAD_BLOCKED, text, cause, next(iter(self._infos), ""))
+            return DownloadProgress(DOWNLOAD_BLOCKED, text, cause)
         return None
 
     async def _download(self, container: core_v1.Container, retry: asyncio.Event) -> None:

@@ -48,6 +48,23 @@ async def prepare(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) ->
         raise VolumeError(f"cannot set up hostPath {source.path}: {error.strerror}") from error
 
 
+async def check(disks: DaemonThreads, source: core_v1.HostPathVolumeSource) -> None:
+    """Raise VolumeError if the path has the wrong type, or is missing and would not be created.
+
+    An unmounted disk is no error here, because a pod that only reads it can start without it.
+    """
+    path = Path(source.path)
+
+    def examine() -> None:
+        if path.exists() or not missing_mount(path):
+            _check_path(path, source.type)
+
+    try:
+        await on_disk(disks, path, examine)
+    except OSError as error:
+        raise VolumeError(f"cannot check hostPath {source.path}: {error.strerror}") from error
+
+
 def host_paths_into(
     pod: core_v1.Pod, volumes: Iterable[LocalVolume], *, node: str
 ) -> Iterator[tuple[str, Key, Path]]:
@@ -64,21 +81,27 @@ def host_paths_into(
                     yield name, key_of(volume), Path(primary.path)
 
 
+def _check_path(path: Path, kind: str) -> None:
+    exists = path.exists()
+    if not exists and not kind and str(path).startswith(_PLUGGABLE_DEVICES):
+        # A directory in its place would keep the device file from appearing.
+        raise VolumeError(f"device {path} is not connected", problem_reason="DeviceDisconnected")
+    if kind not in _CHECKS or (not exists and kind.endswith("OrCreate")):
+        return
+    has_type, description = _CHECKS[kind]
+    if not (exists and has_type(path.stat().st_mode)):
+        cause = "DeviceDisconnected" if kind.endswith("Device") and not exists else "HostPathMissing"
+        raise VolumeError(f"hostPath type check failed: {path} is not {description}", problem_reason=cause)
+
+
 def _prepare_path(path: Path, kind: str) -> Path:
-    if not path.exists():
-        if mount_point := missing_mount(path):
-            raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
-        if not kind and str(path).startswith(_PLUGGABLE_DEVICES):
-            # A directory in its place would keep the device file from appearing.
-            raise VolumeError(f"device {path} is not connected", problem_reason="DeviceDisconnected")
-        if kind in ("DirectoryOrCreate", ""):
-            # Older runtimes created a missing directory if no type was set. Podman does not, so the agent
-            # creates it.
-            path.mkdir(parents=True, mode=0o755)
-        elif kind == "FileOrCreate":
-            path.touch(mode=0o644)
-    check = _CHECKS.get(kind)
-    if check is not None and not (path.exists() and check[0](path.stat().st_mode)):
-        cause = "DeviceDisconnected" if kind.endswith("Device") and not path.exists() else "HostPathMissing"
-        raise VolumeError(f"hostPath type check failed: {path} is not {check[1]}", problem_reason=cause)
+    is_missing = not path.exists()
+    if is_missing and (mount_point := missing_mount(path)):
+        raise VolumeError(unmounted_message(mount_point), problem_reason="HostPathMissing")
+    _check_path(path, kind)
+    if is_missing and kind in ("DirectoryOrCreate", ""):
+        # Older runtimes created a missing directory if no type was set. Podman does not.
+        path.mkdir(parents=True, mode=0o755)
+    elif is_missing and kind == "FileOrCreate":
+        path.touch(mode=0o644)
     return path

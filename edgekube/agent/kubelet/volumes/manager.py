@@ -244,8 +244,7 @@ class VolumeManager:
         remote = self._remote(pod, volume)
         return (
             bool(mount.read_only)
-            or kind_of(volume) in READ_ONLY
-            or _read_only(volume)
+            or is_read_only_source(volume)
             or "ro" in claim.directory_restrictions(self._cache, pod, volume)
             or bool(remote and remote.read_only)
         )
@@ -530,6 +529,11 @@ def _make_nested_mount_points(
                     make_mount_point(Path(parent.source), path.relative_to(outer.mount_path))
                 except OSError as error:
                     raise ConfigError(f'cannot create the mount point "{path}": {error.strerror}') from error
+
+
+def is_read_only_source(volume: core_v1.Volume) -> bool:
+    """Return whether a volume's own kind or settings make all its mounts read-only."""
+    return kind_of(volume) in READ_ONLY or _read_only(volume)
 
 
 def _read_only(volume: core_v1.Volume) -> bool:

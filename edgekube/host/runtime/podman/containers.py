@@ -401,8 +401,9 @@ class PodmanContainers:
                 raise RuntimeHandlerNotFound(handler)
             return HandlerInfo(is_gvisor=is_gvisor(handler))
         program = self._executor.handlers.find(handler)
+        version = await self._executor.version_of(program)
         if is_gvisor(program):
-            check_gvisor_version(await self._executor.version_of(program))
+            check_gvisor_version(version)
         return HandlerInfo(is_gvisor=is_gvisor(program))
 
     def _has_own_kernel(self, container: str) -> bool:

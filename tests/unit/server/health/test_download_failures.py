@@ -39,3 +39,7 @@ def test_problem_of_a_download(seconds, reason, annotations, expected):
 def test_node_cannot_choose_the_image_in_a_remedy():
     assert problem_after(0, "DownloadFailed").values["image"] == "app:new"
     assert problem_after(0, "DownloadFailed", image="a; reboot").values["image"] == ""
+
+
+def test_cause_that_concerns_no_image_is_kept():
+    assert problem_after(0, "DownloadBlocked", image="").reason == "RegistryUnreachable"

@@ -22,6 +22,7 @@ from edgekube.host.runtime.base import (
     EXEC_OUTPUT_BYTES,
     ContainerRuntimeError,
     ExecResult,
+    InvalidContainerSpec,
     RuntimeUnavailable,
 )
 from edgekube.host.runtime.podman.apparmor import DefaultProfile
@@ -231,11 +232,14 @@ class OciExecutor:
             )
 
     async def version_of(self, program: str) -> str:
-        """Return the output of a runtime's `--version`, or raise ContainerRuntimeError."""
+        """Return the output of a runtime's `--version`. Raise InvalidContainerSpec if it is damaged."""
         try:
-            return (await self._call((program, "--version"))).output.decode(errors="replace")
+            result = await self._call(("env", program, "--version"))
         except OSError as error:
             raise ContainerRuntimeError(f"cannot run {program}: {error}") from error
+        if result.exit_code or not result.output:
+            raise InvalidContainerSpec(f"the OCI runtime {program} does not run. Reinstall it on the node")
+        return result.output.decode(errors="replace")
 
     async def _call(self, command: Sequence[str], stdin: bytes = b"") -> ExecResult:
         process = await asyncio.create_subprocess_exec(

@@ -17,8 +17,8 @@ VOLUME = {"volumes": [{"name": "data", "emptyDir": {}}]}
 GVISOR = {"runtimeClassName": "gvisor", **VOLUME}
 
 
-def container(name, **mount):
-    return {"name": name, "image": NEW, "volumeMounts": [{"name": "data", "mountPath": "/data", **mount}]}
+def container(title, **mount):
+    return {"name": title, "image": NEW, "volumeMounts": [{"name": "data", "mountPath": "/data", **mount}]}
 
 
 REFUSED = {
@@ -27,6 +27,16 @@ REFUSED = {
     "user namespaces": {"hostUsers": False},
     "will run as root": {"securityContext": {"runAsNonRoot": True}},
     "recursive": VOLUME | {"containers": [container("a", readOnly=True, recursiveReadOnly="Enabled")]},
+    "forbidden sysctl": {"securityContext": {"sysctls": [{"name": "net.core.somaxconn", "value": "1"}]}},
+    "not a character device": {
+        "volumes": [{"name": "data", "hostPath": {"path": "/dev/absent", "type": "CharDevice"}}],
+        "containers": [container("a")],
+    },
+    "same volume": GVISOR
+    | {
+        "volumes": [{"name": each, "persistentVolumeClaim": {"claimName": "db"}} for each in ("data", "too")],
+        "containers": [container("a", subPath="inner"), container("b", name="too")],
+    },
     "hostPID": GVISOR | {"hostPID": True},
     "shareProcessNamespace": GVISOR
     | {"shareProcessNamespace": True, "containers": [container("a"), container("b", readOnly=True)]},
@@ -69,7 +79,7 @@ async def test_working_pod_is_kept_if_the_node_would_refuse_its_replacement(node
 
 async def test_update_continues_when_the_handler_exists(node):
     await announce(node, {"runtimeClassName": "missing"})
-    await node.reach("old", DOWNLOAD_CAUSE, "RuntimeHandlerMissing")
+    assert await node.reach("old", DOWNLOAD_CAUSE, "RuntimeHandlerMissing") == "", "no image is blamed"
     set_class(node, "missing", "fake")
     await node.reach("old", UPDATE_READY, "Downloaded")
 
@@ -83,10 +93,38 @@ async def test_update_continues_when_the_seccomp_profile_exists(node):
     await node.reach("old", UPDATE_READY, "Downloaded")
 
 
-async def test_gvisor_pod_may_have_one_writer_at_a_time(node):
-    containers = [container("a"), container("b", readOnly=True)]
-    await announce(node, GVISOR | {"containers": containers, "initContainers": [container("c")]})
+async def test_update_waits_for_its_apparmor_profile(node):
+    profile = {"type": "Localhost", "localhostProfile": "absent"}
+    await announce(node, {"securityContext": {"appArmorProfile": profile}})
+    assert "is not loaded" in await node.reach("old", UPDATE_READY, "DownloadBlocked")
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"containers": [container("a"), container("b", readOnly=True)], "initContainers": [container("c")]},
+        {"containers": [container("a", subPath="a"), container("b", subPath="b")]},
+        {
+            "containers": [container("a"), container("b")],
+            "volumes": [{"name": "data", "configMap": {"name": "c"}}],
+        },
+    ],
+)
+async def test_gvisor_pod_may_have_one_writer_for_each_file(node, spec):
+    await announce(node, GVISOR | spec)
     await node.reach("old", UPDATE_READY, "Downloaded")
+
+
+async def test_update_does_not_wait_for_what_the_new_pod_creates(node, tmp_path):
+    folder = tmp_path / "profiles"
+    spec = {
+        "volumes": [{"name": "data", "hostPath": {"path": str(folder), "type": "DirectoryOrCreate"}}],
+        "initContainers": [container("installer")],
+        "securityContext": {"seccompProfile": {"type": "Localhost", "localhostProfile": "app.json"}},
+    }
+    await announce(node, spec)
+    await node.reach("old", UPDATE_READY, "Downloaded")
+    assert not folder.exists()
 
 
 async def test_agent_is_unhealthy_if_it_loses_the_handler_of_a_running_pod(node, monkeypatch):

@@ -67,3 +67,11 @@ async def test_gvisor_of_debian_12_is_refused_until_it_is_upgraded(node, tmp_pat
         await runtime.containers.remove(await runtime.containers.create(node.spec(handler="safe")))
     finally:
         await runtime.close()
+
+
+@pytest.mark.parametrize("content", [b"", b"\x7fELF\x02\x01\x01\x00"])
+async def test_truncated_runtime_is_refused(configured, program, content):
+    await configured.inspect_handler("safe")
+    program.write_bytes(content)
+    with pytest.raises(InvalidContainerSpec, match="does not run"):
+        await configured.inspect_handler("safe")
