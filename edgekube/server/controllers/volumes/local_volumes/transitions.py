@@ -178,6 +178,12 @@ def _copy_failure(state: VolumeState, transition: VolumeTransition) -> str:
             return f"node {node} became unavailable"
     if not state.is_primary_healthy:
         return "its data is missing"
+    report = state.report(transition.to_node)
+    is_running = any(
+        pod.status.phase == "Running" and not pod.metadata.deletion_timestamp for pod in state.pods
+    )
+    if report and report.image_error and is_running and not state.spec.handover:
+        return f"node {transition.to_node} is not prepared for the pod. {report.image_error}"
     if any(map(missed_backup_of, (state.volume, *state.siblings))):
         return "the pod's volumes are from different moments, because only some were restored"
     for sibling in (each for each in state.siblings if primary_name(each) == state.primary):

@@ -120,3 +120,11 @@ def test_data_goes_only_to_a_node_with_the_runtime_handler_of_its_pod(path, hand
     )
     assert ("b" in roles_in(spec)) == (handler == "gvisor")
     assert path == "move" or spec.standby_images.outlines[0].runtime_class_name == "safe"
+
+
+@pytest.mark.parametrize(("phase", "is_refused"), [("Running", True), ("Pending", False)])
+def test_move_does_not_stop_a_pod_that_its_target_could_not_start(phase, is_refused):
+    moving = volume(reports={"b": {"imageError": "No profile."}}, **PATHS["move in progress"][0])
+    spec = settled(moving, claim=CLAIM, pods=[pod(phase=phase)])
+    assert (spec.transition is None) is is_refused
+    assert bool(spec.handover) is not is_refused
