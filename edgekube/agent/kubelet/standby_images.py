@@ -41,7 +41,8 @@ class _StandbyImages:
             handle.report_images("")
             if update := handle.volume.spec.standby_images:
                 await race(self._download(handle, update), until_changed())
-            await until_changed()
+            else:
+                await until_changed()
 
     def _version(self, handle: VolumeHandle) -> object:
         """Return a value that changes with the request, and with each push of one of its images."""
@@ -76,7 +77,7 @@ class _StandbyImages:
         )
         timer = asyncio.get_running_loop().call_later(SLOW_SECONDS, partial(report, is_slow=True))
         try:
-            while not download.is_complete:
+            while True:
                 # A pull reads the limit only when it starts.
                 await race(download.run(), self._until_limit_changed())
         finally:

@@ -52,7 +52,11 @@ class StartChecks:
         if forbidden := check_sysctls(pod, self.config.unsafe_sysctls):
             raise ConfigError(forbidden)
         host_paths = [each.host_path for each in outline.volumes if each.host_path]
+        created = [PurePosixPath(each.path) for each in host_paths if each.type in {"", "DirectoryOrCreate"}]
         for source in host_paths:
+            parent = PurePosixPath(source.path).parent
+            if source.type == "FileOrCreate" and any(each.is_relative_to(parent) for each in created):
+                continue  # Another volume creates the file's directory.
             await host_path.check(self.disks, source)
         may_install_profiles = outline.init_containers and host_paths
         for container in all_containers(pod):

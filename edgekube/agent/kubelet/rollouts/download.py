@@ -51,6 +51,8 @@ BLOCKED_AFTER_SECONDS = 20.0
 RESUMED_AFTER_SECONDS = 300.0
 """The duration of an attempt after which a blocked download counts as running again."""
 RUNTIME_RETRY_SECONDS = 10.0
+RECHECK_SECONDS = 20.0
+"""The interval of the checks after a download. A maintenance window or a failover can be far ahead."""
 _DEFAULT_CAUSES = {"ErrImageNeverPull": "ImageNotImported", "InvalidImageName": "InvalidImageName"}
 
 
@@ -80,6 +82,7 @@ class DownloadProgress(NamedTuple):
 
 
 _RUNNING = DownloadProgress(DOWNLOADING, "The node is downloading the images.")
+_COMPLETE = DownloadProgress(DOWNLOADED, "The images are on the node.")
 
 
 def announced_images(pod: core_v1.Pod, update: PodUpdate) -> DownloadRequest:
@@ -166,19 +169,22 @@ class ImageDownload:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all images are on the node."""
+        """Whether all images are on the node, and their pods could start."""
         return self.progress.reason == DOWNLOADED
 
     async def run(self) -> None:
-        """Return when all images are on the node, and it accepts the settings of their pods."""
+        """Pull the images, and then keep checking that their pods could start, until canceled."""
+        pulled = set(self.image_ids)
         with self._images.retries() as retry:
             for image, policy in self.request.images:
-                await self._download(core_v1.Container(name="", image=image, image_pull_policy=policy), retry)
-        while refusal := await self._find_refusal():
-            if refusal != self.progress:
-                self._set_progress(refusal)
-            await asyncio.sleep(RUNTIME_RETRY_SECONDS)
-        self._set_progress(DownloadProgress(DOWNLOADED, "The images are on the node."))
+                if image not in pulled:
+                    container = core_v1.Container(name="", image=image, image_pull_policy=policy)
+                    await self._download(container, retry)
+        while True:
+            progress = await self._find_refusal() or _COMPLETE
+            if progress != self.progress:
+                self._set_progress(progress)
+            await asyncio.sleep(RECHECK_SECONDS)
 
     async def _find_refusal(self) -> DownloadProgress | None:
         """Return why the node could not start the images. The owner may still install what is missing."""

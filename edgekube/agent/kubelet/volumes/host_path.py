@@ -86,7 +86,8 @@ def _check_path(path: Path, kind: str) -> None:
     if not exists and not kind and str(path).startswith(_PLUGGABLE_DEVICES):
         # A directory in its place would keep the device file from appearing.
         raise VolumeError(f"device {path} is not connected", problem_reason="DeviceDisconnected")
-    if kind not in _CHECKS or (not exists and kind.endswith("OrCreate")):
+    may_create = kind == "DirectoryOrCreate" or (kind == "FileOrCreate" and path.parent.is_dir())
+    if kind not in _CHECKS or (may_create and not exists):
         return
     has_type, description = _CHECKS[kind]
     if not (exists and has_type(path.stat().st_mode)):

@@ -58,11 +58,11 @@ async def test_failed_handshake_does_not_disconnect_another_client(tmp_path, req
     def fail_handshake():
         # The pause makes the request arrive before Mosquitto accepts the connection, as on a busy server.
         os.kill(lab.broker.pid, signal.SIGSTOP)
-        with socket.create_connection(("127.0.0.1", lab.port), timeout=30) as stranger:
-            stranger.sendall(request_bytes)
-            stranger.shutdown(socket.SHUT_WR)
+        with socket.create_connection(("127.0.0.1", lab.port), timeout=30) as scanner:
+            scanner.sendall(request_bytes)
+            scanner.shutdown(socket.SHUT_WR)
             os.kill(lab.broker.pid, signal.SIGCONT)
-            stranger.recv(100)
+            scanner.recv(100)
 
     def ping_in_two_parts():
         with (

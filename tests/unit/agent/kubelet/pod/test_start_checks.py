@@ -32,6 +32,7 @@ REFUSED = {
         "volumes": [{"name": "data", "hostPath": {"path": "/dev/absent", "type": "CharDevice"}}],
         "containers": [container("a")],
     },
+    "not a file": {"volumes": [{"name": "a", "hostPath": {"path": "/absent/file", "type": "FileOrCreate"}}]},
     "same volume": GVISOR
     | {
         "volumes": [{"name": each, "persistentVolumeClaim": {"claimName": "db"}} for each in ("data", "too")],
@@ -84,13 +85,15 @@ async def test_update_continues_when_the_handler_exists(node):
     await node.reach("old", UPDATE_READY, "Downloaded")
 
 
-async def test_update_continues_when_the_seccomp_profile_exists(node):
+async def test_update_continues_only_while_the_seccomp_profile_exists(node):
     profile = {"type": "Localhost", "localhostProfile": "app.json"}
     await announce(node, {"securityContext": {"seccompProfile": profile}})
     assert "app.json" in await node.reach("old", UPDATE_READY, "DownloadBlocked")
     node.config().seccomp_dir.mkdir(parents=True, exist_ok=True)
     (node.config().seccomp_dir / "app.json").write_text("{}")
     await node.reach("old", UPDATE_READY, "Downloaded")
+    (node.config().seccomp_dir / "app.json").unlink()
+    await node.reach("old", UPDATE_READY, "DownloadBlocked")
 
 
 async def test_update_waits_for_its_apparmor_profile(node):
@@ -118,7 +121,10 @@ async def test_gvisor_pod_may_have_one_writer_for_each_file(node, spec):
 async def test_update_does_not_wait_for_what_the_new_pod_creates(node, tmp_path):
     folder = tmp_path / "profiles"
     spec = {
-        "volumes": [{"name": "data", "hostPath": {"path": str(folder), "type": "DirectoryOrCreate"}}],
+        "volumes": [
+            {"name": "data", "hostPath": {"path": str(folder), "type": "DirectoryOrCreate"}},
+            {"name": "file", "hostPath": {"path": str(folder / "a"), "type": "FileOrCreate"}},
+        ],
         "initContainers": [container("installer")],
         "securityContext": {"seccompProfile": {"type": "Localhost", "localhostProfile": "app.json"}},
     }
