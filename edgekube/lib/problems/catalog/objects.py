@@ -334,8 +334,8 @@ ENTRIES = {
     "ExternalCloudNotSet": Entry(
         is_external=True,
         summary="uses a vendor's cloud controller, but the server is not set up for one",
-        remedy="Run this on every server. Load balancers without a class then belong to that controller:",
-        command="sudo edgekube config set cloud=external",
+        remedy="Run `sudo edgekube config set cloud=external` on every server. Load balancers without a "
+        "class then belong to that controller.",
         docs="nodes.md#a-node-is-waiting-for-the-cloud-controller",
     ),
     "VolumeNotReclaimed": Entry(
