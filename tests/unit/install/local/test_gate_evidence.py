@@ -18,6 +18,7 @@ ETCD_SERVER = Settings("both", {"cluster-init": True})
         ({"NotConnected", "TunnelFailing"}, NODE, False),
         ({"NotStarted", "ServiceStopped"}, NODE, False),
         ({"PodNetworkPending", "DnsFailing"}, NODE, False),
+        ({"RuntimeHandlerLost"}, NODE, True),
         ({"PodNetworkPending", "PodNetworkSetupFailed"}, NODE, True),
         (set(), NODE, False),
         ({"NotStarted"}, Settings("both"), True),
