@@ -17,6 +17,7 @@ from edgekube.cli.machine.cluster_flags import local_installation
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, add_cluster_dir, add_duration, describe
+from edgekube.cli.terminal import warn
 from edgekube.config import saved_options
 from edgekube.config.options import UpOptions
 from edgekube.install import service_settings, settings, systemd, units
@@ -188,9 +189,22 @@ def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:
     )
 
 
+def _warn_about_lost_values(current: Settings, changes: Mapping[str, Any]) -> None:
+    """Warn if a new list lacks values of the old one, because the user may have intended to add a value."""
+
+    def values_of(value: object) -> set[str]:
+        return set(settings.as_text(value).split(",")) - {""}
+
+    for key, value in changes.items():
+        if isinstance(value, list) and (lost := values_of(current.values.get(key)) - values_of(value)):
+            shown = settings.without_secrets(", ".join(sorted(lost)))
+            warn(f"{key} loses {shown}. The command replaces the whole list, so repeat each value to keep.")
+
+
 def _change(changes: Mapping[str, Any], options: argparse.Namespace) -> None:
     """Validate, save and apply changed settings. The value None removes a setting."""
     cluster, current = _load(options)
+    _warn_about_lost_values(current, changes)
     if cluster is None:
         install.apply_settings(current, changes, options)
         return

@@ -81,3 +81,14 @@ def test_machine_without_a_cluster_names_where_to_run_the_command(config, tmp_pa
     (tmp_path / saved_options.FILE).unlink()
     with pytest.raises(EdgekubeError, match="on the node or the server"):
         config("get")
+
+
+def test_replacing_a_list_warns_about_the_values_that_it_loses(config, tmp_path, capsys):
+    def warning_of(line):
+        assert main.run(["config", *line.split(), f"--data-dir={tmp_path}"]) == 0
+        return capsys.readouterr().err
+
+    config("set tls-san=a max-pods=20")
+    assert "loses" not in warning_of("set tls-san=a tls-san=b max-pods=30")
+    assert "tls-san loses a." in warning_of("set tls-san=b tls-san=c")
+    assert "loses" not in warning_of("unset tls-san")
