@@ -93,6 +93,7 @@ advance_clock() {
 }
 
 install_edgekube() {
+    [ ! -e "$here/keyring.gpg" ] || install -D -m 644 "$here/keyring.gpg" /var/lib/edgekube-upgrade/keyring.gpg
     if [ -s "$here/proxy" ]; then
         # apt uses both variables, and `edgekube install` saves the second one for the agent.
         http_proxy=$(cat "$here/proxy")
@@ -156,7 +157,7 @@ finish() {
     fi
     rm -f "$here/first-boot.env"
     sync
-    rm -rf "$here/bundle" "$here/prepared-at" "$here/installed" "$here/wifi-defaults.conf" \
+    rm -rf "$here/bundle" "$here/prepared-at" "$here/installed" "$here/wifi-defaults.conf" "$here/keyring.gpg" \
         /etc/systemd/system/$unit /etc/systemd/system/*.wants/$unit
     echo "done"
 }

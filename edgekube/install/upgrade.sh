@@ -44,6 +44,8 @@ LAST=$FOLDER/last
 OLDEST=$FOLDER/oldest
 UNDO=$FOLDER/undo
 UNCONFIRMED=$WORK/unconfirmed
+# The installer of a release saves its key here.
+APT_KEYRING=/etc/apt/keyrings/edgekube.gpg
 CONFIG=/etc/edgekube/config.yaml
 PROFILES=/etc/NetworkManager/system-connections
 TEMPORARY_PROFILES=/run/NetworkManager/system-connections
@@ -303,7 +305,9 @@ require_space() {
 # Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
 copy_verified() {
     keyring=${EDGEKUBE_KEYRING:-}
-    [ -n "$keyring" ] || [ ! -e $FOLDER/keyring.gpg ] || keyring=$FOLDER/keyring.gpg
+    trusted=$FOLDER/keyring.gpg
+    [ -e $trusted ] || [ ! -e $APT_KEYRING ] || trusted=$APT_KEYRING
+    [ -n "$keyring" ] || [ ! -e $trusted ] || keyring=$trusted
     mkdir $WORK/new
     if [ "$source" = $PREVIOUS ] || [ "$source" = $UNDO/package/package/edgekube.deb ]; then
         # This machine has built the package from its own files.
@@ -311,7 +315,7 @@ copy_verified() {
         return
     fi
     if [ -n "${EDGEKUBE_REQUIRE_SIGNATURE:-}" ]; then
-        keyring=$FOLDER/keyring.gpg
+        keyring=$trusted
         [ -e $keyring ] || fail "this machine trusts no signing key. Copy the public key to $keyring"
     fi
     if [ $format = bundle ]; then

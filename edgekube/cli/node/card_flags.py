@@ -84,8 +84,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="DIR",
         help=(
-            "the offline installation bundle, a directory created by `edgekube admin bundle` (default: "
-            "$EDGEKUBE_BUNDLE)"
+            "the offline installation bundle, a directory created by `edgekube admin bundle`. If "
+            "$EDGEKUBE_KEYRING names a file with public keys, one of them must have signed it, and the "
+            "board trusts them for upgrades (default: $EDGEKUBE_BUNDLE)"
         ),
     )
     group.add_argument(
@@ -157,10 +158,11 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
             "the server's network address"
         )
     folder = options.bundle or os.environ.get("EDGEKUBE_BUNDLE")
+    keyring = signatures.default_keyring()
     verified = None
     if folder:
         with Progress("Verifying the bundle"):
-            verified = bundle.verify(Path(folder), signatures.default_keyring())
+            verified = bundle.verify(Path(folder), keyring)
     return CardSettings(
         role=_role(options),
         server=options.server or "",
@@ -170,6 +172,7 @@ def card_settings(options: argparse.Namespace) -> CardSettings:
         ssh_keys=tuple(key for each in options.ssh_key or () for key in _public_keys(each)),
         wifi=_wifi(options),
         bundle=verified,
+        keyring=keyring.read_bytes() if keyring else b"",
         architecture=options.arch or "",
         features=options.features,
         skip=options.skip,

@@ -18,6 +18,7 @@ from edgekube.install.firmware.wifi import NETWORK_MANAGER_DEFAULTS, PART, Wifi,
 from edgekube.install.steps import ProvisionError, Step, UndoLog, plan_file
 
 SETTINGS = "first-boot.env"
+KEYRING = "keyring.gpg"
 IMAGER_SCRIPT = "firstrun.sh"
 IMAGER_HOOK = 'sh "$(dirname "$0")/edgekube/first-boot.sh"\n'
 
@@ -39,6 +40,8 @@ class CardSettings:
     ssh_keys: tuple[str, ...] = ()
     wifi: Wifi | None = None
     bundle: VerifiedBundle | None = None
+    keyring: bytes = b""
+    """The public keys with which the board verifies upgrades."""
     architecture: str = ""
     features: tuple[str, ...] | None = None
     skip: tuple[str, ...] = ()
@@ -128,6 +131,7 @@ def _flags_left_out(edgekube_dir: Path, settings: CardSettings) -> list[str]:
         "--ssh-key": "SSH_KEYS" in previous and not settings.ssh_keys,
         "--wifi": "WIFI_COUNTRY" in previous and not settings.wifi,
         "--skip": "SKIP" in previous and not settings.skip,
+        "EDGEKUBE_KEYRING": (edgekube_dir / KEYRING).exists() and not settings.keyring,
     }
     return [flag for flag, applies in lost.items() if applies]
 
@@ -185,6 +189,7 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
     )
     for name, text in secrets.items():
         steps += plan_file(edgekube_dir / name, text.encode() or None, mode=0o600, secret=True)
+    steps += plan_file(edgekube_dir / KEYRING, settings.keyring or None)
     # The first boot connects to Wi-Fi before it installs edgekube, so it needs a copy of the defaults.
     defaults = (
         default_files()[NETWORK_MANAGER_DEFAULTS] if settings.wifi and PART not in settings.skip else None
@@ -233,6 +238,10 @@ def _notes(boot: Path, layout: catalog.Layout, *, settings: CardSettings) -> lis
             "offline bundles contain only Debian packages, so this operating system must install "
             "podman from its own apt sources"
         ): has_bundle and not layout.bundled,
+        (
+            "no EDGEKUBE_KEYRING: the board trusts no signing key, so it will refuse "
+            "`edgekube node upgrade` with a package. Sign the bundle, and set the variable to your public key"
+        ): has_bundle and not settings.keyring,
         "no --token-file: the board will not join a cluster "
         "until you run `sudo edgekube install` on it": not settings.role,
         "--insecure-join: the board will trust whichever server approves it; "

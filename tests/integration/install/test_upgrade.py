@@ -31,6 +31,7 @@ from tools.release.repository import local_key
 pytestmark = pytest.mark.root
 UNHEALTHY = "echo 'no camera'; false"
 CONFIG = "etc/edgekube/config.yaml"
+APT_KEYRING = "/etc/apt/keyrings/edgekube.gpg"
 NMCLI = """
 [ ! -e /mnt/network-manager-stopped ] || exit 8
 case $* in
@@ -179,6 +180,12 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "error" not in start(real)
     assert machine.status().new_version == "2"
     (forged / "SHA256SUMS.sig").unlink()
+    assert "no valid signature" in start(forged, "")
+    assert "no valid signature" in start(forged, required)
+    assert "error" not in start(real, required)
+
+    # A machine that was installed from a release has only the key of the apt repository.
+    machine.run(f"mkdir -p /etc/apt/keyrings; mv {upgrade_status.FOLDER}/keyring.gpg {APT_KEYRING}")
     assert "no valid signature" in start(forged, "")
     assert "no valid signature" in start(forged, required)
     assert "error" not in start(real, required)

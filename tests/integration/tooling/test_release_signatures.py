@@ -11,7 +11,7 @@ import pytest
 from edgekube.cli.main import run
 from edgekube.install import bundle, signatures
 from edgekube.install.steps import ProvisionError
-from tests.support.boards.cards import flash
+from tests.support.boards.cards import flash, functions_of
 from tools.release import repository
 
 PACKAGE = "edgekube_1_all.deb"
@@ -23,9 +23,9 @@ def keys(tmp_path_factory):
     return {name: tmp_path_factory.mktemp(name) for name in ("publisher", "forger")}
 
 
-def signed_bundle(folder, home):
+def signed_bundle(folder, home, *, package=PACKAGE):
     folder.mkdir()
-    (folder / PACKAGE).write_text(folder.name)
+    (folder / package).write_text(folder.name)
     bundle.seal(folder)
     keyring = folder.with_suffix(".gpg")
     with repository.local_key(home) as fingerprint:
@@ -130,3 +130,24 @@ def test_card_gets_only_the_installer_that_the_key_has_signed(tmp_path, keys, mo
     with pytest.raises(ProvisionError, match="has changed"):
         verified.read("install.sh")
     assert verified.read(PACKAGE) == b"bundle"
+
+
+def test_first_boot_installs_the_keys_that_verified_the_bundle(tmp_path, keys, monkeypatch, capsys):
+    keyring = signed_bundle(tmp_path / "bundle", keys["publisher"], package="edgekube_1_arm64.deb")
+    boot = flash(tmp_path / "boot", "pi-os-13-imager")
+    prepare = ["node", "prepare", str(boot), "--name=pi", f"--bundle={tmp_path}/bundle"]
+    run(prepare)
+    assert "will refuse `edgekube node upgrade`" in "".join(capsys.readouterr())
+
+    monkeypatch.setenv("EDGEKUBE_KEYRING", str(keyring))
+    run(prepare)
+    assert "will refuse" not in "".join(capsys.readouterr())
+    # The stand-in ends the script before it can change this machine.
+    stand_ins = 'install() { cat "$4"; printf %s "$5"; exit; }; sh() { exit; }'
+    script = f"{functions_of(boot)}\n{stand_ins}\nhere={boot}/edgekube ROLE=; install_edgekube"
+    installed = subprocess.check_output(["sh", "-euc", script])
+    assert installed == keyring.read_bytes() + b"/var/lib/edgekube-upgrade/keyring.gpg"
+
+    monkeypatch.delenv("EDGEKUBE_KEYRING")
+    with pytest.raises(ProvisionError, match="was prepared with EDGEKUBE_KEYRING"):
+        run(prepare)

@@ -3,6 +3,7 @@
 Each partition has the file names of the real image, and those settings that affect edgekube.
 """
 
+import re
 from pathlib import Path
 
 from tests.support.boards.firmware import MODELS
@@ -42,6 +43,13 @@ CLOUD_INIT = {
     "user-data": "#cloud-config\n\n#hostname: raspberrypi\n",
     "network-config": "#network:\n#  version: 2\n",
 }
+# The cloud-init configuration of Raspberry Pi OS 13, except that the machine's network is already set up.
+CLOUD_INIT_SETTINGS = """\
+datasource_list: [NoCloud, None]
+datasource: {NoCloud: {seedfrom: "file:///boot/firmware/"}}
+network: {config: disabled}
+ssh_genkeytypes: [ed25519]
+"""
 PI_OS_13 = PI_OS_12 | CLOUD_INIT | {"cmdline.txt": f"{PI_CMDLINE} resize\n"}
 UBUNTU_CONFIG = "[all]\nkernel=vmlinuz\ncmdline=cmdline.txt\ninitramfs initrd.img followkernel\n"
 UBUNTU_OS = binaries("vmlinuz", "initrd.img", *TREES) | {
@@ -118,3 +126,9 @@ def contents(folder: Path) -> dict[str, bytes | None]:
         str(each.relative_to(folder)): each.read_bytes() if each.is_file() else None
         for each in folder.rglob("*")
     }
+
+
+def functions_of(boot):
+    """Return the shell functions of a prepared card's first-boot script."""
+    script = (boot / "edgekube/first-boot.sh").read_text()
+    return "\n".join(re.findall(r"(?ms)^\w+\(\) \{$.*?^}$", script))

@@ -2,7 +2,6 @@
 
 import itertools
 import os
-import re
 import shutil
 import subprocess
 
@@ -11,7 +10,7 @@ import pytest
 from edgekube.install.firmware import card
 from edgekube.install.firmware.wifi import Wifi
 from edgekube.lib.formats import yaml
-from tests.support.boards.cards import flash
+from tests.support.boards.cards import flash, functions_of
 
 pytestmark = pytest.mark.attack("stolen board", "reads secrets from the boot partition")
 
@@ -22,6 +21,7 @@ SETTINGS = card.CardSettings(
     server="wss://example.com/nodes",
     proxy="http://shop:proxy-secret@proxy:3128",
     token=f"edge1::{'a' * 64}::abcdef.0123456789abcdef",
+    keyring=b"public key",
     wifi=Wifi("home", "DE", "f" * 64),
 )
 # The script ends at the step with the number $1. Each command that changes the card counts as a step.
@@ -41,11 +41,6 @@ def prepared(folder, system):
     for step in card.plan_card(boot, SETTINGS, now=0).steps:
         step.apply()
     return boot
-
-
-def functions_of(boot):
-    script = (boot / "edgekube/first-boot.sh").read_text()
-    return "\n".join(re.findall(r"(?ms)^\w+\(\) \{$.*?^}$", script))
 
 
 def finish(boot, stop_at=0):
@@ -88,7 +83,7 @@ def test_interrupted_erasure_leaves_valid_cloud_init_files_and_can_be_repeated(t
 
 def test_installation_receives_the_proxy_of_the_card(tmp_path):
     boot = prepared(tmp_path, "pi-os-12")
-    stand_in = 'edgekube() { echo "$@"; printenv https_proxy; exit; }'
+    stand_in = 'install() { :; }; edgekube() { echo "$@"; printenv https_proxy; exit; }'
     script = f"{functions_of(boot)}\n{stand_in}\nhere=$PWD/edgekube; . $here/first-boot.env; install_edgekube"
     arguments, proxy = subprocess.check_output(["sh", "-euc", script], cwd=boot, text=True).splitlines()
     assert "--server wss://example.com/nodes" in arguments
