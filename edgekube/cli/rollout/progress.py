@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.errors import ServiceUnavailable, Timeout
 from edgekube.api.helpers.rollouts import Workload, remaining_work, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types.apps_v1 import DaemonSetStatus
@@ -19,6 +20,7 @@ from edgekube.cli.rollout import workloads
 from edgekube.cli.rollout.revisions import history_rows
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
+from edgekube.client.errors import Unreachable
 
 MAX_NAMES_PER_ROW = 3
 FAILED_PHASES = ("RolledBack", "Failed")
@@ -26,6 +28,8 @@ FINAL_PHASES = ("Complete", *FAILED_PHASES)
 HALTED_PHASES = ("Blocked", "Paused")
 MAX_HALT_SECONDS = 120.0
 """The time in which a blocked rollout may recover by itself, for example while a node reboots."""
+MAX_OUTAGE_SECONDS = 900.0
+"""The time in which a server returns after its own upgrade, even if it must roll that upgrade back."""
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -51,7 +55,7 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         """
         The exit code is 1 if the rollout has failed or was rolled back. For a staged rollout, the command
         also shows each wave and node. Without --timeout, it fails when the rollout has been blocked or
-        paused for two minutes.
+        paused for two minutes, or when the server has been unavailable for 15 minutes.
         """,
         examples="""
         # Show the current state
@@ -128,7 +132,8 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
             print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
             printed = message
         time.sleep(workloads.POLL_SECONDS)
-        target = workloads.read(session, target.name)
+        outage_end = deadline if options.timeout else time.monotonic() + MAX_OUTAGE_SECONDS
+        target = _read_despite_outage(session, target.name, deadline=outage_end)
         phase, message = state_of(target)
     details = msgspec.to_builtins(target.rollout.status) if target.rollout else {}
     if not print_data(options, {**details, "phase": phase, "message": message}):
@@ -142,6 +147,21 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
             )
         raise UsageError("timed out while waiting for the rollout, which continues")
     return int(phase in FAILED_PHASES)
+
+
+def _read_despite_outage(session: Session, name: Name, *, deadline: float) -> workloads.Target:
+    """Read a rollout, and retry until the monotonic time `deadline` while the server is unavailable."""
+    has_warned = False
+    while True:
+        try:
+            return workloads.read(session, name)
+        except (Unreachable, ServiceUnavailable, Timeout):
+            if time.monotonic() >= deadline:
+                raise
+        if not has_warned:
+            print("Waiting for the server, which is unavailable.", file=sys.stderr, flush=True)
+            has_warned = True
+        time.sleep(workloads.POLL_SECONDS)
 
 
 def run_history(session: Session, options: argparse.Namespace) -> None:
@@ -165,9 +185,17 @@ def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
     return "Failed" if has_failed_later else staged.phase, staged.message
 
 
+def _awaits_first_pods(staged: StagedRolloutStatus) -> bool:
+    """Return whether a revision that became stable without waves, as the first one does, is not ready yet."""
+    if _staged_state(staged)[0] != "Complete" or any(node.soaked for node in staged.nodes):
+        return False
+    online = [node for node in staged.nodes if node.state != "Offline"]
+    return not online or any(node.reason == "NotReady" or node.state == "Switching" for node in online)
+
+
 def state_of(target: workloads.Target) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
-    if target.rollout:
+    if target.rollout and not _awaits_first_pods(target.rollout.status):
         return _staged_state(target.rollout.status)
     workload = target.workload
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:

@@ -111,9 +111,11 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
         message = f"Revision {revision} runs on {updated} of {len(members)} nodes of wave {wave}."
         return Halt("Progressing", "", message)
     if any(node.reason == "NodeOffline" and node.name in evidence.intermittent for node in members):
-        return Halt(
-            "Progressing", "WaitingForNodes", f"Wave {wave} continues when one of its nodes is online."
+        message = (
+            f"Wave {wave} continues when one of its nodes is online. "
+            "To skip the remaining waves, run `edgekube rollout promote`."
         )
+        return Halt("Progressing", "WaitingForNodes", message)
     message = (
         f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
         "those nodes, or skip the waves with `edgekube rollout promote`."

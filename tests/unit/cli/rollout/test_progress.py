@@ -7,13 +7,30 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout, StagedRolloutStatus
+from edgekube.api.errors import Forbidden, ServiceUnavailable
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRollout, StagedRolloutStatus
 from edgekube.api.types import apps_v1
 from edgekube.cli.names import Name
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.rollout import progress, workloads
 from edgekube.cli.rollout.progress import state_of
 from edgekube.cli.rollout.workloads import Target
+from edgekube.client.errors import Unreachable
+
+READY = NodeProgress(name="pi", state="Updated")
+STARTING = NodeProgress(name="pi", state="Updated", reason="NotReady")
+OFFLINE = NodeProgress(name="pi", state="Offline")
+
+
+def watch(monkeypatch, read, *, sleeps, timeout):
+    """Run `rollout status` with a clock in which each sleep lasts a minute, and return the exit code."""
+    monkeypatch.setattr(workloads, "find", read)
+    monkeypatch.setattr(workloads, "read", read)
+    monkeypatch.setattr(
+        progress, "time", SimpleNamespace(sleep=sleeps.append, monotonic=lambda: 60 * len(sleeps))
+    )
+    options = SimpleNamespace(workload="web", watch=True, timeout=timeout, output="json")
+    return progress.run_status(None, options)
 
 
 @pytest.mark.parametrize(
@@ -30,6 +47,28 @@ def test_only_existing_pods_are_described_as_ready(count, text):
 
 
 @pytest.mark.parametrize(
+    ("nodes", "phase"),
+    [
+        ((), "Progressing"),
+        ((STARTING, STARTING), "Progressing"),
+        ((READY, STARTING), "Progressing"),
+        ((OFFLINE, OFFLINE), "Progressing"),
+        ((READY, OFFLINE), "Complete"),
+        ((READY, READY), "Complete"),
+    ],
+)
+def test_revision_without_waves_is_complete_only_when_its_online_pods_are_ready(nodes, phase):
+    tree = {
+        "metadata": {"generation": 1},
+        "spec": {"replicas": 2, "selector": {}, "template": {"spec": {"containers": []}}},
+        "status": {"observedGeneration": 1, "updatedReplicas": 2, "readyReplicas": nodes.count(READY)},
+    }
+    rollout = StagedRollout(status=StagedRolloutStatus(phase="Complete", nodes=nodes))
+    target = Target(Name("Deployment", "shop", "web"), msgspec.convert(tree, apps_v1.Deployment), rollout)
+    assert state_of(target)[0] == phase
+
+
+@pytest.mark.parametrize(
     ("phases", "timeout", "gives_up"),
     [
         (["Blocked"] * 5, 0, True),
@@ -42,14 +81,31 @@ def test_status_without_a_timeout_does_not_wait_for_the_owner(monkeypatch, phase
     sleeps = []
 
     def read(_session, name):
-        status = StagedRolloutStatus(phase=[*phases, "Complete"][len(sleeps)])
+        status = StagedRolloutStatus(phase=[*phases, "Complete"][len(sleeps)], nodes=(READY,))
         return Target(name, None, StagedRollout(status=status))
 
-    monkeypatch.setattr(workloads, "find", read)
-    monkeypatch.setattr(workloads, "read", read)
-    monkeypatch.setattr(
-        progress, "time", SimpleNamespace(sleep=sleeps.append, monotonic=lambda: 60 * len(sleeps))
-    )
-    options = SimpleNamespace(workload="web", watch=True, timeout=timeout, output="json")
     with pytest.raises(UsageError, match="--timeout") if gives_up else nullcontext():
-        assert progress.run_status(None, options) == 0
+        assert watch(monkeypatch, read, sleeps=sleeps, timeout=timeout) == 0
+
+
+@pytest.mark.parametrize(
+    ("error", "minutes", "timeout", "gives_up"),
+    [
+        (Unreachable, 5, 0, False),
+        (ServiceUnavailable, 5, 0, False),
+        (Unreachable, 60, 0, True),
+        (Unreachable, 60, math.inf, False),
+        (Forbidden, 1, 0, True),
+    ],
+)
+def test_status_waits_while_an_upgrade_restarts_the_server(monkeypatch, error, minutes, timeout, gives_up):
+    sleeps = []
+
+    def read(_session, name):
+        if 0 < len(sleeps) <= minutes:
+            raise error("injected")
+        status = StagedRolloutStatus(phase="Complete" if sleeps else "Progressing", nodes=(READY,))
+        return Target(name, None, StagedRollout(status=status))
+
+    with pytest.raises(error) if gives_up else nullcontext():
+        assert watch(monkeypatch, read, sleeps=sleeps, timeout=timeout) == 0
