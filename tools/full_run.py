@@ -20,6 +20,7 @@ ALL_BUT_THE_PAGE = ("--", ".", f":!{PAGE}")
 HEADER = "| Suite | Commit | Result | Minutes |\n|---|---|---|---|\n"
 ROW = re.compile(r"^\| `(\S+)` \| (\w+) \| (passed|failed) \| (\d+) \|$", re.MULTILINE)
 THOROUGH_OPTIONS = ("ROUNDS=50", "DEBIAN_UPGRADE=yes")
+USERS_OF_THE_RELEASE = ("installation/release", "stories/home", "stories/shops")
 OPTION = re.compile(r"^\| `([A-Z_]+)=", re.MULTILINE)
 """Matches a row of the table of options in docs/development/testing.md."""
 
@@ -61,7 +62,7 @@ def run(top: Path, suites: Sequence[str]) -> list[str]:
     for suite in plan(suites, results, commit=commit):
         print(f"Running the suite {suite} on commit {commit}", flush=True)
         # The suite would otherwise verify a release that was built from another commit.
-        targets = ("release", "system-test") if suite == "installation/release" else ("system-test",)
+        targets = ("release", "system-test") if suite in USERS_OF_THE_RELEASE else ("system-test",)
         started_at = time.monotonic()
         code = subprocess.call(["make", "--jobs=1", *targets, f"SUITE={suite}", *THOROUGH_OPTIONS], cwd=top)
         minutes = round((time.monotonic() - started_at) / 60)

@@ -28,6 +28,7 @@ jobs:
           - system-test SUITE=security
           - system-test SUITE=simulation
           - system-test SUITE=status
+          - system-test SUITE=stories
           - system-test SUITE=volumes
           # These suites could exceed the time limit even alone, so each part gets a runner.
           - system-test SUITE=outages/offline

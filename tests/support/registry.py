@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import ssl
 import subprocess
 import urllib.request
 from contextlib import contextmanager
@@ -45,37 +46,44 @@ class Registry:
                 self._lab.cut_power(REGISTRY_MACHINE)
 
     def push(self, repository, *, config, layer, base_layers=()):
-        """Upload an image with the tag `1`, as the OCI distribution specification describes it.
+        """Upload an image with the tag `1`. `layer` is its top layer. See `upload_image`."""
+        namespace = Path(f"/proc/{self._lab.machine(REGISTRY_MACHINE).handle.pid}/ns/net")
+        url = f"http://{self._address}/v2/{repository}"
+        upload_image(namespace, url, tag="1", config=config, layers=(*base_layers, layer))
 
-        Args:
-            repository: The image's name without the registry and the tag.
-            config: The image's configuration as encoded JSON.
-            layer: The image's top layer as a gzipped tar file.
-            base_layers: The layers below it, in the same format.
-        """
-        base = f"http://{self._address}/v2/{repository}"
 
-        def upload(data, kind):
-            digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
-            location = self._request("POST", f"{base}/blobs/uploads/")["Location"]
-            self._request("PUT", f"{location}&digest={digest}", data)
-            return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
+def upload_image(namespace, url, *, tag, config, layers):
+    """Upload an image, as the OCI distribution specification describes it.
 
-        manifest = {
-            "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": upload(config, "config.v1+json"),
-            "layers": [upload(each, "layer.v1.tar+gzip") for each in (*base_layers, layer)],
-        }
-        self._request("PUT", f"{base}/manifests/1", json.dumps(manifest).encode(), manifest["mediaType"])
+    Args:
+        namespace: The path of a network namespace that reaches the registry.
+        url: The URL of the repository. Its certificate is not verified.
+        tag: The image's tag.
+        config: The image's configuration as encoded JSON.
+        layers: The image's layers as gzipped tar files, from the bottom to the top.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
+    )
 
-    def _request(self, method, url, data=b"", content_type="application/octet-stream"):
-        """Send a request from the registry's machine, and return the headers of the response."""
-        request = urllib.request.Request(url, data, {"Content-Type": content_type}, method=method)
-        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    def send(method, target, data=b"", content_type="application/octet-stream"):
+        request = urllib.request.Request(target, data, {"Content-Type": content_type}, method=method)
+        with run_inside(namespace, lambda: opener.open(request, timeout=120)) as response:
+            return response.headers
 
-        def send():
-            with without_proxy.open(request, timeout=120) as response:
-                return response.headers
+    def upload(data, kind):
+        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        location = send("POST", f"{url}/blobs/uploads/")["Location"]
+        send("PUT", f"{location}&digest={digest}", data)
+        return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
 
-        return run_inside(Path(f"/proc/{self._lab.machine(REGISTRY_MACHINE).handle.pid}/ns/net"), send)
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "config": upload(config, "config.v1+json"),
+        "layers": [upload(each, "layer.v1.tar+gzip") for each in layers],
+    }
+    send("PUT", f"{url}/manifests/{tag}", json.dumps(manifest).encode(), manifest["mediaType"])

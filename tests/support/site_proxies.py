@@ -11,19 +11,33 @@ defaults
   timeout client {idle}s
   timeout server {idle}s
 listen edgekube
-  bind :443 ssl crt {folder}/proxy.pem
+  bind {address}:443 ssl crt {folder}/proxy.pem
   option forwardfor
   balance source
 """
 TINYPROXY = f"Port 3128\nTimeout {IDLE_SECONDS}\nConnectPort 443\nBasicAuth shop {PASSWORD}\n"
 
 
-def proxy_commands(folder, servers):
-    """Write the configuration for these server addresses, and return the commands that run the proxies."""
+def only_the_proxy(address):
+    """Return the nftables rules with which a site's router allows only connections to tinyproxy."""
+    return f"""
+add table inet shop
+add chain inet shop leaving {{ type filter hook forward priority 0; }}
+add rule inet shop leaving ip daddr {address} tcp dport 3128 accept
+add rule inet shop leaving oifname wan reject
+"""
+
+
+def proxy_commands(folder, servers, *, address=""):
+    """Write the configuration for these server addresses, and return the commands that run the proxies.
+
+    The reverse proxy listens on `address`, or else on all addresses.
+    """
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=proxy -keyout -"
     (folder / "proxy.pem").write_bytes(subprocess.check_output(request.split(), stderr=subprocess.DEVNULL))
     backends = "".join(f"  server {each} {each}:6480 check\n" for each in servers)
-    (folder / "haproxy.cfg").write_text(HAPROXY.format(idle=IDLE_SECONDS, folder=folder) + backends)
+    frontend = HAPROXY.format(idle=IDLE_SECONDS, folder=folder, address=address)
+    (folder / "haproxy.cfg").write_text(frontend + backends)
     (folder / "tinyproxy.conf").write_text(TINYPROXY)
     return ("haproxy", "-db", "-f", f"{folder}/haproxy.cfg"), (
         "tinyproxy",

@@ -1,6 +1,7 @@
 """Builds Debian packages and offline bundles of this checkout and of an earlier commit."""
 
 import hashlib
+import os
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -13,6 +14,7 @@ from tests.support.paths import REPO_ROOT
 from tools.deb.version import PACKAGED
 
 BIN = Path(sys.executable).parent
+RELEASE = Path(os.environ.get("EDGEKUBE_RELEASE", REPO_ROOT / "dist/release"))
 # The files that determine the content of a bundle, apart from the edgekube package itself.
 RECIPE = ("tools/deb/files/control", "edgekube/install/bundle.py", "edgekube/install/install.sh")
 
@@ -30,6 +32,12 @@ def current_package(architecture: str = "") -> Path:
             lambda output: _build(REPO_ROOT, output, architecture),
         )
     )
+
+
+def package_in(release: Path) -> Path:
+    """Return the package for this machine's architecture from the folder of a release."""
+    [package] = release.glob(f"edgekube_*_{run('dpkg', '--print-architecture').strip()}.deb")
+    return package
 
 
 def previous_package() -> Path:
@@ -53,16 +61,19 @@ def broken_package(folder: Path) -> Path:
     return changed_package(folder, "99", additions={"server/app/main.py": crash})
 
 
-def changed_package(folder: Path, version: str, *, additions: Mapping[str, str]) -> Path:
-    """Return a copy of the working tree's package with another version.
+def changed_package(
+    folder: Path, version: str, *, additions: Mapping[str, str], original: Path | None = None
+) -> Path:
+    """Return a copy of a package with another version.
 
     Args:
         folder: An empty directory for the package.
         version: The Debian version of the copy.
         additions: The Python code to append to each module. The keys are paths relative to `edgekube/`.
+        original: The package to copy. The default is that of the working tree.
     """
     root = folder / "root"
-    run("dpkg-deb", "--raw-extract", current_package(), root)
+    run("dpkg-deb", "--raw-extract", original or current_package(), root)
     run("sed", "-i", f"s/^Version: .*/Version: {version}/", root / "DEBIAN/control")
     (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")
     for name, code in additions.items():

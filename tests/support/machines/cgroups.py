@@ -3,8 +3,15 @@
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
+
+from edgekube.lab import blkio_merger
+from edgekube.lab.disk import V1_READ_LIMITS, Disk
+from edgekube.lab.limits import READ_BYTES_PER_SECOND, WRITE_BYTES_PER_SECOND
 
 ROOT = Path("/sys/fs/cgroup")
 MEMORY_BYTES = 2 << 30
@@ -30,6 +37,27 @@ def enter(name: str) -> None:
             if (directory / file).exists():
                 (directory / file).write_text(str(MEMORY_BYTES))
         (directory / "cgroup.procs").write_text("0")
+
+
+@contextlib.contextmanager
+def slow_card(name: str, disk: Disk) -> Iterator[None]:
+    """Limit a disk to the speed of an SD card during one boot, in the same way as a lab does."""
+    device = disk.device_number()
+    if is_unified():
+        disk.bypass_host_cache()
+        (ROOT / "cgroup.subtree_control").write_text("+io")
+        (ROOT / name).mkdir(exist_ok=True)
+        limit = f"{device} rbps={READ_BYTES_PER_SECOND} wbps={WRITE_BYTES_PER_SECOND}"
+        (ROOT / name / "io.max").write_text(limit)
+        yield
+        return
+    disk.set_v1_limits(read=READ_BYTES_PER_SECOND, write=WRITE_BYTES_PER_SECOND)
+    command = (sys.executable, "-I", blkio_merger.__file__, ROOT / "blkio" / name, V1_READ_LIMITS, device)
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as merger:
+        try:
+            yield
+        finally:
+            merger.kill()
 
 
 def processes(name: str) -> set[int]:

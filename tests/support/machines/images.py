@@ -30,6 +30,8 @@ OFFERED = (
     "etcd-server",
     "etcd-client",
     "git",
+    "gpg",
+    "gpgv",
     "haproxy",
     "jq",
     "make",

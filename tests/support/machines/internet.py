@@ -1,7 +1,7 @@
 """A stand-in for the Internet, which runs on the gateway of an isolated LAN.
 
-It has a name server, a real docker-registry that serves nginx under Docker Hub's name, and optionally the
-download site of kubectl. The machines must trust its certificate authority.
+It has a name server, a real docker-registry that serves nginx under Docker Hub's name, and optionally a
+download site for kubectl or a release. The machines must trust its certificate authority.
 """
 
 import contextlib
@@ -22,11 +22,21 @@ from tests.support.waiting import eventually
 
 REGISTRY = "registry-1.docker.io"
 DOWNLOADS = "dl.k8s.io"
-ADDRESSES = {REGISTRY: "203.0.113.10", DOWNLOADS: "203.0.113.11"}
+RELEASES = "example.com"
+WEBHOOKS = "alerts.example.com"
+ADDRESSES = {
+    REGISTRY: "203.0.113.10",
+    "ghcr.io": "203.0.113.10",
+    DOWNLOADS: "203.0.113.11",
+    RELEASES: "203.0.113.11",
+    WEBHOOKS: "203.0.113.12",
+}
 PYTHON_VERSIONS = {"bookworm": "3.11", "trixie": "3.13"}
 HTTPS_SERVER = """
 import functools, http.server, ssl, sys
 address, folder, certificate, key = sys.argv[1:]
+# With HTTP/1.0, the server would close each connection without ending TLS, which apt treats as an error.
+http.server.SimpleHTTPRequestHandler.protocol_version = "HTTP/1.1"
 handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=folder)
 server = http.server.ThreadingHTTPServer((address, 443), handler)
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -106,7 +116,7 @@ def running_internet(
 ) -> Iterator[None]:
     """Serve the simulated Internet on a LAN's gateway.
 
-    `downloads` is the content of kubectl's download site, or None for no site. `images` maps the names on
+    `downloads` is the content of the download site, or None for no site. `images` maps the names on
     Docker Hub, such as `library/nginx:latest`, to image archives. The default is Debian's nginx.
     """
     folder = lan.directory / "internet"
@@ -117,7 +127,7 @@ def running_internet(
     certificate = folder / "site.crt"
     key = folder / "site.key"
     pki.issue(authority, pki.Subject(name="site", hosts=tuple(ADDRESSES)), now).save(certificate, key)
-    ip(lan.namespace, *(f"address add {address}/32 dev lo" for address in ADDRESSES.values()))
+    ip(lan.namespace, *(f"address add {address}/32 dev lo" for address in set(ADDRESSES.values())))
     http = {"addr": f"{ADDRESSES[REGISTRY]}:443", "tls": {"certificate": str(certificate), "key": str(key)}}
     storage = {"filesystem": {"rootdirectory": str(folder / "registry")}}
     (folder / "registry.yml").write_text(json.dumps({"version": "0.1", "http": http, "storage": storage}))
@@ -137,7 +147,9 @@ def running_internet(
             stack.callback(process.terminate)
         probe = ("curl", "--insecure", "--fail", f"https://{ADDRESSES[REGISTRY]}/v2/")
         eventually(lambda: lan.attempt(probe).returncode == 0, "the registry responds")
-        for name, archive in (images or {"library/nginx:latest": nginx_archive()}).items():
+        if images is None:
+            images = {"library/nginx:latest": nginx_archive()}
+        for name, archive in images.items():
             loaded = lan.run((*_podman(folder), "load", "--quiet", "--input", archive)).split()[-1]
             target = f"{ADDRESSES[REGISTRY]}:443/{name}"
             lan.run((*_podman(folder), "push", "--tls-verify=false", loaded, target))

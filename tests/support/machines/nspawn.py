@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -149,6 +150,7 @@ class Lan:
         unified: bool = False,
         site: int = 0,
         dhcp: bool = False,
+        slow_card: bool = False,
     ) -> "Machine":
         """Create a machine, but do not power it on.
 
@@ -165,6 +167,7 @@ class Lan:
             site: If it is not 0, the machine is at a remote site behind its own NAT router. The router takes
                 the machine's address on the LAN, and lets no connection in. The machine has SITE_ADDRESS.
             dhcp: Whether its interface starts without an address, so that a network manager configures it.
+            slow_card: Whether its disk has the speed of an SD card.
         """
         machine = Machine(self, name)
         machine.directory.mkdir(parents=True)
@@ -193,6 +196,7 @@ class Lan:
             "unified": unified,
             "site": site,
             "dhcp": dhcp,
+            "slow_card": slow_card,
         }
         (machine.directory / "settings.json").write_text(json.dumps(settings))
         return machine
@@ -295,6 +299,11 @@ class Machine:
     def add_loop_devices(self) -> None:
         """Let the machine use the host's loop devices. Call this before the first boot."""
         self.path("/etc/tmpfiles.d/loop.conf").write_text(LOOP_DEVICES)
+
+    def sync_installed_packages(self) -> None:
+        """Make dpkg sync its files, as on a real board. Test machines normally skip that to save time."""
+        for file in self.path("/etc/dpkg/dpkg.cfg.d").iterdir():
+            file.write_text(file.read_text().replace("force-unsafe-io\n", ""))
 
     def require_sudo_password(self) -> None:
         """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does.
@@ -438,9 +447,11 @@ class Machine:
         self._release()
         while code == REBOOT_EXIT_CODE and (self.directory / "powered").exists():
             self._plug()
-            code = subprocess.call(
-                command, stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.enter(self.namespace)
-            )
+            is_slow = self.settings["slow_card"]
+            with cgroups.slow_card(self.namespace, self.disk) if is_slow else nullcontext():
+                code = subprocess.call(
+                    command, stdin=subprocess.DEVNULL, preexec_fn=lambda: cgroups.enter(self.namespace)
+                )
             self._release()
 
     def _kill(self) -> None:

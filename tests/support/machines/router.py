@@ -6,17 +6,22 @@ from dataclasses import dataclass
 from typing import Self
 
 from tests.support.machines.images import Image, run
-from tests.support.machines.nspawn import NAMESPACES, Lan, ip
+from tests.support.machines.nspawn import LAPTOP, NAMESPACES, NETWORK, Lan, ip
 
 IMAGE = Image("trixie", ("dnsmasq-base",))
 # Machines reach this web server only through their default route.
 WEB_SERVER = "203.0.113.1"
 WEB_PAGE = "the router's page"
+NAT = """
+add table ip nat
+add chain ip nat leaving { type nat hook postrouting priority 100; }
+add rule ip nat leaving ip daddr 203.0.113.0/24 masquerade
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Subnet:
-    """The settings of a router. Every name in `domain` resolves to WEB_SERVER, and no other name exists."""
+    """The settings of a router. Every name in `domain` resolves to WEB_SERVER."""
 
     prefix: str
     """The first three octets of the addresses."""
@@ -28,12 +33,16 @@ class Subnet:
 
 
 class Router:
-    """A DHCP and DNS server that forgets its leases when it stops. It is off until `start` is called."""
+    """A DHCP and DNS server that forgets its leases when it stops. It is off until `start` is called.
 
-    def __init__(self, lan: Lan) -> None:
+    With `has_uplink`, it also connects the machines to the stand-in for the Internet in `internet`.
+    """
+
+    def __init__(self, lan: Lan, *, has_uplink: bool = False) -> None:
         self.subnet: Subnet | None = None
         """The current settings, or None while the router is off."""
         self._lan = lan
+        self._has_uplink = has_uplink
         self._namespace = f"{lan.namespace}.dhcp"
         self._programs = ExitStack()
 
@@ -46,6 +55,9 @@ class Router:
         ip(self._namespace, "link set lo up", f"address add {WEB_SERVER}/32 dev lo")
         (self._lan.directory / "www").mkdir()
         (self._lan.directory / "www/index.html").write_text(WEB_PAGE)
+        if self._has_uplink:
+            run(*self._command("sysctl", "net.ipv4.ip_forward=1"))
+            run(*self._command("nft", "-f", "-"), stdin=NAT)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -57,9 +69,12 @@ class Router:
         self.stop()
         self.subnet = subnet
         ip(self._namespace, f"address add {subnet.gateway}/24 brd + dev lan", "link set lan up")
+        if self._has_uplink:
+            ip(self._namespace, f"address add {NETWORK}.253/24 dev lan", f"route add default via {LAPTOP}")
+        other_names = f"--server={LAPTOP}" if self._has_uplink else "--local=/#/"
         options = (
             *("--keep-in-foreground", "--conf-file=/dev/null", "--pid-file", "--log-facility=-"),
-            *("--no-hosts", "--no-resolv", "--local=/#/", f"--local=/{subnet.domain}/"),
+            *("--no-hosts", "--no-resolv", other_names, f"--local=/{subnet.domain}/"),
             *(f"--address=/{subnet.domain}/{WEB_SERVER}", f"--domain={subnet.domain}"),
             *("--dhcp-authoritative", "--leasefile-ro", "--no-ping"),
             # dnsmasq has no shorter leases. Clients renew them after 10 seconds, and rebind after 20.

@@ -20,7 +20,7 @@ from tests.support.machines.bundles import changed_package, checksum, current_pa
 from tests.support.machines.images import RUNTIME, Image, run
 from tests.support.machines.laptop import Laptop, invocation, version_of
 from tests.support.machines.nspawn import BOOT_ID, LAPTOP, SITE_ADDRESS, SITE_ROUTER, Lan, Machine
-from tests.support.site_proxies import PASSWORD, proxy_commands
+from tests.support.site_proxies import PASSWORD, only_the_proxy, proxy_commands
 from tests.support.waiting import eventually
 from tests.system.fleet_updates.host_inputs import NEEDS_FILE_IN_RUN, NO_CONTAINERS, profile, publish
 from tools.release.repository import local_key
@@ -36,12 +36,6 @@ ONLINE = (SERVER, CANARY, SECOND)
 CARRIER = "daemonset/kube-system/host-changes"
 SECURITY = "Debian-Security"
 AUDIT_LOG = "/var/lib/edgekube/server/logs/audit.log"
-ONLY_THE_PROXY = f"""
-add table inet shop
-add chain inet shop leaving {{ type filter hook forward priority 0; }}
-add rule inet shop leaving ip daddr {LAPTOP} tcp dport 3128 accept
-add rule inet shop leaving oifname wan reject
-"""
 
 
 class Fleet:
@@ -118,7 +112,7 @@ def install(machine):
 def join(machine):
     command = "edgekube install agent --token-file token --wait 3m"
     if machine == SECOND:
-        run("ip", "netns", "exec", machine.router, "nft", "-f", "-", stdin=ONLY_THE_PROXY)
+        run("ip", "netns", "exec", machine.router, "nft", "-f", "-", stdin=only_the_proxy(LAPTOP))
         command = f"HTTPS_PROXY=http://shop:{PASSWORD}@{LAPTOP}:3128 {command} --server wss://{LAPTOP}"
     else:
         command += f" --server https://{SERVER.address}:6443"

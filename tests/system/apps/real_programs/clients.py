@@ -5,6 +5,7 @@ import json
 import shlex
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
@@ -43,24 +44,17 @@ class Response:
         return json.loads(self.text)
 
 
-@dataclass(frozen=True)
-class Browser:
-    """Sends HTTP requests for any host name to the ingress on node1."""
+class HttpClient(ABC):
+    """Sends HTTP requests with curl."""
 
-    cluster: LabCluster
-    ca_file: Path
-
-    @property
-    def address(self):
-        return self.cluster.lab.address("node1")
+    @abstractmethod
+    def run_curl(self, command):
+        """Add the destination to a command line of curl, run it, and return the completed process."""
 
     def send(self, url, *options):
         """Send one request with these additional options of curl."""
         command = ["curl", "--silent", "--show-error", "--max-time", "45", "--noproxy", "*"]
-        command += ["--cacert", self.ca_file, "--connect-to", f"::{self.address}:"]
-        result = self.cluster.lab.run(
-            CLIENT_MACHINE, [*command, "--write-out", "%{http_code}", *options, url]
-        )
+        result = self.run_curl([*command, "--write-out", "%{http_code}", *options, url])
         return Response(int(result.stdout[-3:]), result.stdout[:-3] + result.stderr)
 
     def wait_for(self, url, *options, status=200):
@@ -76,6 +70,22 @@ class Browser:
         finally:
             print(f"{url}: {str(responses[-1])[:200]}")
         return responses[-1]
+
+
+@dataclass(frozen=True)
+class Browser(HttpClient):
+    """Sends HTTP requests for any host name to the ingress on node1."""
+
+    cluster: LabCluster
+    ca_file: Path
+
+    @property
+    def address(self):
+        return self.cluster.lab.address("node1")
+
+    def run_curl(self, command):
+        destination = ["--cacert", self.ca_file, "--connect-to", f"::{self.address}:"]
+        return self.cluster.lab.run(CLIENT_MACHINE, [*command, *destination])
 
 
 @dataclass(frozen=True)
@@ -135,25 +145,36 @@ class NodeRed:
 class HomeAssistant:
     """Uses the REST and WebSocket APIs as the owner's account."""
 
-    browser: Browser
-    token: str
+    browser: HttpClient
+    refresh_token: str
     url = "http://home-assistant.home.arpa"
 
     @classmethod
     def create_owner(cls, browser):
-        """Create the first account, as the web page does at the first visit. Its token lasts 30 minutes."""
+        """Create the first account, as the web page does at the first visit."""
         browser.wait_for(f"{cls.url}/api/onboarding")
         client_id = f"{cls.url}/"
         account = {"client_id": client_id, "name": "Owner", "username": "owner", "password": PASSWORD}
         body = json.dumps(account | {"language": "en"})
         code = browser.send(f"{cls.url}/api/onboarding/users", "--json", body).json()["auth_code"]
         form = urlencode({"client_id": client_id, "grant_type": "authorization_code", "code": code})
-        return cls(browser, browser.send(f"{cls.url}/auth/token", "--data", form).json()["access_token"])
+        return cls(browser, browser.send(f"{cls.url}/auth/token", "--data", form).json()["refresh_token"])
+
+    def new_token(self):
+        """Return an access token, which lasts 30 minutes."""
+        form = {
+            "client_id": f"{self.url}/",
+            "grant_type": "refresh_token",
+            "refresh_token": self.refresh_token,
+        }
+        response = self.browser.wait_for(f"{self.url}/auth/token", "--data", urlencode(form))
+        return response.json()["access_token"]
 
     def call(self, path, body=None):
         """Send a GET request, or a POST request if there is a body. Repeat it until it succeeds."""
         options = () if body is None else ("--json", json.dumps(body))
-        return self.browser.wait_for(f"{self.url}/api/{path}", "--oauth2-bearer", self.token, *options).json()
+        login = ("--oauth2-bearer", self.new_token())
+        return self.browser.wait_for(f"{self.url}/api/{path}", *login, *options).json()
 
     def connect_to_broker(self):
         flow = self.call("config/config_entries/flow", {"handler": "mqtt"})["flow_id"]
@@ -170,14 +191,15 @@ class HomeAssistant:
         )
 
     def send_over_websocket(self, command):
-        """Log in over a WebSocket, send one command, and return its result."""
+        """Log in over a WebSocket, send one command, and return its result. This needs a `Browser`."""
+        token = self.new_token()
 
         async def exchange():
             async with (
                 aiohttp.ClientSession(headers={"Host": self.url.removeprefix("http://")}) as session,
                 session.ws_connect(f"http://{self.browser.address}/api/websocket") as socket,
             ):
-                for message in ({"type": "auth", "access_token": self.token}, {"id": 1, "type": command}):
+                for message in ({"type": "auth", "access_token": token}, {"id": 1, "type": command}):
                     await socket.receive_json(timeout=30)
                     await socket.send_json(message)
                 return (await socket.receive_json(timeout=30))["result"]

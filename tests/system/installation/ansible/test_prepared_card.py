@@ -16,13 +16,6 @@ from tests.support.machines.nspawn import Lan
 
 pytestmark = pytest.mark.timeout(1800)
 
-# The cloud-init configuration of Raspberry Pi OS 13, except that the machine's network is already set up.
-CLOUD_INIT = """\
-datasource_list: [NoCloud, None]
-datasource: {NoCloud: {seedfrom: "file:///boot/firmware/"}}
-network: {config: disabled}
-ssh_genkeytypes: [ed25519]
-"""
 LOG = "/boot/firmware/edgekube-first-boot.log"
 
 
@@ -74,10 +67,8 @@ def assert_joined(laptop, machine, name):
 
 def test_node_with_pi_os_13_joins_through_cloud_init_despite_power_cut_during_install(laptop, prepared):
     _, machine = prepared("pi-os-13-imager", Image("trixie", installed=("cloud-init",)), host=13)
-    machine.path("/etc/cloud/cloud.cfg.d/99-board.cfg").write_text(CLOUD_INIT)
-    # Test machines normally save time with dpkg's force-unsafe-io, which a real board does not use.
-    for file in machine.path("/etc/dpkg/dpkg.cfg.d").iterdir():
-        file.write_text(file.read_text().replace("force-unsafe-io\n", ""))
+    machine.path("/etc/cloud/cloud.cfg.d/99-board.cfg").write_text(cards.CLOUD_INIT_SETTINGS)
+    machine.sync_installed_packages()
     machine.start()
     machine.wait_until(f"test -e {LOG} || test -e /usr/bin/crun -a -e /root/hunter2", seconds=600)
     machine.power_off()

@@ -5,19 +5,17 @@ import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from edgekube.install import bundle, signatures
+from tests.support.machines.bundles import RELEASE, package_in
 from tests.support.machines.images import Image, run
 from tests.support.machines.nspawn import LAPTOP, Lan
-from tests.support.paths import REPO_ROOT
 from tools.lock import read_pins
 from tools.release import repository
 
 pytestmark = pytest.mark.timeout(1200)
-RELEASE = Path(os.environ.get("EDGEKUBE_RELEASE", REPO_ROOT / "dist/release"))
 URL = f"http://{LAPTOP}:8000"
 INSTALL = f"sh /root/install-edgekube.sh {URL}"
 SUITES = ("bookworm", "trixie")
@@ -26,11 +24,6 @@ for scope in --system --global; do systemctl $scope --root=/ list-unit-files --s
 """
 RUNNING_UNITS = "systemctl list-units --no-legend --plain --state=active,failed --type=service,socket,timer"
 UNWANTED = ("docker-registry", "edgekube", "etcd", "haproxy", "mosquitto", "netavark", "podman", "rpcbind")
-
-
-def package_in(folder):
-    [package] = folder.glob(f"edgekube_*_{run('dpkg', '--print-architecture').strip()}.deb")
-    return package
 
 
 def unwanted_units(machine):
