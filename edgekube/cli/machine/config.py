@@ -41,7 +41,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         Each machine has its own settings, so run this command with sudo on the node or the server. The keys
         are the options of `edgekube server` and `edgekube agent`, without their leading dashes.
 
-        To change your kubeconfig, use `edgekube kubectl config`.
+        To change nodes from your laptop, use `edgekube node config`. To change your kubeconfig, use
+        `edgekube kubectl config`.
         """,
         examples="""
         # Allow at most 20 pods on this node

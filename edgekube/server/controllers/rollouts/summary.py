@@ -109,6 +109,8 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
     if any(node.state not in {"Failed", "Offline", "Pending"} for node in members):
         updated = sum(node.state == "Updated" for node in members)
         message = f"Revision {revision} runs on {updated} of {len(members)} nodes of wave {wave}."
+        if any(node.reason == "Soaking" for node in members):
+            message += " The updated pods must stay ready for the policy's soakSeconds."
         return Halt("Progressing", "", message)
     if any(node.reason == "NodeOffline" and node.name in evidence.intermittent for node in members):
         message = (

@@ -27,6 +27,7 @@ async def test_only_pod_counts_as_updated_after_its_soak(cluster, kind):
     await until(lambda: fleet.node("pi000").reason == "Soaking")
     await asyncio.sleep(3)
     assert remaining_work(fleet.workload) == "0 of 1 pods are updated."
+    assert "must stay ready" in fleet.rollout.status.message
     assert unobserved_sets() == (kind == "Deployment")
     await fleet.control(abort_patch(fleet.rollout))
     await until(has_failed, 10)
