@@ -19,7 +19,7 @@ HEARTBEAT_URL = f"https://{internet.WEBHOOKS}/heartbeat"
 
 @dataclass
 class Phone:
-    """What has arrived since the last call of `clear`."""
+    """The alerts and heartbeats that have arrived since the last call of `clear`."""
 
     messages: list[str] = field(default_factory=list)
     heartbeats: int = 0
