@@ -40,7 +40,6 @@ remember_key() {
 [ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
 if [ "${1:-}" = --verify ]; then
     verify "$2"
-    remember_key
     exit 0
 fi
 

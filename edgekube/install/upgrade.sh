@@ -304,6 +304,7 @@ require_space() {
 
 # Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
 copy_verified() {
+    verified_with=
     keyring=${EDGEKUBE_KEYRING:-}
     trusted=$FOLDER/keyring.gpg
     [ -e $trusted ] || [ ! -e $APT_KEYRING ] || trusted=$APT_KEYRING
@@ -333,6 +334,7 @@ copy_verified() {
     fi
     if [ -n "$keyring" ]; then
         EDGEKUBE_KEYRING=$keyring sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new
+        verified_with=$keyring
     else
         [ ! -e $WORK/new/SHA256SUMS.sig ] || fail "the bundle is signed. Set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo"
         echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
@@ -789,6 +791,8 @@ case ${1:-}:$# in
 start:[34])
     begin "$3"
     stage_package "$2"
+    # Later upgrades require the same key. The key of apt is not copied, so that replacing it takes effect.
+    [ "${verified_with:-$trusted}" = $trusted ] || replace_file "$verified_with" $FOLDER/keyring.gpg
     launch ${4:-}
     ;;
 start-settings:[34])

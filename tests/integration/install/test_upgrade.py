@@ -167,8 +167,8 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     else:
         build_package(forged, "2", postinst="echo forged")
 
-    def start(folder, variable="EDGEKUBE_KEYRING=/mnt/key"):
-        source = f"/mnt/{folder.name}/{'' if is_bundle else name}"
+    def start(folder, variable="EDGEKUBE_KEYRING=/mnt/key", *, file="" if is_bundle else name):
+        source = f"/mnt/{folder.name}/{file}"
         return machine.run(f"{variable} sh /{SCRIPT} start {source} 600 || exit 0; {RUN_ROLLBACK_UNIT}")
 
     required = "EDGEKUBE_REQUIRE_SIGNATURE=1"
@@ -176,6 +176,7 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "does not match" in start(forged)
     bundle.write_checksums(forged)
     assert "no valid signature" in start(forged)
+    assert "is not a package of edgekube" in start(real, file="install.sh")
     assert not any(machine.path(upgrade_status.FOLDER).iterdir())
     assert "error" not in start(real)
     assert machine.status().new_version == "2"
@@ -189,6 +190,8 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "no valid signature" in start(forged, "")
     assert "no valid signature" in start(forged, required)
     assert "error" not in start(real, required)
+    machine.run(f": > {APT_KEYRING}")
+    assert "no valid signature" in start(real, required)
 
 
 def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):
