@@ -5,6 +5,7 @@ supervisor of `edgekube up` runs keeps its settings among its saved options.
 """
 
 import argparse
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -193,13 +194,24 @@ def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:
 def _warn_about_lost_values(current: Settings, changes: Mapping[str, Any]) -> None:
     """Warn if a new list lacks values of the old one, because the user may have intended to add a value."""
 
-    def values_of(value: object) -> set[str]:
-        return set(settings.as_text(value).split(",")) - {""}
+    def names_in(value: object) -> set[str]:
+        return {re.split(r"[=<]", each)[0] for each in settings.as_text(value).split(",")} - {"", "none"}
 
-    for key, value in changes.items():
-        if isinstance(value, list) and (lost := values_of(current.values.get(key)) - values_of(value)):
+    values = service_settings.canonical(current.values)
+    defaults = service_settings.defaults_of(current.role)
+    for name, value in changes.items():
+        if value is None:
+            continue
+        setting = service_settings.setting_of(name)
+        if not (setting.is_repeatable or "," in setting.syntax.placeholder):
+            continue
+        key = setting.key
+        default = defaults.get(key, "")
+        # The description of a default begins with its value.
+        if lost := names_in(values.get(key, default.partition(" ")[0])) - names_in(value):
             shown = settings.without_secrets(", ".join(sorted(lost)))
-            warn(f"{key} loses {shown}. The command replaces the whole list, so repeat each value to keep.")
+            effect = f"loses {shown}" if key in values else f"replaces its default: {default}"
+            warn(f"{key} {effect}. The command replaces the whole list, so repeat each value to keep.")
 
 
 def _change(changes: Mapping[str, Any], options: argparse.Namespace) -> None:

@@ -92,3 +92,8 @@ def test_replacing_a_list_warns_about_the_values_that_it_loses(config, tmp_path,
     assert "loses" not in warning_of("set tls-san=a tls-san=b max-pods=30")
     assert "tls-san loses a." in warning_of("set tls-san=b tls-san=c")
     assert "loses" not in warning_of("unset tls-san")
+
+    assert "replaces its default: 22" in warning_of("set ssh-ports=2222")
+    assert not warning_of("set system-reserved=memory=64Mi,pid=500 node-labels=a=1")
+    assert not warning_of("set node-labels=a=5")
+    assert "system-reserved loses pid." in warning_of("set system-reserved=memory=80Mi")
