@@ -35,6 +35,9 @@ class KubeconfigError(EdgekubeError):
     """The kubeconfig cannot be read, or a required entry is missing."""
 
 
+OUTAGE_ERRORS = (Unreachable, ServiceUnavailable, Timeout)
+"""The errors of a server that restarts or has lost its connection. A long wait continues despite them."""
+
 BY_CODE: dict[int, type[StatusError]] = {
     cls.code: cls
     for cls in (

@@ -25,20 +25,26 @@ def rollout_obstacle(workload: object) -> str:
     return ""
 
 
+def ready_and_desired(workload: Workload) -> tuple[int, int]:
+    """Return how many pods of a workload are ready, and how many should be."""
+    status = workload.status
+    if isinstance(status, apps_v1.DaemonSetStatus):
+        return status.number_ready, status.desired_number_scheduled
+    return (status.ready_replicas or 0) if status else 0, getattr(workload.spec, "replicas", 0) or 0
+
+
 def remaining_work(workload: Workload) -> str:
     """Describe what the rollout in a workload's status still waits for, or return "" if it is complete."""
     status = workload.status
     if status is None:
         return "The rollout has not started."
+    ready, desired = ready_and_desired(workload)
     if isinstance(status, apps_v1.DaemonSetStatus):
-        desired = total = status.desired_number_scheduled
+        total = desired
         updated = status.updated_number_scheduled or 0
-        ready = status.number_ready
     else:
-        desired = getattr(workload.spec, "replicas", 0) or 0
         total = status.replicas or 0
         updated = status.updated_replicas or 0
-        ready = status.ready_replicas or 0
     partition = 0
     if isinstance(workload, apps_v1.StatefulSet) and (strategy := workload.spec.update_strategy):
         partition = (strategy.rolling_update.partition or 0) if strategy.rolling_update else 0

@@ -28,6 +28,7 @@ from edgekube.cli.volume.requests import (
     list_claims,
     list_volumes,
 )
+from edgekube.client.errors import OUTAGE_ERRORS
 
 
 def restore_deleted(session: Session, options: argparse.Namespace) -> bool:
@@ -158,7 +159,10 @@ def _wait_for_data(session: Session, name: str, *, timeout_seconds: float) -> st
     hint = "The pods wait for the data. To see its state, run: edgekube volume list"
     with Progress(f"Waiting for the data of {name}"):
         for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            volume = next((each for each in list_volumes(session) if each.metadata.name == name), None)
+            try:
+                volume = next((each for each in list_volumes(session) if each.metadata.name == name), None)
+            except OUTAGE_ERRORS:
+                continue
             if volume is None or volume.spec.retention or (primary := primary_of(volume)) is None:
                 continue
             if (report := report_of(volume, primary.node)) and report.state == "Ready":

@@ -1,7 +1,7 @@
 """Implement `edgekube backup list`, `add`, `verify` and `remove`."""
 
 import argparse
-import time
+import math
 import uuid
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext, suppress
@@ -20,7 +20,7 @@ from edgekube.api.edge.backups import (
     is_backup_requested,
 )
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of
-from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.backup import catalog, server
 from edgekube.cli.backup.catalog import SERVER, SHORT_ID_LENGTH, short_id, source_of
@@ -29,12 +29,12 @@ from edgekube.cli.backup.prune import KINDS, prune
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import node_name, select
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.parsing import UsageError, add_duration, describe
+from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.requests import VolumeError, claim_of, list_volumes
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS
 
 POLL_SECONDS = 1.0
 
@@ -147,7 +147,7 @@ def run_list(options: argparse.Namespace) -> None:
                 selection = catalog.read_selection(
                     session, listed, name=options.name, namespace=options.namespace
                 )
-        except (Unreachable, ServiceUnavailable) as error:
+        except OUTAGE_ERRORS as error:
             unreachable = f"{error}\n{server.FROM_HINT}"
         else:
             _print_backups(options, listed, backups=selection.backups)
@@ -205,9 +205,10 @@ def run_add(options: argparse.Namespace) -> None:
 
 def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_seconds: float) -> list[str]:
     """Request a backup of each volume, wait for all of them, and return a message for each failure."""
+    if not volumes:
+        return []
     request = str(uuid.uuid4())
-    deadline = deadline_after(timeout_seconds)
-    known = {each.metadata.name: each for each in list_volumes(session)} if volumes else {}
+    known = {each.metadata.name: each for each in list_volumes(session)}
     names = dict.fromkeys(
         each.metadata.name for volume in volumes for each in backup_group(volume, known.get)
     )
@@ -218,9 +219,13 @@ def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_se
     failures = []
     waiting: list[str] = []
     with Progress("Backing up") as progress:
-        while pending:
-            time.sleep(POLL_SECONDS)
-            current = [each for each in list_volumes(session) if each.metadata.name in pending]
+        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
+            try:
+                current = [each for each in list_volumes(session) if each.metadata.name in pending]
+            except OUTAGE_ERRORS as error:
+                waiting = [str(error)]
+                progress.update(str(error))
+                continue
             deleted = pending - {each.metadata.name for each in current}
             failures += [f"{name}: the volume was deleted" for name in deleted]
             pending = set()
@@ -236,7 +241,7 @@ def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_se
                 else:
                     progress.print(f"{claim_of(volume)}: backed up as {status.id[:SHORT_ID_LENGTH]}")
             progress.update(", ".join(waiting[:3]))
-            if time.monotonic() > deadline:
+            if not pending:
                 break
     return [*failures, *(f"{each}. The backup stays requested" for each in waiting)]
 

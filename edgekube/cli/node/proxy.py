@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from edgekube.api.edge import node_ssh
-from edgekube.api.errors import Forbidden, NotFound, ServiceUnavailable, Timeout
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
 from edgekube.cli.session import Session
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS, Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.config.values import port_number
 from edgekube.lib.errors import EdgekubeError
@@ -99,7 +99,7 @@ def _open_stream(session: Session, name: str, *, port: int, wait: float) -> Comm
             with contextlib.suppress(Forbidden):
                 select("node", name, session.names("/api/v1/nodes"))
             raise
-        except (ServiceUnavailable, Timeout, Unreachable):
+        except OUTAGE_ERRORS:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(RETRY_SECONDS)

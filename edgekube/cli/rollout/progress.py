@@ -9,10 +9,9 @@ from collections.abc import Sequence
 import msgspec
 
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
-from edgekube.api.errors import ServiceUnavailable, Timeout
-from edgekube.api.helpers.rollouts import Workload, remaining_work, rollout_obstacle
+from edgekube.api.helpers.rollouts import Workload, ready_and_desired, remaining_work, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
-from edgekube.api.types.apps_v1 import DaemonSetStatus
+from edgekube.api.types.apps_v1 import DaemonSet
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
@@ -20,7 +19,7 @@ from edgekube.cli.rollout import workloads
 from edgekube.cli.rollout.revisions import history_rows
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS
 
 MAX_NAMES_PER_ROW = 3
 FAILED_PHASES = ("RolledBack", "Failed")
@@ -155,7 +154,7 @@ def _read_despite_outage(session: Session, name: Name, *, deadline: float) -> wo
     while True:
         try:
             return workloads.read(session, name)
-        except (Unreachable, ServiceUnavailable, Timeout):
+        except OUTAGE_ERRORS:
             if time.monotonic() >= deadline:
                 raise
         if not has_warned:
@@ -185,29 +184,44 @@ def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
     return "Failed" if has_failed_later else staged.phase, staged.message
 
 
-def _awaits_first_pods(staged: StagedRolloutStatus) -> bool:
+def _awaits_first_pods(staged: StagedRolloutStatus, workload: Workload) -> bool:
     """Return whether a revision that became stable without waves, as the first one does, is not ready yet."""
     if _staged_state(staged)[0] != "Complete" or any(node.soaked for node in staged.nodes):
         return False
     online = [node for node in staged.nodes if node.state != "Offline"]
-    return not online or any(node.reason == "NotReady" or node.state == "Switching" for node in online)
+    if not online or any(node.reason == "NotReady" or node.state == "Switching" for node in online):
+        return True
+    # The list of nodes does not show pods that have no node yet, or whether a pinned pod is ready.
+    ready, desired = ready_and_desired(workload)
+    offline_count = len(staged.nodes) - len(online)
+    return ready < min(desired, max(desired - offline_count, len(online)))
+
+
+def _state_without_remaining_work(target: workloads.Target) -> tuple[str, str]:
+    ready, _ = ready_and_desired(target.workload)
+    if ready:
+        return "Complete", "The pods are updated and ready."
+    nodes = target.rollout.status.nodes if target.rollout else ()
+    # A DaemonSet does not count its offline nodes.
+    if isinstance(target.workload, DaemonSet) and any(node.state == "Offline" for node in nodes):
+        return "Progressing", "The pods start when one of their nodes is online."
+    return "Complete", "The workload has no pods."
 
 
 def state_of(target: workloads.Target) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
-    if target.rollout and not _awaits_first_pods(target.rollout.status):
+    if target.rollout and not _awaits_first_pods(target.rollout.status, target.workload):
         return _staged_state(target.rollout.status)
     workload = target.workload
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."
     if not (remaining := remaining_work(workload)):
-        status = workload.status
-        ready = status.number_ready if isinstance(status, DaemonSetStatus) else status.ready_replicas
-        return "Complete", "The pods are updated and ready." if ready else "The workload has no pods."
+        return _state_without_remaining_work(target)
     if any(each.reason == "ProgressDeadlineExceeded" for each in workload.status.conditions):
         return "Failed", f"The progress deadline has passed. {remaining} To see why, run: edgekube status"
-    obstacle = rollout_obstacle(workload)
-    return ("Paused", f"{remaining} {obstacle}") if obstacle else ("Progressing", remaining)
+    if obstacle := rollout_obstacle(workload):
+        return "Paused", f"{remaining} {obstacle}"
+    return "Progressing", f"{remaining} If this lasts, run: edgekube status" if target.rollout else remaining
 
 
 def node_rows(status: StagedRolloutStatus, *, all_nodes: bool) -> list[list[str]]:

@@ -40,6 +40,7 @@ from edgekube.cli.volume.requests import (
     wait_for_result,
     with_siblings,
 )
+from edgekube.client.errors import OUTAGE_ERRORS
 
 T = TypeVar("T", bound=Object)
 CLAIM_DELETION_SECONDS = 600.0
@@ -187,9 +188,10 @@ def _create_again(session: Session, claim: Claim) -> None:
                 session.client.request("DELETE", PODS.path(*key_of(pod)))
     with Progress("Waiting for the pods to stop"):
         for _ in poll(CLAIM_DELETION_SECONDS, interval=POLL_SECONDS):
-            claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=meta.namespace)
-            if all(each.metadata.uid != meta.uid for each in claims):
-                break
+            with suppress(*OUTAGE_ERRORS):
+                claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=meta.namespace)
+                if all(each.metadata.uid != meta.uid for each in claims):
+                    break
         else:
             raise VolumeError(
                 f"a pod still uses the claim {key_of(claim)}. When both are gone, create the claim again"

@@ -12,7 +12,6 @@ from edgekube.api.edge.volume_settings import (
     ANNOTATIONS,
     annotation_mistakes,
 )
-from edgekube.api.errors import ServiceUnavailable
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from edgekube.api.kinds.edgekube_v1 import VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
@@ -31,7 +30,7 @@ from edgekube.cli.volume.requests import (
     volume_of,
     with_siblings,
 )
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS
 
 OBSTACLE_SECONDS = 20.0
 """The time for which an obstacle must last before the command gives up. Nodes retry a failed copy."""
@@ -150,7 +149,7 @@ def _wait_for_copies(
     clear_at = time.monotonic()
     with Progress("Waiting for the first copy") as progress:
         for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            with suppress(Unreachable, ServiceUnavailable):
+            with suppress(*OUTAGE_ERRORS):
                 listed = list_summaries(session, volumes[0].spec.claim_namespace)
                 summaries = [each for each in listed if each.volume in names]
                 obstacle = next(filter(None, (copy_obstacle(each, count) for each in summaries)), "")

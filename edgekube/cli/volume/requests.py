@@ -16,7 +16,7 @@ from edgekube.api.edge.local_volumes import (
     VolumeRequest,
     recorded_claims,
 )
-from edgekube.api.errors import Conflict, Forbidden, NotFound, ServiceUnavailable
+from edgekube.api.errors import Conflict, Forbidden, NotFound
 from edgekube.api.helpers.persistent_volumes import SELECTED_NODE
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
@@ -25,7 +25,7 @@ from edgekube.cli.names import node_name, not_found, parse_name, select
 from edgekube.cli.parsing import UsageError, add_duration
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.lib.errors import EdgekubeError
 
 POLL_SECONDS = 0.5
@@ -264,7 +264,7 @@ def read_result(session: Session, volume: LocalVolume, *, request_id: str) -> Re
     """Return the current state of a request. It counts as running while the server is unreachable."""
     try:
         volume = _read(session, volume.metadata.name)
-    except (Unreachable, ServiceUnavailable) as error:
+    except OUTAGE_ERRORS as error:
         return RequestResult(id=request_id, state="Running", message=str(error))
     result = volume.status.result
     if result is None or result.id != request_id:

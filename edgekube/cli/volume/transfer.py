@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_SUBRESOURCE, LocalVolume
-from edgekube.api.errors import ServiceUnavailable, Timeout
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.parsing import UsageError, describe
@@ -23,7 +22,7 @@ from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls, warn
 from edgekube.cli.volume import archives, requests
 from edgekube.cli.volume.requests import VolumeError
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS, Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.lib.formats.decoding import decode_json
 
@@ -128,7 +127,7 @@ def _open(session: Session, volume: LocalVolume, query: dict[str, str]) -> Comma
 def _open_import(session: Session, volume: LocalVolume, *, request: str) -> CommandStream | None:
     """Return a stream when the node has stopped the pods, or None if the request ends before that."""
     while requests.read_result(session, volume, request_id=request).state == "Running":
-        with suppress(ServiceUnavailable, Timeout, Unreachable):
+        with suppress(*OUTAGE_ERRORS):
             return _open(session, volume, {"import": request})
         time.sleep(requests.POLL_SECONDS)
     return None

@@ -20,6 +20,30 @@ from edgekube.client.errors import Unreachable
 READY = NodeProgress(name="pi", state="Updated")
 STARTING = NodeProgress(name="pi", state="Updated", reason="NotReady")
 OFFLINE = NodeProgress(name="pi", state="Offline")
+PINNED = NodeProgress(name="pi", state="Pinned")
+SOAKED = NodeProgress(name="pi", state="Updated", soaked=True)
+
+
+def first_revision(workload_type, nodes, *, desired):
+    """Return a workload whose revision has become stable without waves."""
+    ready = nodes.count(READY)
+    tree = {
+        "metadata": {"generation": 1},
+        "spec": {"replicas": desired, "selector": {}, "template": {"spec": {"containers": []}}},
+        "status": {
+            "observedGeneration": 1,
+            "replicas": desired,
+            "updatedReplicas": desired,
+            "readyReplicas": ready,
+            "desiredNumberScheduled": desired,
+            "updatedNumberScheduled": desired,
+            "currentNumberScheduled": desired,
+            "numberMisscheduled": 0,
+            "numberReady": ready,
+        },
+    }
+    rollout = StagedRollout(status=StagedRolloutStatus(phase="Complete", nodes=nodes))
+    return Target(Name(workload_type.__name__, "shop", "web"), msgspec.convert(tree, workload_type), rollout)
 
 
 def watch(monkeypatch, read, *, sleeps, timeout):
@@ -46,6 +70,7 @@ def test_only_existing_pods_are_described_as_ready(count, text):
     assert state_of(target) == ("Complete", text)
 
 
+@pytest.mark.parametrize("workload_type", [apps_v1.Deployment, apps_v1.StatefulSet, apps_v1.DaemonSet])
 @pytest.mark.parametrize(
     ("nodes", "phase"),
     [
@@ -53,19 +78,20 @@ def test_only_existing_pods_are_described_as_ready(count, text):
         ((STARTING, STARTING), "Progressing"),
         ((READY, STARTING), "Progressing"),
         ((OFFLINE, OFFLINE), "Progressing"),
+        ((READY,), "Progressing"),
+        ((PINNED, PINNED), "Progressing"),
+        ((READY, PINNED), "Progressing"),
         ((READY, OFFLINE), "Complete"),
         ((READY, READY), "Complete"),
     ],
 )
-def test_revision_without_waves_is_complete_only_when_its_online_pods_are_ready(nodes, phase):
-    tree = {
-        "metadata": {"generation": 1},
-        "spec": {"replicas": 2, "selector": {}, "template": {"spec": {"containers": []}}},
-        "status": {"observedGeneration": 1, "updatedReplicas": 2, "readyReplicas": nodes.count(READY)},
-    }
-    rollout = StagedRollout(status=StagedRolloutStatus(phase="Complete", nodes=nodes))
-    target = Target(Name("Deployment", "shop", "web"), msgspec.convert(tree, apps_v1.Deployment), rollout)
-    assert state_of(target)[0] == phase
+def test_revision_without_waves_is_complete_only_when_its_online_pods_are_ready(workload_type, nodes, phase):
+    assert state_of(first_revision(workload_type, nodes, desired=2))[0] == phase
+
+
+@pytest.mark.parametrize(("nodes", "phase"), [((OFFLINE,), "Progressing"), ((), "Complete")])
+def test_first_revision_of_a_daemon_set_waits_for_its_only_node(nodes, phase):
+    assert state_of(first_revision(apps_v1.DaemonSet, nodes, desired=0))[0] == phase
 
 
 @pytest.mark.parametrize(
@@ -81,7 +107,7 @@ def test_status_without_a_timeout_does_not_wait_for_the_owner(monkeypatch, phase
     sleeps = []
 
     def read(_session, name):
-        status = StagedRolloutStatus(phase=[*phases, "Complete"][len(sleeps)], nodes=(READY,))
+        status = StagedRolloutStatus(phase=[*phases, "Complete"][len(sleeps)], nodes=(SOAKED,))
         return Target(name, None, StagedRollout(status=status))
 
     with pytest.raises(UsageError, match="--timeout") if gives_up else nullcontext():
@@ -104,7 +130,7 @@ def test_status_waits_while_an_upgrade_restarts_the_server(monkeypatch, error, m
     def read(_session, name):
         if 0 < len(sleeps) <= minutes:
             raise error("injected")
-        status = StagedRolloutStatus(phase="Complete" if sleeps else "Progressing", nodes=(READY,))
+        status = StagedRolloutStatus(phase="Complete" if sleeps else "Progressing", nodes=(SOAKED,))
         return Target(name, None, StagedRollout(status=status))
 
     with pytest.raises(error) if gives_up else nullcontext():
