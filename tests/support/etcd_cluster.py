@@ -64,7 +64,9 @@ class EtcdCluster:
         return EtcdStore(self.client(), prefix or f"/{next(self._prefixes)}", **options)
 
     def start(self, number):
-        self.processes[number] = subprocess.Popen(command(self.members[number]), stderr=subprocess.DEVNULL)
+        # The test runs raise GOGC for short-lived programs. etcd must use as much memory as on a server.
+        arguments = ["env", "--unset=GOGC", *command(self.members[number])]
+        self.processes[number] = subprocess.Popen(arguments, stderr=subprocess.DEVNULL)
 
     def kill(self, number):
         self.processes[number].kill()

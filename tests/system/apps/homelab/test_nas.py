@@ -70,9 +70,7 @@ def servers():
 def board(servers):
     # Run without a sandbox, because the kernel only communicates with iscsid in the initial network
     # namespace.
-    options = UpOptions(
-        data_dir=Path("/tmp/edgekube"), sandbox=False, port=16443, address=NAS, timeout_seconds=900
-    )
+    options = UpOptions(data_dir=Path("/tmp/edgekube"), sandbox=False, port=16443, timeout_seconds=900)
     demo.place_image(options.data_dir / "agent/images")
     cluster_logs.CHECK.follow(options.data_dir / "logs/*.log")
     up(options, print)
