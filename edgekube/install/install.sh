@@ -3,7 +3,8 @@
 #   sh install.sh                            Install only the packages. The last line is "changed" or "unchanged".
 #   sh install.sh server|agent|both [FLAG…]  Also run `edgekube install` with these arguments, and import the images.
 #   sh install.sh --dependencies             Install the packages except edgekube, to prepare for `edgekube node upgrade`.
-#   sh install.sh --verify DIRECTORY         Check that EDGEKUBE_KEYRING has signed all files in a private directory.
+#   sh install.sh --verify DIRECTORY [NAME]  Check that EDGEKUBE_KEYRING has signed all files in a private directory.
+#                                            Errors show NAME instead of the path of the key.
 # If EDGEKUBE_KEYRING names a public key (the output of `gpg --export`), the bundle must be signed with that key.
 # This script cannot verify itself. `edgekube upgrade` therefore runs the installed copy with --verify. Before the first
 # installation, verify the script as docs/how-to/install.md describes.
@@ -19,7 +20,7 @@ verify() {
         gpgv --keyring "$keyring" "$1/SHA256SUMS.sig" "$1/SHA256SUMS" >&2
     else
         sqv --keyring "$keyring" --signature-file "$1/SHA256SUMS.sig" "$1/SHA256SUMS" >&2
-    fi || fail "SHA256SUMS is missing or has no valid signature from a key in $keyring; nothing was changed"
+    fi || fail "SHA256SUMS is missing or has no valid signature from a key in ${2:-$keyring}; nothing was changed"
     # A name that contains a newline must not pass as two signed names.
     unsigned=$(find "$1" -type f -printf '%P\0' | tr -c '[:print:]\0' '?' | tr '\0' '\n' |
         grep -avxF -e SHA256SUMS -e SHA256SUMS.sig -e "$(cut -c 67- "$1/SHA256SUMS")" || true)
@@ -39,7 +40,7 @@ remember_key() {
 
 [ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
 if [ "${1:-}" = --verify ]; then
-    verify "$2"
+    verify "$2" "${3:-}"
     exit 0
 fi
 

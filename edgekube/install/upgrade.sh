@@ -304,7 +304,6 @@ require_space() {
 
 # Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
 copy_verified() {
-    verified_with=
     keyring=${EDGEKUBE_KEYRING:-}
     trusted=$FOLDER/keyring.gpg
     [ -e $trusted ] || [ ! -e $APT_KEYRING ] || trusted=$APT_KEYRING
@@ -333,14 +332,22 @@ copy_verified() {
         done
     fi
     if [ -n "$keyring" ]; then
-        EDGEKUBE_KEYRING=$keyring sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new
-        verified_with=$keyring
+        # The original may change or disappear before remember_key runs.
+        cat "$keyring" > $WORK/keyring.gpg || fail "cannot read the key $keyring"
+        EDGEKUBE_KEYRING=$WORK/keyring.gpg sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new "$keyring"
     else
         [ ! -e $WORK/new/SHA256SUMS.sig ] || fail "the bundle is signed. Set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo"
         echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
     fi
     rm -f $WORK/new/SHA256SUMS.sig
     [ $format = bundle ] || rm -f $WORK/new/SHA256SUMS
+}
+
+# Later upgrades require the same key. The key of apt is not copied, so that replacing it takes effect.
+remember_key() {
+    if [ -s $WORK/keyring.gpg ] && ! cmp -s $WORK/keyring.gpg $trusted; then
+        replace_file $WORK/keyring.gpg $FOLDER/keyring.gpg
+    fi
 }
 
 # Print a checksum of what start-undo would overwrite with the given restore point.
@@ -791,8 +798,7 @@ case ${1:-}:$# in
 start:[34])
     begin "$3"
     stage_package "$2"
-    # Later upgrades require the same key. The key of apt is not copied, so that replacing it takes effect.
-    [ "${verified_with:-$trusted}" = $trusted ] || replace_file "$verified_with" $FOLDER/keyring.gpg
+    remember_key
     launch ${4:-}
     ;;
 start-settings:[34])

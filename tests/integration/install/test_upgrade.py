@@ -178,7 +178,13 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "no valid signature" in start(forged)
     assert "is not a package of edgekube" in start(real, file="install.sh")
     assert not any(machine.path(upgrade_status.FOLDER).iterdir())
-    assert "error" not in start(real)
+    # The key's file disappears after the verification, as if it were on a USB stick.
+    shutil.copy(machine.packages / "key", machine.path("etc/key"))
+    wrapper = machine.path("usr/local/sbin/dpkg-deb")
+    wrapper.write_text('#!/bin/sh\nrm -f /etc/key\nexec /usr/bin/dpkg-deb "$@"\n')
+    wrapper.chmod(0o755)
+    assert "error" not in start(real, "EDGEKUBE_KEYRING=/etc/key")
+    assert not machine.path("etc/key").exists()
     assert machine.status().new_version == "2"
     (forged / "SHA256SUMS.sig").unlink()
     assert "no valid signature" in start(forged, "")
@@ -190,6 +196,7 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "no valid signature" in start(forged, "")
     assert "no valid signature" in start(forged, required)
     assert "error" not in start(real, required)
+    assert "error" not in start(real)
     machine.run(f": > {APT_KEYRING}")
     assert "no valid signature" in start(real, required)
 
