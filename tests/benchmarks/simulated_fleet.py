@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -106,6 +106,12 @@ class Fleet:
         await self.settled()
         await until(are_ready)
 
+    async def aclose(self):
+        """Stop the nodes. They would log a failure for each loop that asyncio cancels at its exit."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
 
 async def until(condition):
     """Poll a plain or async function until it returns a true value. API errors count as false."""
@@ -139,7 +145,8 @@ def measure_fleet(node_count, scenario):
         async with HttpsTransport(kubeconfig.load((server.folder / "admin.kubeconfig",))) as transport:
             client = Client(transport)
             await wait_for_service_account(client)
-            return await scenario(Fleet(server, client, node_count))
+            async with aclosing(Fleet(server, client, node_count)) as fleet:
+                return await scenario(fleet)
 
     namespace = Path(f"/run/netns/ekb-{os.getpid()}")
     netns.create(namespace)
