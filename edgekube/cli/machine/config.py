@@ -32,6 +32,13 @@ SUBCOMMANDS = (
     Command("unset", "return settings to their defaults", needs=LINUX, aliases=("remove",)),
     Command("network", "try a network profile, such as a new Wi-Fi key", needs=LINUX),
 )
+LISTS_THAT_REPLACE_DEFAULTS = (
+    "eviction-hard",
+    "pod-security-exempt-namespaces",
+    "ssh-ports",
+    "system-pods",
+    "websocket-proxies",
+)
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -200,13 +207,13 @@ def _warn_about_lost_values(current: Settings, changes: Mapping[str, Any]) -> No
     values = service_settings.canonical(current.values)
     defaults = service_settings.defaults_of(current.role)
     for name, value in changes.items():
-        if value is None:
+        if not names_in(value):
             continue
         setting = service_settings.setting_of(name)
         if not (setting.is_repeatable or "," in setting.syntax.placeholder):
             continue
         key = setting.key
-        default = defaults.get(key, "")
+        default = defaults.get(key, "") if key in LISTS_THAT_REPLACE_DEFAULTS else ""
         # The description of a default begins with its value.
         if lost := names_in(values.get(key, default.partition(" ")[0])) - names_in(value):
             shown = settings.without_secrets(", ".join(sorted(lost)))

@@ -94,6 +94,7 @@ def test_replacing_a_list_warns_about_the_values_that_it_loses(config, tmp_path,
     assert "loses" not in warning_of("unset tls-san")
 
     assert "replaces its default: 22" in warning_of("set ssh-ports=2222")
+    assert not warning_of("set ssh-ports=none kube-reserved=cpu=100m")
     assert not warning_of("set system-reserved=memory=64Mi,pid=500 node-labels=a=1")
     assert not warning_of("set node-labels=a=5")
     assert "system-reserved loses pid." in warning_of("set system-reserved=memory=80Mi")
