@@ -195,7 +195,10 @@ def run_add(options: argparse.Namespace) -> None:
             failures = _back_up_volumes(session, volumes, timeout_seconds=options.timeout)
         if has_server:
             with Progress("Backing up the server"):
-                taken = msgspec.convert(session.client.send("POST", SERVER_BACKUP_PATH, {}), BackupList)
+                try:
+                    taken = msgspec.convert(session.client.send("POST", SERVER_BACKUP_PATH, {}), BackupList)
+                except OUTAGE_ERRORS as error:
+                    taken = BackupList(error=str(error))
             for each in taken.items:
                 print(f"server: {'saved locally' if each.path else 'backed up'} as {short_id(each)}")
             failures += [f"server: {taken.error}"] if taken.error else []

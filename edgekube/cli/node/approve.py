@@ -2,6 +2,7 @@
 
 import argparse
 import time
+from contextlib import suppress
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
@@ -19,6 +20,7 @@ from edgekube.cli.parsing import UsageError, add_duration, argument_type, descri
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.token import authority_hash
+from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.config.values import node_name
 
 SIGNING_TIMEOUT_SECONDS = 15.0
@@ -238,11 +240,12 @@ def _key_of_node(session: Session, name: str) -> str:
 
 def _wait_until_signed(session: Session, path: str, *, name: str) -> None:
     for _ in poll(SIGNING_TIMEOUT_SECONDS, interval=POLL_SECONDS):
-        application = Application(session.get(path))
-        if "Failed" in application.conditions:
-            raise UsageError(f"{application.name} cannot join: {application.conditions['Failed']}")
-        if application.tree["status"].get("certificate"):
-            return
+        with suppress(*OUTAGE_ERRORS):
+            application = Application(session.get(path))
+            if "Failed" in application.conditions:
+                raise UsageError(f"{application.name} cannot join: {application.conditions['Failed']}")
+            if application.tree["status"].get("certificate"):
+                return
     raise UsageError(
         f"the approval of {name} is recorded, but the server has not issued its certificates within "
         f"{SIGNING_TIMEOUT_SECONDS:.0f} seconds. Check the server with: edgekube status"

@@ -20,6 +20,7 @@ from edgekube.cli.parsing import UsageError, add_duration, deadline_after
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.rollout import workloads
 from edgekube.cli.session import Session
+from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.install.host_changes import manifests
 
 CARRIER = Name("daemonset", NAMESPACE, NAME)
@@ -154,12 +155,15 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
     lacking: list[str] = []
     with Progress("Preparing the nodes"):
         for _ in poll(START_SECONDS, interval=workloads.POLL_SECONDS):
-            pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
-            prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
-            online = {name for name, each in included_nodes(session).items() if _has_condition(each, "Ready")}
-            lacking = sorted(online.intersection(change.nodes or online) - prepared)
-            if prepared and not lacking:
-                return
+            with suppress(*OUTAGE_ERRORS):
+                pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
+                prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
+                online = {
+                    name for name, each in included_nodes(session).items() if _has_condition(each, "Ready")
+                }
+                lacking = sorted(online.intersection(change.nodes or online) - prepared)
+                if prepared and not lacking:
+                    return
     raise UsageError(
         f"nothing was changed, because the pod of {CARRIER} does not run on "
         f"{', '.join(lacking) or 'any node'}. "

@@ -167,8 +167,8 @@ def provision(session: Session, claim: Claim, *, node: str | None, preferred: st
     patch = {"metadata": {"annotations": {SELECTED_NODE: select("node", node or usable[0], usable)}}}
     session.patch(path, patch)
     for _ in poll(PROVISION_SECONDS, interval=POLL_SECONDS):
-        name = session.get(path)["spec"].get("volumeName")
-        with suppress(NotFound):
+        with suppress(NotFound, *OUTAGE_ERRORS):
+            name = session.get(path)["spec"].get("volumeName")
             # A failed action returns to the previous data, so the empty directory must exist.
             if name and not (volume := _read(session, name)).spec.source:
                 return volume
