@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.edge.staged_rollouts import FINAL_NODE_STATES, NODE_OFFLINE, POLICY_ANNOTATION, rollout_name
 from edgekube.api.helpers.rollouts import Workload, ready_and_desired, remaining_work, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types.apps_v1 import DaemonSet
@@ -180,37 +180,52 @@ def run_history(session: Session, options: argparse.Namespace) -> None:
 def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
     if staged.config_obstacle:
         return "Blocked", staged.config_obstacle
-    has_failed_later = (staged.phase, staged.reason) == ("Complete", "TooManyFailures")
-    return "Failed" if has_failed_later else staged.phase, staged.message
+    if staged.phase != "Complete":
+        return staged.phase, staged.message
+    if staged.reason == "TooManyFailures":
+        return "Failed", staged.message
+    # A revision is stable before it runs everywhere, for example after `undo` or `unpin`.
+    if late := next((node for node in staged.nodes if node.state not in FINAL_NODE_STATES), None):
+        message = f"{staged.message} Node {late.name} is {late.state.lower()}. {late.message}"
+        return "Blocked" if staged.reason else "Progressing", message.rstrip()
+    return "Complete", staged.message
 
 
-def _awaits_first_pods(staged: StagedRolloutStatus, workload: Workload) -> bool:
-    """Return whether a revision that became stable without waves, as the first one does, is not ready yet."""
-    if _staged_state(staged)[0] != "Complete" or any(node.soaked for node in staged.nodes):
+def _awaits_pods(staged: StagedRolloutStatus, workload: Workload) -> bool:
+    """Return whether a complete rollout lacks ready pods that no offline or failed node explains."""
+    if _staged_state(staged)[0] != "Complete":
         return False
-    online = [node for node in staged.nodes if node.state != "Offline"]
-    if not online or any(node.reason == "NotReady" or node.state == "Switching" for node in online):
+    working = [
+        node
+        for node in staged.nodes
+        if node.state not in {"Offline", "Failed"} and node.reason != NODE_OFFLINE
+    ]
+    excused_count = len(staged.nodes) - len(working)
+    if any(node.reason == "NotReady" for node in working):
         return True
-    # The list of nodes does not show pods that have no node yet, or whether a pinned pod is ready.
+    # The list of nodes shows neither the pods that have no node yet, nor the number of pods on a node.
     ready, desired = ready_and_desired(workload)
-    offline_count = len(staged.nodes) - len(online)
-    return ready < min(desired, max(desired - offline_count, len(online)))
+    if excused_count and any(node.soaked for node in staged.nodes):
+        return ready < min(desired, len(working))
+    return not working or ready < min(desired, max(desired - excused_count, len(working)))
 
 
 def _state_without_remaining_work(target: workloads.Target) -> tuple[str, str]:
     ready, _ = ready_and_desired(target.workload)
     if ready:
         return "Complete", "The pods are updated and ready."
+    if not isinstance(target.workload, DaemonSet):
+        return "Complete", "The workload has no pods."
     nodes = target.rollout.status.nodes if target.rollout else ()
     # A DaemonSet does not count its offline nodes.
-    if isinstance(target.workload, DaemonSet) and any(node.state == "Offline" for node in nodes):
+    if any(node.state == "Offline" for node in nodes):
         return "Progressing", "The pods start when one of their nodes is online."
-    return "Complete", "The workload has no pods."
+    return "Complete", "The DaemonSet has no pods, because it selects no node that is online."
 
 
 def state_of(target: workloads.Target) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
-    if target.rollout and not _awaits_first_pods(target.rollout.status, target.workload):
+    if target.rollout and not _awaits_pods(target.rollout.status, target.workload):
         return _staged_state(target.rollout.status)
     workload = target.workload
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:

@@ -12,7 +12,7 @@ from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import failure_of, is_carrier, needs_trial
 from edgekube.api.edge.os_updates import read_os_updates
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
-from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -442,7 +442,7 @@ def _outage(
 ) -> Obstacle | None:
     """Return why a node cannot be updated. A cordon or a taint counts only if it need not go back."""
     if _is_offline(node, replicas):
-        return Obstacle("NodeOffline", "The node is offline or not ready. It catches up when it returns.")
+        return Obstacle(NODE_OFFLINE, "The node is offline or not ready. It catches up when it returns.")
     is_outdated = not replicas or any(replica.revision != workload.revision for replica in replicas)
     if may_wait and is_outdated and has_condition(node.status.conditions, "DiskPressure"):
         # The node rejects even the pods that tolerate its taint, which would count against the revision.

@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
-from edgekube.api.edge.staged_rollouts import STALLED
+from edgekube.api.edge.staged_rollouts import FINAL_NODE_STATES, STALLED
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.rollouts.workload import Owner
 
 C = TypeVar("C", bound=apps_v1.DaemonSetCondition | apps_v1.StatefulSetCondition)
-_FINAL_STATES = frozenset({"Updated", "Failed", "Offline", "Pinned"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +46,7 @@ def outcome_of(rollout: StagedRollout | None, owner: Owner) -> Outcome:
     if status.phase != "Complete":
         return Outcome(is_unfinished=True, failure=status.message if status.phase == "RolledBack" else "")
     states = {node.state for node in status.nodes}
-    return Outcome(is_settled="Updated" in states and states <= _FINAL_STATES and not status.reason)
+    return Outcome(is_settled="Updated" in states and states <= FINAL_NODE_STATES and not status.reason)
 
 
 def with_failure(conditions: Sequence[C], failure: str, *, kind: Callable[..., C]) -> tuple[C, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from edgekube.api.edge.host_changes import is_postponed
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_BLOCKED, DOWNLOAD_FAILED, ROLLED_BACK
-from edgekube.api.edge.staged_rollouts import UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     NodeState,
@@ -103,7 +103,7 @@ def _settled_boot(observed: ObservedRollout, member: Member) -> str:
 def _pinned(member: Member, decision: Decision | None, *, is_known: bool) -> Decision:
     if not is_known:
         return Decision("Pinned", "UnknownRevision", f"The workload has no revision {member.pin}.")
-    if decision is not None and member.outage:
+    if member.outage and (decision is not None or member.outage.reason == NODE_OFFLINE):
         return Decision("Pinned", *member.outage)
     if decision is not None:
         return decision._replace(state="Pinned")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.staged_rollouts import NO_USABLE_NODE
+from edgekube.api.edge.staged_rollouts import NO_USABLE_NODE, NODE_OFFLINE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     Phase,
@@ -112,7 +112,7 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
         if any(node.reason == "Soaking" for node in members):
             message += " The updated pods must stay ready for the policy's soakSeconds."
         return Halt("Progressing", "", message)
-    if any(node.reason == "NodeOffline" and node.name in evidence.intermittent for node in members):
+    if any(node.reason == NODE_OFFLINE and node.name in evidence.intermittent for node in members):
         message = (
             f"Wave {wave} continues when one of its nodes is online. "
             "To skip the remaining waves, run `edgekube rollout promote`."

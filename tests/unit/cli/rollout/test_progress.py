@@ -21,12 +21,15 @@ READY = NodeProgress(name="pi", state="Updated")
 STARTING = NodeProgress(name="pi", state="Updated", reason="NotReady")
 OFFLINE = NodeProgress(name="pi", state="Offline")
 PINNED = NodeProgress(name="pi", state="Pinned")
+PINNED_OFFLINE = NodeProgress(name="pi", state="Pinned", reason="NodeOffline")
+DOWNLOADING = NodeProgress(name="pi", state="Downloading")
+FAILED = NodeProgress(name="pi", state="Failed")
 SOAKED = NodeProgress(name="pi", state="Updated", soaked=True)
 
 
-def first_revision(workload_type, nodes, *, desired):
-    """Return a workload whose revision has become stable without waves."""
-    ready = nodes.count(READY)
+def stable(workload_type, nodes, *, desired):
+    """Return a workload whose revision is stable. It had no waves unless a node has soaked."""
+    ready = nodes.count(READY) + nodes.count(SOAKED) + nodes.count(DOWNLOADING)
     tree = {
         "metadata": {"generation": 1},
         "spec": {"replicas": desired, "selector": {}, "template": {"spec": {"containers": []}}},
@@ -81,17 +84,26 @@ def test_only_existing_pods_are_described_as_ready(count, text):
         ((READY,), "Progressing"),
         ((PINNED, PINNED), "Progressing"),
         ((READY, PINNED), "Progressing"),
+        ((DOWNLOADING, DOWNLOADING), "Progressing"),
+        ((SOAKED, DOWNLOADING), "Progressing"),
+        ((SOAKED,), "Progressing"),
+        ((SOAKED, FAILED), "Complete"),
+        ((READY, PINNED_OFFLINE), "Complete"),
         ((READY, OFFLINE), "Complete"),
         ((READY, READY), "Complete"),
     ],
 )
-def test_revision_without_waves_is_complete_only_when_its_online_pods_are_ready(workload_type, nodes, phase):
-    assert state_of(first_revision(workload_type, nodes, desired=2))[0] == phase
+def test_stable_revision_is_complete_only_when_its_online_pods_are_ready(workload_type, nodes, phase):
+    assert state_of(stable(workload_type, nodes, desired=2))[0] == phase
+
+
+def test_finished_waves_do_not_wait_for_several_pods_of_an_offline_node():
+    assert state_of(stable(apps_v1.Deployment, (SOAKED, OFFLINE), desired=3))[0] == "Complete"
 
 
 @pytest.mark.parametrize(("nodes", "phase"), [((OFFLINE,), "Progressing"), ((), "Complete")])
 def test_first_revision_of_a_daemon_set_waits_for_its_only_node(nodes, phase):
-    assert state_of(first_revision(apps_v1.DaemonSet, nodes, desired=0))[0] == phase
+    assert state_of(stable(apps_v1.DaemonSet, nodes, desired=0))[0] == phase
 
 
 @pytest.mark.parametrize(
@@ -106,9 +118,9 @@ def test_first_revision_of_a_daemon_set_waits_for_its_only_node(nodes, phase):
 def test_status_without_a_timeout_does_not_wait_for_the_owner(monkeypatch, phases, timeout, gives_up):
     sleeps = []
 
-    def read(_session, name):
+    def read(_session, _name):
         status = StagedRolloutStatus(phase=[*phases, "Complete"][len(sleeps)], nodes=(SOAKED,))
-        return Target(name, None, StagedRollout(status=status))
+        return stable(apps_v1.Deployment, (SOAKED,), desired=1)._replace(rollout=StagedRollout(status=status))
 
     with pytest.raises(UsageError, match="--timeout") if gives_up else nullcontext():
         assert watch(monkeypatch, read, sleeps=sleeps, timeout=timeout) == 0
@@ -127,11 +139,11 @@ def test_status_without_a_timeout_does_not_wait_for_the_owner(monkeypatch, phase
 def test_status_waits_while_an_upgrade_restarts_the_server(monkeypatch, error, minutes, timeout, gives_up):
     sleeps = []
 
-    def read(_session, name):
+    def read(_session, _name):
         if 0 < len(sleeps) <= minutes:
             raise error("injected")
         status = StagedRolloutStatus(phase="Complete" if sleeps else "Progressing", nodes=(SOAKED,))
-        return Target(name, None, StagedRollout(status=status))
+        return stable(apps_v1.Deployment, (SOAKED,), desired=1)._replace(rollout=StagedRollout(status=status))
 
     with pytest.raises(error) if gives_up else nullcontext():
         assert watch(monkeypatch, read, sleeps=sleeps, timeout=timeout) == 0

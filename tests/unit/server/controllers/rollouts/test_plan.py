@@ -481,6 +481,11 @@ def test_mistyped_pin_does_not_change_the_revision_of_its_node():
     assert planned([pod("a", "older")], spec={"pins": {"a": "typo"}}).revisions == {"a": "older"}
 
 
+def test_pin_does_not_hide_that_its_node_is_offline():
+    (node,) = planned([pod("a")], spec={"pins": {"a": "old"}}, nodes={"a": OFFLINE}).status.nodes
+    assert (node.state, node.reason) == ("Pinned", "NodeOffline")
+
+
 def test_retry_does_not_undo_the_waves_that_are_open():
     result = planned(
         [pod("a", "new"), pod("b")], policy={"waves": CANARY}, status=CANARY_PASSED, spec={"attempt": 1}
