@@ -146,3 +146,76 @@ def test_undo_of_an_undo_forces_no_node_onto_a_failing_revision(fallback, expect
     status |= {"revision": "older", "stable_revision": "new", "tested_revision": "new"}
     pods = [pod("a", "new", waiting="CrashLoopBackOff"), pod("b", "older")]
     assert actions(plan(observe(pods, status=status))) == expected
+
+
+def unchanged_on(nodes):
+    return {"is_same_on": lambda node, first, second: first == second or node in nodes}
+
+
+@cases(
+    "state, phase",
+    {
+        "other node can test": ({}, "Progressing"),
+        "other node is pinned": ({"spec": {"pins": {"b": "old"}}}, "RolledBack"),
+        "other node is unaffected": (unchanged_on("b"), "RolledBack"),
+    },
+)
+def test_failure_of_a_node_that_was_down_counts_if_no_other_can_test_the_revision(state, phase):
+    status = stored("a", "Failed", was_down=True)
+    assert plan(observe([pod("a"), pod("b")], status=status, **state)).status.phase == phase
+
+
+@cases(
+    "state, phase",
+    {
+        "one of three": ({}, "Progressing"),
+        "one of two affected nodes": (unchanged_on("c"), "RolledBack"),
+        "failed node is unaffected": (unchanged_on("a"), "Progressing"),
+        "budget is unknown": ({"policy": None}, "Blocked"),
+    },
+)
+def test_rollback_requires_that_the_affected_nodes_exceed_a_known_budget(state, phase):
+    state = {"policy": {"max_failures": "34%"}, "status": stored("a", "Failed")} | state
+    assert plan(observe([pod(name) for name in "abc"], **state)).status.phase == phase
+
+
+@cases(
+    "node, budget, lost",
+    {"over the budget": (OFFLINE, 0, {"a"}), "within it": (OFFLINE, 1, set()), "shop": (SHOP, 0, set())},
+)
+def test_offline_node_holds_its_volumes_only_if_it_blocks_the_rollout(node, budget, lost):
+    observed = observe(UPDATED, nodes={"a": node}, status=SOAKED, policy={"max_failures": budget})
+    assert plan(observed).lost == lost
+
+
+@cases("node, phase", {"offline": (SHOP, "Progressing"), "full": (SHOP | FULL | {"ready": True}, "Blocked")})
+def test_intermittent_connection_does_not_explain_a_full_disk(node, phase):
+    status = stored("a", "Updated", revision="new", soaked=True)
+    assert plan(observe([pod("b")], nodes={"a": node}, status=status)).status.phase == phase
+
+
+@cases(
+    "state, node, action",
+    {
+        "soaking": ("Updated", {}, None),
+        "failed": ("Failed", {}, "DOWNLOAD"),
+        "offline": ("Updated", OFFLINE, "DOWNLOAD"),
+    },
+)
+def test_edit_does_not_wait_for_a_soak_that_cannot_finish(state, node, action):
+    fleet = {"status": stored("a", state, carried_over=True), "policy": {"max_failures": 1, "waves": CANARY}}
+    assert actions(plan(observe([*UPDATED, pod("b")], nodes={"a": node}, **fleet))).get("b") == action
+
+
+@cases(
+    "canary, state, updated",
+    {
+        "not ready for longer than a soak": (pod("c", "older", ready=False), {"age": 60}, "c"),
+        "unstable": (pod("c", "older"), {"interruptions": 3}, "c"),
+        "offline": (pod("c", "older", ready=False), {"nodes": {"c": OFFLINE}}, "a"),
+    },
+)
+def test_troubled_canary_gets_its_own_edit_first_unless_it_is_offline(canary, state, updated):
+    state = state | {"is_same_on": lambda node, *pair: node == "a" and set(pair) == {"older", "new"}}
+    result = plan(observe([pod("a"), canary], policy={"waves": CANARY}, **state))
+    assert actions(result) == {updated: "DOWNLOAD"}

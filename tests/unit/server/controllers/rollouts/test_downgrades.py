@@ -3,9 +3,12 @@
 import pytest
 from msgspec.structs import asdict, replace
 
+from edgekube.server.controllers.rollouts.downgrades import protected_pods
+from edgekube.server.controllers.rollouts.members import members_of
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.reconciler import Directions
 from edgekube.server.controllers.rollouts.recreation import stranded_claims, with_inheritance
+from edgekube.server.controllers.rollouts.workload import replicas_of
 from tests.support.rollout_states import (
     CANARY,
     OFFLINE,
@@ -196,3 +199,37 @@ def test_moved_pod_that_cannot_pull_its_image_returns_to_the_previous_version(ot
     assert actions(first)["b"] == "RECREATE"
     second = plan(observe(pods, status=asdict(first.status), missing=1, **state))
     assert (second.status.phase, second.revisions["b"]) == ("Progressing", "old")
+
+
+def is_protected(pods, *, status=(), crashed_at=None, **state):
+    """Return whether pod b keeps its revision although the goal of its node is "older"."""
+    revisions = {"older": 1, "old": 2, "between": 3, "new": 4}
+    observed = observe(pods, status={"revisions": revisions, **dict(status)}, age=10, **state)
+    observed.health["b"] = observed.health["b"]._replace(crashed_at=crashed_at)
+    status = observed.rollout.status
+    members = members_of(observed, replicas_of(observed.workload), status=status, owed={})
+    return "b" in protected_pods(observed, members["b"], status=status, goal="older")
+
+
+@cases(
+    "revision, state, expected",
+    {
+        "works": ("between", {}, True),
+        "is not newer": ("oldest", {}, False),
+        "withdrawn": ("between", {"status": {"withdrawn_revisions": ("between",)}}, False),
+        "crash": ("between", {"crashed_at": 0}, False),
+        "fails its update": ("new", {"interruptions": 3, "policy": {"soak_seconds": 10}}, False),
+        "node is pinned": ("between", {"spec": {"pins": {"b": "older"}}}, False),
+        "single crash of the stable revision": ("old", {"crashed_at": 0}, True),
+        "another revision is aborted": ("old", {"status": {"reason": "Aborted"}}, True),
+        "another revision has failed": ("between", {"status": stored("b", "Failed", revision="new")}, True),
+    },
+)
+def test_host_data_is_protected_until_its_own_revision_is_given_up(revision, state, expected):
+    assert is_protected([pod("b", revision, spec=FOLDER)], **state) is expected
+
+
+def test_protection_does_not_keep_a_trial_from_ending():
+    subject = pod("b", "between", spec=CLAIM)
+    assert is_protected([subject])
+    assert not is_protected([subject, successor("b")])

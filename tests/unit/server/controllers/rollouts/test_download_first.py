@@ -6,6 +6,7 @@ from edgekube.api.edge.budgets import PARSERS
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.server.controllers.rollouts.download_first import plan
 from edgekube.server.controllers.rollouts.pod_writer import pod_update
+from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from tests.support.rollout_states import (
     TIME,
     WINDOW,
@@ -152,3 +153,89 @@ def test_finished_download_is_repeated_when_its_tag_is_pushed_again():
 def test_outage_does_not_release_a_pod_that_has_its_download(is_online, state, held):
     daemons = workload([announced("a", **state)], owner=owner("DaemonSet"))
     assert plan(daemons, {"a": node("a", ready=is_online)}).held == set(held)
+
+
+BOTH_ONLINE = NODES | {"b": node("b")}
+
+
+@cases(
+    "pods, kind, recreated",
+    {
+        "another pod keeps running": ([pod("a"), pod("b")], "Deployment", ""),
+        "the other pod is offline": ([pod("a"), pod("c")], "Deployment", "ac"),
+        "StatefulSet": ([pod("a"), pod("b", "new")], "StatefulSet", "a"),
+    },
+)
+def test_replacement_must_find_its_images_if_no_other_pod_can_serve(pods, kind, recreated):
+    planned = plan(workload(pods, owner=owner(kind)), BOTH_ONLINE | {"c": node("c", ready=False)})
+    assert {step.replica.node for step in planned.recreations} == set(recreated)
+
+
+@cases(
+    "kind, online, held",
+    {
+        "can run elsewhere": ("Deployment", True, ""),
+        "all nodes are offline": ("Deployment", False, "ab"),
+        "cannot run elsewhere": ("DaemonSet", True, "b"),
+    },
+)
+def test_offline_pod_is_held_unless_an_online_node_can_replace_it(kind, online, held):
+    nodes = {"a": node("a", ready=online), "b": node("b", ready=False)}
+    assert plan(workload([announced("a"), pod("b")], owner=owner(kind)), nodes).held == set(held)
+
+
+@cases(
+    "update_id, state, held",
+    {
+        "rolling update": ("new-0", {}, ""),
+        "Recreate": ("new-0", RECREATE, "ab"),
+        "earlier revision": ("older-0", {}, "ab"),
+    },
+)
+def test_failed_download_of_another_app_releases_only_its_own_rolling_update(update_id, state, held):
+    pods = [announced("a", "DownloadFailed", update_id=update_id), pod("b")]
+    assert plan(workload(pods, **OTHER_APP, **state), BOTH_ONLINE).held == set(held)
+
+
+NO_ROOM = Fit(destination=Destination.NOWHERE, message="No room.")
+
+
+@cases(
+    "pods, fit, action, is_held",
+    {
+        "no room": ([pod("a")], NO_ROOM, None, True),
+        "never started": ([pod("a", waiting="ErrImagePull")], NO_ROOM, None, False),
+        "trial of a removed policy": ([announced("a"), successor("a")], NO_ROOM, "CANCEL", True),
+        "room elsewhere": (
+            [announced("a")],
+            Fit(destination=Destination.CLOSED, node="b", message="Closed."),
+            None,
+            False,
+        ),
+    },
+)
+def test_obstacle_keeps_only_a_working_pod_that_cannot_move(pods, fit, action, is_held):
+    planned = plan(workload(pods, fits={("a", "new"): fit}), NODES)
+    assert (actions(planned).get("a"), bool(planned.held)) == (action, is_held)
+
+
+@pytest.mark.parametrize("may_download", [True, False])
+def test_node_that_must_not_receive_a_new_pull_secret_gets_no_download(may_download):
+    fit = Fit(destination=Destination.ELSEWHERE, node="b", may_download=may_download)
+    assert bool(plan(workload([pod("a")], fits={("a", "new"): fit}), NODES).steps) == may_download
+
+
+@pytest.mark.parametrize(("waiting", "held"), [("PodInitializing", "a"), ("CrashLoopBackOff", "")])
+def test_waiting_init_container_delays_the_update_unless_it_crashes(waiting, held):
+    status = {"initContainerStatuses": [RUNNING | {"state": {"waiting": {"reason": waiting}}}]}
+    assert plan(workload([announced("a", waiting="PodInitializing", status=status)]), NODES).held == set(held)
+
+
+@cases("revisions, held", {"an old pod works": (["old", "new"], "a"), "no old pod works": (["new"], "")})
+def test_recreate_waits_for_an_offline_pod_only_to_protect_an_old_one(revisions, held):
+    pods = [
+        pod("a", deletionTimestamp=TIME),
+        pod("a-new", "new"),
+        *(announced(f"b-{each}", revision=each) for each in revisions),
+    ]
+    assert plan(workload(pods, **RECREATE), BOTH_ONLINE | {"a": node("a", ready=False)}).held == set(held)

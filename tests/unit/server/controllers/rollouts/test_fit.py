@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from edgekube.api.resource import Key
-from edgekube.api.types import resource_v1
+from edgekube.api.types import core_v1, resource_v1
 from edgekube.server.controllers.rollouts.fit import find_fit
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
@@ -134,3 +134,59 @@ async def test_next_version_gets_the_device_that_the_old_pod_releases(holder, ex
     step = Step(Action.RECREATE, replicas_of(described)[0], Goal(revision="new", id="new-0"))
     found = await checks.check(described, step, admitted=described.new_pod("new", ""), now=0)
     assert found.destination.name == expected
+
+
+def memory(amount):
+    return container(resources={"requests": {"memory": amount, "cpu": "0"}})
+
+
+@cases(
+    "spec, state",
+    {
+        "rollback": ({"schedulerName": "other"}, {"is_going_back": True}),
+        "node name": ({"schedulerName": "other", "nodeName": "a"}, {}),
+    },
+)
+def test_rollback_and_named_node_wait_for_neither_a_scheduler_nor_a_taint(spec, state):
+    assert not fit(spec, taints=TAINT, **state).is_refused
+
+
+def test_rollback_leaves_a_closed_node_that_cannot_run_it():
+    assert fit(ON_B, taints=TAINT).destination.name == "CLOSED"
+    assert fit(ON_B, taints=TAINT, is_going_back=True).destination.name == "ELSEWHERE"
+
+
+def test_node_still_downloads_first_for_a_pod_that_moves_with_the_same_pull_secret():
+    login = {"imagePullSecrets": [{"name": "login"}]}
+    assert fit(ON_B | login, old=login).may_download
+
+
+@pytest.mark.parametrize(("amount", "expected"), [("64Mi", False), ("65Mi", True)])
+def test_next_version_needs_room_if_any_request_grows(amount, expected):
+    assert fit(memory(amount), old=memory("64Mi")).needs_room == expected
+
+
+CSI = {"csi": {"driver": "disk", "volumeHandle": "1"}}
+
+
+@cases(
+    "mode, source, has_trial",
+    {
+        "exclusive": ("ReadWriteOncePod", CSI, False),
+        "shared on a node": ("ReadWriteOnce", CSI, True),
+        "no driver": ("ReadWriteOncePod", {"hostPath": {"path": "/data"}}, True),
+    },
+)
+def test_only_an_exclusive_csi_mount_prevents_a_trial(mode, source, has_trial):
+    spec = {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]}
+    old = pod("a", spec=spec)
+    claim = {
+        "metadata": {"name": "data", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
+        "spec": {"accessModes": [mode], "volumeName": "disk"},
+    }
+    placement = placement_of([node("a")], [old])
+    storage = placement.snapshot.storage
+    storage.claims[Key("default", "data")] = msgspec.convert(claim, core_v1.PersistentVolumeClaim)
+    storage.volumes["disk"] = msgspec.convert({"spec": source}, core_v1.PersistentVolume)
+    found = find_fit(old, pod("a-next", spec=spec), placement=placement, is_going_back=False)
+    assert (found.destination.name, found.allows_successor) == ("SAME_NODE", has_trial)

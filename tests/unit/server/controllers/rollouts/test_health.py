@@ -164,3 +164,84 @@ def test_repeated_stops_block_the_rollout_until_the_node_confirms_a_soak(counter
     planned = plan(replace(observed, health=health, responded=frozenset(responded)))
     assert planned.status.phase == phase
     assert planned.pings == ({"a"} if is_ready and not responded else set())
+
+
+@cases(
+    "trial, restart_at, crashed_at",
+    {"passed": ("Committed", 520, 520), "canceled": ("Trial", 520, None), "long ago": ("Trial", 700, 700)},
+)
+def test_only_a_recently_canceled_trial_explains_a_restart(trial, restart_at, crashed_at):
+    history = {0: in_place("a", trial), 500: READY, 510: READY, restart_at: pod("a", restarts=1)}
+    assert measure(history).crashed_at == crashed_at
+
+
+@cases(
+    "settled, seconds, crashed_at",
+    {"restore": (True, 30, None), "no boot": (True, 100, 100), "power cut": (False, 100, None)},
+)
+def test_restart_is_expected_for_a_while_after_the_server_starts(settled, seconds, crashed_at):
+    state = {"nodes": {"a": node("a", boot_id="1")}, "settled_boots": [("a", "1")] if settled else []}
+    health = {}
+    for now, each in ((0, READY), (seconds, pod("a", restarts=1))):
+        health = observe_health(health, workload([each]), soak_seconds=60, now=now, **state)
+    assert health["a"].crashed_at == crashed_at
+
+
+def test_further_crashes_do_not_postpone_the_verdict():
+    assert measure({0: READY, 500: pod("a", restarts=1), 505: pod("a", restarts=2)}).crashed_at == 500
+
+
+@cases(
+    "changes, kept",
+    {
+        "stays ready": ({}, 50),
+        "was not ready": ({100: UNREADY}, 0),
+        "was on trial": ({100: in_place("a", "Trial")}, 0),
+        "had another revision": ({100: pod("a", "older")}, 0),
+        "crashes afterward": ({600: pod("a", restarts=1)}, 0),
+    },
+)
+def test_time_before_an_outage_counts_only_for_a_revision_that_keeps_working(changes, kept):
+    history = dict.fromkeys((100, 150, 500, 600), READY) | changes
+    assert measure(history, offline_at=150).earlier_ready_seconds == kept
+
+
+@cases("boot_at, count", {"soon after the update": (50, 1), "hours later": (9000, 0)})
+def test_only_an_early_boot_counts_against_the_revision(boot_at, count):
+    assert measure({0: READY, boot_at: READY}, boot_at=boot_at).early_boots == count
+
+
+@cases("cause, counts", {"outage": ("RegistryUnreachable", False), "mistyped tag": ("ImageNotFound", True)})
+def test_time_in_which_a_pod_with_host_data_waits_for_its_registry_does_not_count(cause, counts):
+    condition = {"type": "cause.edgekube.io/main", "status": "True", "reason": cause}
+    spec = {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}]}
+    pulling = pod("a", waiting="ImagePullBackOff", spec=spec, conditions=[condition])
+    assert measure({0: pulling}).is_online is counts
+
+
+def test_pod_of_a_deleted_node_counts_as_offline():
+    assert not observe_health({}, workload([READY]), nodes={}, soak_seconds=60, now=0)["a"].is_online
+
+
+def test_crash_that_is_reported_before_its_node_is_ready_again_restarts_the_soak():
+    health = {}
+    for now, is_online, restarts in ((0, True, 0), (50, False, 0), (500, False, 1), (501, True, 1)):
+        nodes = {"a": node("a", ready=is_online)}
+        health = observe_health(
+            health,
+            workload([pod("a", ready=is_online, restarts=restarts)]),
+            nodes=nodes,
+            soak_seconds=60,
+            now=now,
+        )
+    assert health["a"].earlier_ready_seconds == 0
+
+
+def test_further_reports_do_not_extend_the_excuse_for_a_canceled_trial():
+    history = {0: in_place("a", "Trial"), 500: READY, 600: READY, 700: pod("a", restarts=1)}
+    assert measure(history).crashed_at == 700
+
+
+@cases("last, expected", {"still unready": (UNREADY, True), "ready again": (READY, False)})
+def test_loss_of_readiness_ends_when_the_pod_is_ready(last, expected):
+    assert measure({0: READY, 500: UNREADY, 510: last}).has_lost_readiness is expected

@@ -11,7 +11,15 @@ from edgekube.api.edge.os_updates import OS_UPDATES_ANNOTATION
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.controllers.rollouts.host_changes import (
+    catches_up_after_rollback,
+    failure_after_rollback,
+    remaining_restart_seconds,
+    with_server_waves,
+)
+from edgekube.server.controllers.rollouts.members import members_of
 from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.workload import replicas_of
 from tests.support.rollout_states import (
     OFFLINE,
     TIME,
@@ -21,6 +29,7 @@ from tests.support.rollout_states import (
     observe,
     owner,
     pod,
+    stored,
     successor,
 )
 
@@ -237,3 +246,75 @@ def test_promotion_does_not_skip_the_window_of_a_node_that_catches_up_later(phas
     }
     (step,) = plan(observed([pod("b")], "updates", **state)).steps
     assert step.goal.window == window
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ({}, ["server/a"]),
+        ({"spec": {"pins": {"a": "old"}}}, []),
+        ({"is_same_on": lambda node, first, second: node == "a" or first == second}, []),
+    ],
+    ids=["affected", "pinned", "unaffected"],
+)
+def test_server_has_a_wave_only_if_it_gets_the_change(state, expected):
+    state = observed([pod("a"), pod("b")], **state)
+    waves = with_server_waves(state, [], members=members(state), status=state.rollout.status)
+    assert [wave.name for wave in waves] == expected
+
+
+def members(state):
+    return members_of(state, replicas_of(state.workload), status=state.rollout.status, owed={})
+
+
+@pytest.mark.parametrize(
+    ("phase", "changes", "expected"),
+    [
+        ("RolledBack", {}, True),
+        ("Progressing", {}, False),
+        ("RolledBack", {"fallback": "old"}, False),
+        ("RolledBack", {"replicas": ()}, False),
+        ("RolledBack", {"pin": "older"}, False),
+        ("RolledBack", {"has_started": True}, False),
+        ("RolledBack", {"must_go_back": True}, False),
+    ],
+)
+def test_only_an_untouched_node_that_is_behind_catches_up_after_a_rollback(phase, changes, expected):
+    state = observed([pod("b", "older")], status={"phase": phase})
+    member = dataclasses.replace(members(state)["b"], **{"fallback": "older"} | changes)
+    assert catches_up_after_rollback(state, member, status=state.rollout.status) is expected
+
+
+@pytest.mark.parametrize(("trial", "has_failed"), [("Trial", False), ("RolledBack", True)])
+def test_running_trial_is_no_failure_to_catch_up(trial, has_failed):
+    pods = [pod("b", "older"), successor("b", trial, revision="old", update_id="old-0")]
+    behind = stored("b", "Switching", fallback_revision="older")
+    state = observed(pods, status={"phase": "RolledBack", "revisions": {"older": 1, "old": 2}, **behind})
+    assert bool(failure_after_rollback(state, members(state), status=state.rollout.status)) is has_failed
+
+
+@pytest.mark.parametrize(
+    ("namespace", "pods", "seconds"),
+    [
+        ("kube-system", [pod("b"), successor("b")], 600),
+        ("kube-system", [pod("b", "new")], 0),
+        ("default", [pod("b"), successor("b")], 0),
+    ],
+)
+def test_only_the_trial_of_a_carrier_explains_why_a_node_is_offline(namespace, pods, seconds):
+    state = observed(pods, namespace=namespace)
+    ready = core_v1.NodeCondition(type="Ready", status="Unknown", last_transition_time=TIME)
+    node = replace(state.nodes["b"], status=core_v1.NodeStatus(conditions=(ready,)))
+    state = dataclasses.replace(state, nodes={"b": node})
+    assert remaining_restart_seconds(state, members(state)["b"]) == seconds
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("Downloaded", {}), ("OutsideWindow", {"b": "CANCEL"})])
+def test_trial_may_begin_while_the_window_is_open(reason, expected):
+    pods = [carrier(announced("b", reason)), carrier(successor("b", "Waiting"))]
+    assert actions(plan(observed(pods, "updates", nodes={}))) == expected
+
+
+def test_carrier_that_has_skipped_its_security_updates_does_not_soak():
+    assert members(observed([carrier(successor("b", "Committed"))]))["b"].is_ready_for(0)
+    assert not members(observed([carrier(pod("b", "new"))]))["b"].is_ready_for(0)

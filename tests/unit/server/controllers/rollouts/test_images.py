@@ -14,7 +14,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutStatus,
 )
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
-from tests.support.rollout_states import announced, pod, workload
+from tests.support.rollout_states import announced, in_place, pod, workload
 from tests.support.tables import cases
 
 REAL = f"sha256:{'1' * 64}"
@@ -158,3 +158,92 @@ def test_edit_during_a_rollout_keeps_the_digest_of_its_canary(withdrawn, expecte
     app = dataclasses.replace(workload([]), template_of=templates.get)
     digests = learn_digests(app, StagedRollout(status=status))
     assert [(each.digest, each.reported_by) for each in digests if each.revision == "new"] == expected
+
+
+def learned(pods, status, *, attempt=0, **fields):
+    """Return each digest of the revision "new" and its reporter, which is "" if it is confirmed."""
+    rollout = StagedRollout(spec=StagedRolloutSpec(attempt=attempt), status=StagedRolloutStatus(**status))
+    digests = learn_digests(workload(pods, **fields), rollout)
+    return [(each.digest, each.reported_by) for each in digests if each.revision == "new"]
+
+
+def entry(revision, digest=REAL, **fields):
+    return ImageDigest(revision=revision, image="app:new", digest=digest, **fields)
+
+
+SAME_TAG = {"template_of": lambda _revision: pod("a", "new")}
+
+
+@pytest.mark.parametrize(
+    ("state", "reporter"), [({}, ""), ({"missing": 1}, "a"), ({"has_excluded_pods": True}, "a")]
+)
+def test_node_confirms_its_own_digest_only_if_it_runs_every_replica(state, reporter):
+    assert learned([reporting("a", FORGED)], {"stable_revision": "new"}, **state) == [(FORGED, reporter)]
+
+
+@cases(
+    "state, expected",
+    {
+        "running": ({}, [(REAL, "a")]),
+        "ended": ({"status": {"phase": "Failed"}}, []),
+        "no node": ({"spec": {"nodeName": ""}}, []),
+        "trial of another image": ({"annotations": in_place("a", "Trial").metadata.annotations}, []),
+    },
+)
+def test_digest_counts_only_while_a_node_runs_the_revision(state, expected):
+    report = {"type": IMAGE_DIGESTS, "status": "True", "message": f"app:new@{REAL}"}
+    assert learned([pod("a", "new", conditions=[report], **state)], {}) == expected
+
+
+@pytest.mark.parametrize(("previous", "digest"), [("new", REAL), ("old", FIXED)])
+def test_retry_keeps_the_first_digest_of_a_revision_that_has_worked(previous, digest):
+    status = {"previous_revision": previous, "image_digests": (entry("new", reported_by="a"),)}
+    assert learned([reporting("a", FIXED)], status, attempt=1) == [(digest, "a")]
+
+
+@cases(
+    "known, state, expected",
+    {
+        "stable": (entry("old"), {}, [(REAL, "")]),
+        "unconfirmed": (entry("old", reported_by="a"), {}, []),
+        "pushed": (entry("old", pushed=True), {}, []),
+        "another revision": (entry("older"), {}, []),
+        "rollout has started": (entry("old"), {"revision": "new"}, []),
+        "undo of an unfinished rollout": (entry("older"), {"revision": "older", "revisions": {"new": 1}}, []),
+    },
+)
+def test_revision_inherits_no_digest_that_may_be_wrong_for_it(known, state, expected):
+    status = {"revision": "old", "stable_revision": "old", "image_digests": (known,)}
+    assert learned([], status | state, **SAME_TAG) == expected
+
+
+@cases(
+    "revision, stable, node, state, expected",
+    {
+        "rollout follows its canary": ("new", "old", "b", {}, (REAL, "Tag")),
+        "stable": ("new", "new", "b", {}, (FIXED, "Digest")),
+        "fallback": ("older", "old", "b", {}, (FIXED, "Digest")),
+        "first start of a workload": ("new", "new", "c", {"revisions": {"new": 1}}, ("", "Tag")),
+    },
+)
+def test_nodes_that_disagree_keep_their_own_digests_except_in_a_rollout(
+    revision, stable, node, state, expected
+):
+    digests = (entry(revision, reported_by="a"), entry(revision, FIXED, reported_by="b"))
+    status = StagedRolloutStatus(stable_revision=stable, image_digests=digests)
+    (pin,) = RevisionImages(workload([], **SAME_TAG, **state), status).pins(revision, node)
+    assert (pin.digest, pin.source) == expected
+
+
+@pytest.mark.parametrize(("state", "expected"), [("Failed", True), ("Reverting", True), ("Updated", False)])
+def test_pod_of_a_node_that_goes_back_ignores_metered_hours(state, expected):
+    images = RevisionImages(workload([]), StagedRolloutStatus(nodes=(NodeProgress(name="a", state=state),)))
+    assert pod_images_of(images.pinned(pod("a"))).is_recovery == expected
+
+
+def test_running_pod_gets_missing_pins_and_keeps_those_of_a_deleted_revision():
+    status = StagedRolloutStatus(stable_revision="old")
+    pinned = RevisionImages(workload([]), status).pinned
+    pods = [pod("a"), pinned(pod("b")), pinned(pod("c", "older")), pod("d", status={"phase": "Failed"})]
+    images = RevisionImages(workload(pods, revisions={"old": 2, "new": 3}), status)
+    assert [each.metadata.name for each, _ in images.changes()] == ["a"]

@@ -1,6 +1,7 @@
-"""Tests in a simulated cluster that the pods of a rollout obey the scheduler's rules."""
+"""Tests that the pods of a rollout obey the scheduler's rules."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -8,8 +9,14 @@ from edgekube.api.edge.staged_rollouts import abort_patch, pin_patch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.resource import Key, key_of
+from edgekube.server.controllers.rollouts.placement import RECHECK_SECONDS, PlacementChecks
+from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
+from edgekube.server.controllers.rollouts.workload import Fit, replicas_of
+from tests.support.controllers.placement import placement_of
+from tests.support.rollout_states import node, owner, pod, workload
 from tests.support.rollouts import APP, CRASHING, GOOD, OLD, Fleet, start_app, start_fleet, until
 from tests.support.simulated_cluster_fixtures import api_config, cluster
+from tests.support.tables import cases
 
 __all__ = ["api_config", "cluster"]
 pytestmark = pytest.mark.looptime
@@ -195,3 +202,92 @@ async def test_volume_of_a_lost_canary_gets_a_new_pod_only_after_the_owner_decid
     await fleet.control(pin_patch(first, fleet.status.stable_revision))
     await until(lambda: cluster.ready("app"), 30)
     assert [pod.spec.containers[0].image for pod in cluster.pods("app")] == [GOOD]
+
+
+def recreation(app, **goal):
+    """Return the step that recreates the pod a."""
+    (replica,) = (each for each in replicas_of(app) if each.pod.metadata.name == "a")
+    return Step(Action.RECREATE, replica, Goal(revision="new", id="new-0", **goal))
+
+
+async def checked(app, *, taints=(), **goal):
+    """Check the pod a at the time 100 in a cluster with one node. Return the checks and the result."""
+    checks = PlacementChecks(AsyncMock(return_value=placement_of([node("a", taints=taints)], app.pods)), {})
+    return checks, await checks.check(app, recreation(app, **goal), admitted=app.new_pod("new"), now=100)
+
+
+async def test_refusal_is_planned_at_once_and_checked_again_while_it_matters():
+    app = workload([pod("a")])
+    checks, _ = await checked(app, taints=CLOSED["taints"])
+    assert checks.requeue_after(100) == 0
+    checks.begin(app, (), offline={"a"})
+    assert checks.requeue_after(100) is None
+    assert checks.begin(app, ()).fits
+    assert (checks.requeue_after(101), checks.due(101)) == (RECHECK_SECONDS - 1, [])
+    assert checks.due(100 + RECHECK_SECONDS) == [recreation(app)]
+    assert not checks.begin(app, withdrawn={"new"}).fits
+
+
+@pytest.mark.parametrize(("recovering", "delay"), [("a", 0), ("b", RECHECK_SECONDS)])
+async def test_rollback_does_not_wait_for_the_next_check_of_its_node(recovering, delay):
+    app = workload([pod("a")])
+    checks, _ = await checked(app, taints=CLOSED["taints"])
+    checks.begin(app, ())
+    checks.reconsider({recovering})
+    assert checks.requeue_after(100) == delay
+
+
+@pytest.mark.parametrize(("is_untested", "expected"), [(False, "RETURN"), (True, "CLOSED")])
+async def test_closed_node_recovers_only_with_a_revision_that_it_ran_before(is_untested, expected):
+    _, fit = await checked(
+        workload([pod("a")]), taints=CLOSED["taints"], is_recovery=True, is_untested=is_untested
+    )
+    assert fit.destination.name == expected
+
+
+@pytest.mark.parametrize(
+    ("strategy", "policy", "is_refused"),
+    [("Recreate", "", False), ("Recreate", "careful", True), ("RollingUpdate", "", True)],
+)
+async def test_room_of_other_replicas_counts_only_if_they_all_stop_first(strategy, policy, is_refused):
+    large = {"containers": [{"name": "main", "resources": {"requests": {"memory": "600Mi"}}}]}
+    deployment = owner(policy=policy, strategy={"type": strategy})
+    _, fit = await checked(workload([pod("a"), pod("a2", spec=large)], new_spec=large, owner=deployment))
+    assert fit.is_refused == is_refused
+
+
+@pytest.mark.parametrize(("old", "new", "is_refused"), [(VOLUME, {}, True), ({}, VOLUME, False)])
+async def test_stateful_set_is_checked_with_the_claims_of_the_replaced_pod(old, new, is_refused):
+    """The claim does not exist, so a pod that uses it fits nowhere."""
+    stateful_set = owner("StatefulSet", volumeClaimTemplates=[{"metadata": {"name": "data"}}])
+    _, fit = await checked(workload([pod("a", spec=old)], new_spec=new, owner=stateful_set))
+    assert fit.is_refused == is_refused
+
+
+UNBOUND = {"spec": {"nodeName": ""}, "waiting": "ContainerCreating"}
+UNSCHEDULABLE = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}
+
+
+@cases(
+    "pods, missing, is_recovery, is_allowed",
+    {
+        "scheduled": ([pod("a"), pod("b")], 0, False, True),
+        "not created": ([pod("a")], 1, False, False),
+        "not scheduled": ([pod("a"), pod("b", **UNBOUND)], 0, False, False),
+        "fits nowhere": ([pod("a"), pod("b", conditions=[UNSCHEDULABLE], **UNBOUND)], 0, False, True),
+        "rollback": ([pod("a")], 1, True, True),
+        "not working": ([pod("a", waiting="ErrImagePull")], 1, False, True),
+    },
+)
+def test_working_pod_is_kept_while_another_replica_may_take_its_room(pods, missing, is_recovery, is_allowed):
+    checks = PlacementChecks(AsyncMock(), {})
+    app = checks.begin(workload(pods, missing=missing), ())
+    step = recreation(app, is_recovery=is_recovery)
+    assert checks.allows(app, step, fit=Fit(needs_room=False))
+    assert checks.allows(app, step, fit=Fit(needs_room=True)) == is_allowed
+
+
+@pytest.mark.parametrize(("state", "is_refused"), [({}, True), (UNBOUND, False)])
+async def test_pod_without_a_node_can_always_be_replaced(state, is_refused):
+    _, fit = await checked(workload([pod("a", **state)]), taints=CLOSED["taints"])
+    assert fit.is_refused == is_refused

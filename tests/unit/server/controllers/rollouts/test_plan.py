@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import asdict
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave, WaveStatus
-from edgekube.api.types import meta_v1
+from edgekube.api.types import apps_v1, meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.workload import Destination, Fit, preferring_node
 from tests.support.rollout_states import (
@@ -32,6 +32,8 @@ DAEMONS = {"owner": owner("DaemonSet"), "daemon_nodes": frozenset("ab")}
 TOLERANT = {"policy": {"max_failures": 1}}
 OWED = {"status": {"replacements": {"a": "a"}}}
 ROLLED_BACK = {"phase": "RolledBack", "withdrawn_revisions": ("new",)}
+COMPLETE = {"phase": "Complete", "stable_revision": "new"}
+HOST_DATA = {"volumes": [{"name": "data", "hostPath": {"path": "/data"}}, {"name": "tmp", "emptyDir": {}}]}
 CANARY_PASSED = stored("a", "Updated", wave="canary", soaked=True) | {
     "waves": (WaveStatus(name="canary", phase="Complete"),)
 }
@@ -734,3 +736,197 @@ def test_pod_that_has_never_been_ready_needs_no_window(age, health, window):
     observed.health["a"] = observed.health["a"]._replace(**health)
     (step,) = plan(observed).steps
     assert step.goal.window == window
+
+
+@cases(
+    "first, phase, stable",
+    {"has worked": (pod("a", "new"), "Complete", "new"), "has never worked": (pod("a"), "RolledBack", "old")},
+)
+def test_failed_catch_up_stops_further_nodes_but_withdraws_no_revision_that_has_worked(first, phase, stable):
+    status = COMPLETE | stored("a", "Updated", soaked=phase == "Complete")
+    result = planned([first, announced("b", "DownloadFailed"), pod("c")], status=status)
+    assert (result.status.phase, result.status.reason) == (phase, "TooManyFailures")
+    assert result.revisions == {"a": stable, "b": "old", "c": "old"}
+
+
+@pytest.mark.parametrize(("tested", "stable"), [("old", "old"), ("deleted", "new"), ("", "new")])
+def test_revision_without_waves_is_rolled_back_only_to_one_that_exists(tested, stable):
+    status = COMPLETE | stored("a", "Failed") | {"tested_revision": tested}
+    assert planned([pod("a", "new", ready=False)], status=status).status.stable_revision == stable
+
+
+@pytest.mark.parametrize(("status", "updated"), [({}, "a"), (COMPLETE, "ab")])
+def test_nodes_catch_up_without_waves(status, updated):
+    result = planned([pod("a"), pod("b")], policy={"waves": CANARY}, status=status)
+    assert actions(result) == dict.fromkeys(updated, "DOWNLOAD")
+
+
+def test_rollout_ends_if_only_finished_waves_remain():
+    waves = (WaveStatus(name="rest", phase="Complete"), WaveStatus(name="server/b", phase="Updating"))
+    assert planned([pod("a", "new")], status={"waves": waves}, age=60).status.phase == "Complete"
+
+
+@cases(
+    "revision, spec, state, is_recorded",
+    {
+        "current revision": ("new", HOST_DATA, {}, True),
+        "superseded revision": ("older", HOST_DATA, {"revisions": {"old": 1, "older": 2, "new": 3}}, True),
+        "stable revision": ("old", HOST_DATA, {}, False),
+        "no data": ("new", {}, {}, False),
+        "rolled back": ("new", HOST_DATA, {"status": ROLLED_BACK}, False),
+        "no node": ("new", HOST_DATA | {"nodeName": ""}, {}, False),
+    },
+)
+def test_replacement_inherits_the_node_whose_files_a_newer_revision_wrote(revision, spec, state, is_recorded):
+    assert ("a" in planned([pod("a", revision, spec=spec)], **state).status.replacements) is is_recorded
+
+
+@cases(
+    "state, witnesses",
+    {
+        "soaking": ({}, {"a"}),
+        "offline": ({"nodes": {"a": OFFLINE}}, set()),
+        "failed": ({"status": stored("a", "Failed")}, set()),
+        "pinned": ({"spec": {"pins": {"a": "new"}}}, set()),
+    },
+)
+def test_recreation_waits_only_for_responses_from_nodes_that_are_soaking(state, witnesses):
+    assert planned([pod("a", "new"), pod("b")], age=10, **TOLERANT | state).witnesses == witnesses
+
+
+@pytest.mark.parametrize(("revision", "pings"), [("new", {"a"}), ("old", set())])
+def test_one_overdue_new_pod_is_enough_to_check_its_node(revision, pings):
+    observed = observe([pod("a", revision, waiting="ContainerCreating"), pod("a2")], age=90)
+    assert plan(replace(observed, responded=frozenset())).pings == pings
+
+
+@cases("node, phase", {"online": ({}, "Complete"), "offline": (OFFLINE, "Blocked")})
+def test_soaked_node_is_a_success_only_while_it_is_online(node, phase):
+    state = {"status": stored("a", "Updated", soaked=True), "nodes": {"a": node}}
+    assert planned([pod("a", "new")], age=60, **TOLERANT | state).status.phase == phase
+
+
+@pytest.mark.parametrize(("since", "phase"), [(0, "Complete"), (1, "Progressing")])
+def test_soaked_node_is_a_success_only_if_all_its_pods_have_been_ready_for_a_minute(since, phase):
+    observed = observe([pod("a", "new"), pod("a2", "new")], status=CANARY_PASSED, age=60)
+    observed.health["a2"] = observed.health["a2"]._replace(since=since)
+    assert plan(observed).status.phase == phase
+
+
+@cases(
+    "annotations, phase",
+    {"normal": ({}, "Blocked"), "intermittent": ({"edgekube.io/connection": "intermittent"}, "Progressing")},
+)
+def test_offline_wave_is_reported_unless_its_outages_are_normal(annotations, phase):
+    assert planned([pod("a")], nodes={"a": OFFLINE | {"annotations": annotations}}).status.phase == phase
+
+
+@cases(
+    "pods, wave, expected",
+    {
+        "member of the open wave": ([pod("b2")], "canary", {"b2": "DOWNLOAD"}),
+        "fully updated": ([], "rest", {}),
+        "on trial": ([pod("b2"), successor("b2")], "rest", {}),
+        "only received a pod": ([pod("b2")], "rest", {"a": "DOWNLOAD"}),
+        "received a pod in the next wave": ([pod("b2")], "early", {"a": "DOWNLOAD"}),
+    },
+)
+def test_node_that_has_switched_uses_up_a_place_in_the_open_wave(pods, wave, expected):
+    state = {"policy": {"waves": (*CANARY, Wave(name="early"))}, "status": stored("b", "Pending", wave=wave)}
+    assert actions(planned([pod("a"), pod("b", "new"), *pods], **state)) == expected
+
+
+@cases(
+    "state, action",
+    {
+        "works": ({}, None),
+        "aborted": ({"spec": {"aborted_revision": "new"}}, "DOWNLOAD"),
+        "failed": ({"interruptions": 3}, "DOWNLOAD"),
+        "pinned": ({"spec": {"pins": {"b": "old"}}}, "DOWNLOAD"),
+    },
+)
+def test_new_pod_on_a_node_of_a_later_wave_can_go_back(state, action):
+    fleet = {"policy": {"waves": CANARY, "max_failures": 1}, "status": stored("b", "Pending", wave="rest")}
+    assert actions(planned([pod("a"), pod("b", "new"), pod("b2")], **fleet | state)).get("b") == action
+
+
+@cases(
+    "other, state, window",
+    {
+        "node has begun to switch": (pod("a2", "new"), {}, WINDOW),
+        "other pod is out of service": (pod("a2", ready=False), {"age": 60}, WINDOW),
+        "rollout was just aborted": (pod("a2", "new"), {"spec": {"aborted_revision": "new"}}, None),
+        "pinned": (pod("a2", "new"), {"spec": {"pins": {"a": "old"}}, "status": ROLLED_BACK}, WINDOW),
+    },
+)
+def test_window_protects_a_working_pod_unless_it_is_rolled_back(other, state, window):
+    result = planned([pod("a"), other], policy={"maintenance_window": WINDOW}, **state)
+    assert {step.goal.window for step in result.steps} == {window}
+    assert result.recovering == (set() if window else {"a"})
+
+
+@cases(
+    "state, is_untested, may_reboot",
+    {
+        "its wave is open": ({}, True, True),
+        "it waits for its wave": ({"policy": {"waves": CANARY}}, False, False),
+        "pinned": ({"status": COMPLETE, "spec": {"pins": {"b": "old"}}}, False, False),
+    },
+)
+def test_only_an_update_checks_the_connection_and_may_reboot(state, is_untested, may_reboot):
+    goals = {step.replica.node: step.goal for step in planned([pod("a"), pod("b", "older")], **state).steps}
+    assert (goals["b"].is_untested, goals["b"].may_reboot) == (is_untested, may_reboot)
+
+
+@cases(
+    "revision, status, ready, windows",
+    {
+        "update": ("old", {}, True, [WINDOW]),
+        "rollback": ("new", ROLLED_BACK, True, [None]),
+        "rollback of a starting pod": ("new", ROLLED_BACK, False, [None]),
+    },
+)
+def test_change_to_a_machine_is_rolled_back_at_once(revision, status, ready, windows):
+    metadata = meta_v1.ObjectMeta(namespace="kube-system", name="host-changes")
+    carrier = apps_v1.DaemonSet(metadata=metadata, spec=owner("DaemonSet").spec)
+    state = {"owner": carrier, "status": status, "policy": {"maintenance_window": WINDOW}}
+    assert [step.goal.window for step in planned([pod("a", revision, ready=ready)], **state).steps] == windows
+
+
+@pytest.mark.parametrize(("paused", "expected"), [(False, {"b": "DOWNLOAD"}), (True, {})])
+def test_pin_takes_effect_while_a_node_is_lost_but_not_during_a_pause(paused, expected):
+    spec = {"pins": {"b": "old"}, "paused": paused}
+    assert actions(planned([pod("a", "new"), pod("b", "new")], nodes={"a": OFFLINE}, spec=spec)) == expected
+
+
+@cases("state, action", {"ordered": (ORDERED, None), "parallel": (PARALLEL, "RECREATE")})
+def test_ordered_statefulset_keeps_a_pod_between_two_offline_ones(state, action):
+    nodes = {"a": OFFLINE, "c": OFFLINE}
+    result = planned([pod("a"), announced("b"), pod("c")], nodes=nodes, **state | NO_TRIALS)
+    assert actions(result).get("b") == action
+
+
+@cases(
+    "others, state, continues",
+    {
+        "terminating": ([pod("c", deletion_timestamp=TIME)], PARALLEL, False),
+        "terminating on an offline node": ([pod("a", deletion_timestamp=TIME)], PARALLEL, True),
+        "terminating on a deleted node": ([pod("x", deletion_timestamp=TIME)], PARALLEL, True),
+        "deleted for the update of an offline node": ([], OWED, True),
+        "missing from a Deployment": ([], {}, True),
+    },
+)
+def test_pod_that_may_never_return_does_not_use_up_max_unavailable(others, state, continues):
+    result = planned([*others, announced("b")], nodes={"a": OFFLINE}, missing=1, **state)
+    assert ("b" in actions(result)) is continues
+
+
+def test_rollout_is_planned_again_in_time_to_name_the_node_that_is_stalled():
+    observed = observe([announced("a"), pod("b"), successor("b", "Waiting")], age=9999)
+    assert plan(replace(observed, idle_seconds=200)).requeue_after == 20
+    assert "Node b makes no progress" in plan(replace(observed, idle_seconds=220)).status.message
+
+
+@pytest.mark.parametrize(("revision", "goal"), [("older", "older"), ("deleted", "old")])
+def test_mistyped_pin_never_requires_a_revision_that_is_gone(revision, goal):
+    assert planned([pod("a", revision)], spec={"pins": {"a": "typo"}}).revisions == {"a": goal}

@@ -1,9 +1,13 @@
 """Tests the writes with which a rollout carries out its steps."""
 
+import dataclasses
 from unittest.mock import AsyncMock
 
 import pytest
 
+from edgekube.api.edge import host_changes
+from edgekube.api.edge.image_pins import ImagePin, PodImages, pod_images_of
+from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, PodConfig, config_of
 from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import (
     IN_PLACE_ANNOTATION,
@@ -13,13 +17,15 @@ from edgekube.api.edge.pod_rollouts import (
     Replacement,
     encode,
     replacement_of,
+    update_of,
 )
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.server.controllers.rollouts import pod_writer
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
 from edgekube.server.controllers.rollouts.workload import replicas_of
 from tests.support.controllers.offline_context import record_writes
-from tests.support.rollout_states import TIMES, WINDOW, in_place, pod, successor, workload
+from tests.support.rollout_states import TIMES, WINDOW, announced, in_place, owner, pod, successor, workload
+from tests.support.tables import cases
 
 GOAL = Goal(revision="new", id="new-0", window=WINDOW)
 NO_UPDATE = {UPDATE_ANNOTATION: None, IN_PLACE_ANNOTATION: None}
@@ -30,12 +36,12 @@ def writer(monkeypatch):
     return record_writes(monkeypatch, pod_writer)
 
 
-async def apply(action, pods, *, error=None, **fields):
+async def apply(action, pods, *, error=None, goal=GOAL, **fields):
     """Apply a step. Admission raises `error`, or changes the image to app:admitted."""
     client = AsyncMock(create=AsyncMock(return_value=pod("a", "admitted"), side_effect=error))
     described = workload(pods, **fields)
     await pod_writer.StepWriter(client, None, workload=described, **TIMES).apply(
-        Step(action, replicas_of(described)[0], GOAL), may_overlap=True
+        Step(action, replicas_of(described)[0], goal), may_overlap=True
     )
     assert all(call.kwargs["dry_run"] for call in client.create.mock_calls)
 
@@ -103,3 +109,83 @@ def test_download_covers_every_image_of_the_new_pod():
         outlines=(outline_of(pod("a", "new", spec=spec).spec),),
         window=WINDOW,
     )
+
+
+def patched(writer):
+    """Return a pod with the annotations of the last patch."""
+    annotations = writer.patch.call_args.args[1]["metadata"]["annotations"]
+    return pod("a", annotations={name: text for name, text in annotations.items() if text is not None})
+
+
+@pytest.mark.parametrize("is_untested", [False, True])
+async def test_trial_of_an_untested_revision_checks_the_connection(writer, is_untested):
+    await apply(Action.SWITCH, [pod("a")], goal=dataclasses.replace(GOAL, is_untested=is_untested))
+    assert replacement_of(writer.create.call_args.args[0]).checks_connection == is_untested
+
+
+@pytest.mark.parametrize(("may_reboot", "window"), [(False, None), (True, WINDOW)])
+async def test_carrier_may_reboot_only_with_permission_and_in_the_window(writer, may_reboot, window):
+    goal = dataclasses.replace(GOAL, may_reboot=may_reboot)
+    await apply(Action.SWITCH, [pod("a")], goal=goal, new_annotations={host_changes.ANNOTATION: "{}"})
+    request = host_changes.request_of(writer.create.call_args.args[0].metadata)
+    assert (request.may_reboot, request.window) == (may_reboot, window)
+
+
+async def test_configuration_changes_with_a_trial_in_place_and_returns_when_it_is_canceled(writer):
+    old, new = (PodConfig(copies={"ConfigMap/app": (name,)}) for name in ("old", "new"))
+    running = pod("a", annotations={CONFIG_ANNOTATION: old.encode()})
+    await apply(Action.SWITCH_IN_PLACE, [running], new_annotations={CONFIG_ANNOTATION: new.encode()})
+    assert config_of(patched(writer)).copies == new.copies
+    await apply(Action.CANCEL, [patched(writer)])
+    assert config_of(patched(writer)) == old
+
+
+@cases(
+    "image, digest, restarts",
+    {
+        "only a name changes": ("app:old", "1", False),
+        "another tag has moved": ("app:old", "2", True),
+        "no name changes": ("app:admitted", "1", True),
+    },
+)
+async def test_trial_in_place_restarts_the_pod_for_a_change_that_no_image_name_shows(
+    writer, image, digest, restarts
+):
+    pins = {"old": (ImagePin(image="init", digest="1"),), "new": (ImagePin(image="init", digest=digest),)}
+    running = announced("a", spec={"containers": [{"name": "main", "image": image}]}, resourceVersion="7")
+    await apply(Action.SWITCH_IN_PLACE, [running], pins_of=lambda revision, _node: pins[revision])
+    assert bool(config_of(patched(writer)).version) == restarts
+    assert update_of(patched(writer)).pins == pins["new"]
+
+
+DENIED = Forbidden("denied", problem_reason="PolicyDenied")
+
+
+@cases(
+    "new, old, is_kept",
+    {
+        "webhook denies the new version": (DENIED, pod("a"), True),
+        "webhook denies every preview": (DENIED, DENIED, False),
+        "both versions are forbidden": (Forbidden("denied"), Forbidden("denied"), True),
+        "quota": (Forbidden("full", problem_reason="QuotaExceeded"), pod("a"), False),
+    },
+)
+@pytest.mark.usefixtures("writer")
+async def test_pod_without_a_policy_is_kept_only_if_admission_will_reject_its_replacement(new, old, is_kept):
+    app = workload([pod("a")], owner=owner(policy=""))
+    (replica,) = replicas_of(app)
+    subject = pod_writer.StepWriter(
+        AsyncMock(create=AsyncMock(side_effect=[new, old])), None, workload=app, **TIMES
+    )
+    await subject.preview(replica, GOAL)
+    assert bool(await subject.rejection(replica, GOAL)) == is_kept
+
+
+async def test_images_for_a_rollback_are_stored_or_the_outage_is_raised(writer):
+    subject = pod_writer.StepWriter(None, None, workload=workload([]), **TIMES)
+    images = PodImages(fallbacks=(ImagePin(image="app:old"),))
+    writer.patch.side_effect = [ServiceUnavailable("no store"), None]
+    with pytest.raises(ServiceUnavailable):
+        await subject.set_images(pod("a"), images)
+    await subject.set_images(pod("a"), images)
+    assert pod_images_of(patched(writer)) == images

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.errors import Conflict, Forbidden, ServiceUnavailable
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -16,10 +17,11 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     Wave,
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts import reconciler
 from tests.support.controllers.offline_context import offline_context, record_writes
-from tests.support.rollout_states import announced, node, observe, owner, pod, successor, workload
+from tests.support.rollout_states import NO_TRIALS, announced, node, observe, owner, pod, successor, workload
 from tests.support.tables import cases
 
 PODS = [pod("a"), pod("b"), pod("c")]
@@ -51,6 +53,8 @@ async def rollout(monkeypatch):
         informers=context.informers,
         events=context.events.recorder(),
         concerns=subject.concerns,
+        forget=subject.forget,
+        returning_nodes=subject.returning_nodes,
         reconcile=lambda pods, **fields: subject.reconcile(workload(pods, **fields)),
     )
 
@@ -250,3 +254,94 @@ async def test_refusal_of_a_tainted_node_ends_when_its_pod_must_go_back(rollout)
     assert "c" not in await updated_nodes(pod("c", "older", ready=False))
     rollout.clock.return_value = 1000.0
     assert "c" in await updated_nodes(pod("c", "older", ready=False))
+
+
+async def test_stall_is_measured_from_the_last_progress(rollout):
+    async def is_stalled(now):
+        rollout.clock.return_value = now
+        return (await rollout.reconcile(PODS)).rollout.status.reason == "Stalled"
+
+    for now in (5000, 5001, 5300):
+        assert not await is_stalled(now)
+    assert any([await is_stalled(now) for now in range(5600, 7000, 300)])
+
+
+async def test_running_and_new_pods_keep_the_image_for_a_rollback(rollout):
+    await rollout.reconcile(PODS)
+    directions = await rollout.reconcile([*PODS[1:], pod("a", "new")])
+    running = reconciler.StepWriter.set_images.call_args.args[1]
+    for images in (running, pod_images_of(directions.pinned(pod("b", "new")))):
+        assert [pin.image for pin in images.fallbacks] == ["app:old"]
+
+
+@cases(
+    "second, state, responding, action",
+    {
+        "response": (announced("b"), NO_TRIALS, "a", "RECREATE"),
+        "no response": (announced("b"), NO_TRIALS, "", None),
+        "trial": (announced("b"), {}, "", "SWITCH"),
+        "not working": (pod("b", waiting="ErrImagePull"), NO_TRIALS, "", "RECREATE"),
+    },
+)
+async def test_working_pod_is_recreated_only_after_the_updated_node_responds(
+    rollout, monkeypatch, second, state, responding, action
+):
+    (policy,) = policies = rollout.informers.of(ROLLOUT_POLICIES)
+    policies.set(replace(policy, spec=replace(policy.spec, soak_seconds=60)))
+    monkeypatch.setattr(reconciler.NodePings, "responded", lambda _self: frozenset(responding))
+    await rollout.reconcile(PODS, **state)
+    rollout.apply.reset_mock()
+    await rollout.reconcile([pod("a", "new"), second, pod("c")], **state)
+    assert {call.args[0].replica.node: call.args[0].action.name for call in rollout.apply.mock_calls}.get(
+        "b"
+    ) == action
+
+
+async def test_refusal_ends_after_the_node_is_opened(rollout):
+    nodes = rollout.informers.of(core.NODES)
+    nodes.set(node("a", taints=[{"key": "closed", "effect": "NoSchedule"}]))
+    await rollout.reconcile([pod("a")])
+    rollout.apply.assert_not_called()
+    nodes.set(node("a"))
+    rollout.clock.return_value = 60.0
+    for _ in range(2):
+        await rollout.reconcile([pod("a")])
+    rollout.apply.assert_called()
+
+
+async def test_trial_ends_although_admission_rejects_new_pods(rollout, monkeypatch):
+    monkeypatch.setattr(reconciler.StepWriter, "preview", AsyncMock(side_effect=Forbidden("denied")))
+    await rollout.reconcile([*PODS, successor("a", "Committed")])
+    assert [call.args[0].action.name for call in rollout.apply.mock_calls] == ["COMMIT"]
+
+
+async def test_adding_or_removing_a_policy_is_noticed_without_an_outdated_pod(rollout):
+    assert rollout.concerns(owner(), is_outdated=False)
+    await rollout.reconcile(PODS, revision="old")
+    assert rollout.concerns(owner(policy=""), is_outdated=False)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_problem_ends_when_its_workload_gets_a_policy_or_is_deleted(rollout, is_deleted):
+    for _ in range(2):
+        await rollout.reconcile(PODS, owner=owner(policy=""), new_spec={"nodeSelector": {"tpyo": "yes"}})
+    assert rollout.problems
+    if is_deleted:
+        rollout.forget(key_of(owner()))
+    else:
+        await rollout.reconcile(PODS)
+    assert not rollout.problems
+
+
+async def test_only_a_rollback_may_return_to_a_closed_node(rollout):
+    stored = (await rollout.reconcile(PODS)).rollout
+    status = replace(stored.status, replacements={"a1": "a", "b1": "b"}, returning_pods=("a1",))
+    rollout.informers.of(STAGED_ROLLOUTS).set(replace(stored, status=status))
+    assert rollout.returning_nodes(owner()) == {"a"}
+
+
+@pytest.mark.parametrize(("pins", "expected"), [({}, "new"), ({"a": "old"}, "old")])
+def test_only_a_pin_starts_an_older_revision_on_the_data_of_a_host(pins, expected):
+    status = {"revisions": {"old": 1, "new": 2}, "data_revisions": {"node/a": "new"}}
+    stored = observe([], spec={"pins": pins}, status=status).rollout
+    assert reconciler.Directions(rollout=stored).revision_for("a") == expected

@@ -6,6 +6,8 @@ from msgspec.structs import asdict
 from edgekube.api.kinds.edgekube_rollouts_v1 import Wave
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts.plan import plan
+from edgekube.server.controllers.rollouts.start import current_status
+from edgekube.server.controllers.rollouts.workload import replicas_of
 from tests.support.rollout_states import CANARY, OFFLINE, TIME, actions, observe, pod, stored, successor
 from tests.support.tables import cases
 
@@ -340,3 +342,115 @@ def test_release_keeps_its_waves_while_a_stopped_pod_waits_for_its_volume_to_mov
     assert (
         planned(pods, {"tested_revision": tested}, new_spec=data, missing=1).status.stable_revision == stable
     )
+
+
+@cases(
+    "pods, status, phase, is_deferred",
+    {
+        "previous revision starts": ([pod("a", waiting="ContainerCreating")], {}, "Progressing", True),
+        "previous revision runs": ([pod("a")], {}, "Progressing", False),
+        "previous revision cannot start": ([pod("a", waiting="ErrImagePull")], {}, "Complete", False),
+        "new revision starts": ([pod("a", "new", waiting="ContainerCreating")], {}, "Progressing", False),
+        "scaled to zero again": ([], {}, "Complete", True),
+        "rolled back": ([], {"phase": "RolledBack"}, "RolledBack", False),
+        "new revision has worked": ([], {"phase": "Complete", "tested_revision": "new"}, "Complete", False),
+        "nothing has worked": ([], {"phase": "Complete", "tested_revision": ""}, "Complete", False),
+    },
+)
+def test_waves_stay_deferred_only_until_a_pod_can_test_the_release(pods, status, phase, is_deferred):
+    result = planned(pods, {"revision": "new", "waves_deferred": True} | status).status
+    assert (result.phase, result.waves_deferred) == (phase, is_deferred)
+
+
+@cases(
+    "other, tested, stable",
+    {
+        "working pod is being recreated": (pod("b", deletionTimestamp=TIME), "old", "old"),
+        "pod was evicted earlier": (pod("b", status={"phase": "Failed"}), "old", "new"),
+        "no revision has worked": (pod("b", "older", waiting="ErrImagePull"), "", "new"),
+    },
+)
+def test_fix_for_a_pod_that_cannot_start_keeps_its_waves_only_if_another_may_work(other, tested, stable):
+    result = planned([pod("a", waiting="ErrImagePull"), other], {"tested_revision": tested}, missing=1)
+    assert (result.status.stable_revision, result.status.waves_deferred) == (stable, False)
+
+
+@pytest.mark.parametrize(("missing", "revision"), [(0, "older"), (1, "new")])
+def test_edit_changes_the_revision_of_data_only_if_its_pod_awaits_a_lost_node(missing, revision):
+    status = stored("a", "Offline", reason="OfflineAfterSwitch") | {"data_revisions": {"data": "older"}}
+    state = {"nodes": {"a": OFFLINE}, "missing": missing}
+    assert planned([], status, **state).status.data_revisions == {"data": revision}
+    assert planned([pod("b", "older")], status, **state).status.data_revisions == {"data": "older"}
+
+
+@cases("attempt, phase", {"no retry": (0, "RolledBack"), "retry": (1, "Progressing")})
+def test_retry_after_a_rollback_forgets_the_failure_and_its_trial(attempt, phase):
+    status = stored("a", "Failed") | {"phase": "RolledBack", "revision": "new", "revisions": {"new": 3}}
+    pods = [pod("a"), successor("a", "RolledBack")]
+    assert planned(pods, status, spec={"attempt": attempt}).status.phase == phase
+
+
+@pytest.mark.parametrize(("state", "lost"), [("Switching", {"a"}), ("Failed", set())])
+def test_retry_does_not_forget_a_lost_node(state, lost):
+    status = stored("a", state) | {"revision": "new"}
+    assert planned([pod("b")], status, nodes={"a": OFFLINE}, spec={"attempt": 1}).lost == lost
+
+
+@cases("image, phase", {"same images": ("app:old", "Progressing"), "new images": ("app:new", "RolledBack")})
+def test_aborted_change_of_the_configuration_can_be_corrected(image, phase):
+    status = {"phase": "RolledBack", "reason": "Aborted", "images": (image,)}
+    new_spec = {"containers": [{"name": "main", "image": image}]}
+    state = {"is_same_on": lambda node, first, second: first == second or node == "a"}
+    assert planned([pod("a"), pod("b")], status, new_spec=new_spec, **state).status.phase == phase
+
+
+@cases(
+    "entry, is_kept",
+    {
+        "updated": ({"revision": "older"}, True),
+        "kept by an earlier edit": ({"carried_over": True}, True),
+        "not updated": ({"revision": "old"}, False),
+    },
+)
+def test_edit_for_another_node_keeps_the_result_of_a_node_whose_pod_is_gone(entry, is_kept):
+    status = stored("a", "Offline", **entry) | {"revision": "older"}
+    observed = observe([pod("c")], status=status, **ONLY_C_DIFFERS)
+    assert current_status(observed, replicas_of(observed.workload)).nodes[0].carried_over is is_kept
+
+
+@pytest.mark.parametrize(("reason", "lost"), [("OfflineAfterSwitch", {"a"}), ("NodeOffline", set())])
+def test_edit_does_not_turn_a_harmless_outage_into_a_loss(reason, lost):
+    status = stored("a", "Offline", reason=reason) | {"images": ("app:new",)}
+    assert planned([pod("a"), pod("b")], status, nodes={"a": OFFLINE}).lost == lost
+
+
+@pytest.mark.parametrize(
+    ("revision", "phase", "fallback"), [("old", "Complete", "old"), ("other", "Progressing", "older")]
+)
+def test_soak_changes_the_fallback_only_if_it_tested_the_stable_revision(revision, phase, fallback):
+    status = stored("a", "Updated", soaked=True, fallback_revision="older")
+    result = planned([pod("a", revision, ready=False)], status | {"revision": revision, "phase": phase})
+    assert result.status.nodes[0].fallback_revision == fallback
+
+
+@cases(
+    "stable, revision, action",
+    {
+        "catching up": ("older", "older", None),
+        "other content": ("older", "other", "CANCEL"),
+        "unfinished revision": ("old", "older", "CANCEL"),
+    },
+)
+def test_trial_counts_as_catching_up_only_if_it_has_the_stable_content(stable, revision, action):
+    pods = [pod("b"), successor("b", revision=revision, update_id=f"{revision}-0")]
+    status = stored("b", "Switching", fallback_revision="old") | {
+        "revision": "new",
+        "stable_revision": stable,
+    }
+    result = planned(pods, status, is_same_on=lambda _node, *pair: set(pair) == {"older", "new"})
+    assert actions(result).get("b") == action
+
+
+@pytest.mark.parametrize(("stable", "phase"), [("new", "Complete"), ("old", "Blocked")])
+def test_undo_to_the_stable_revision_needs_no_node_to_test_it(stable, phase):
+    assert planned([], {"stable_revision": stable}, has_excluded_pods=True).status.phase == phase

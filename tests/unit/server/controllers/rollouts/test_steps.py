@@ -1,6 +1,7 @@
 """Tests when and how a rollout may replace one pod."""
 
-from edgekube.api.edge.pod_rollouts import SWITCHED
+from edgekube.api.edge.image_pins import ImagePin
+from edgekube.api.edge.pod_rollouts import SWITCHED, UPDATE_ANNOTATION, UPDATE_DIGESTS, PodUpdate, encode
 from edgekube.server.controllers.rollouts.steps import Goal, cannot_start, decide, node_message
 from edgekube.server.controllers.rollouts.workload import Destination, Fit, replicas_of
 from tests.support.rollout_states import (
@@ -162,3 +163,51 @@ def test_node_fails_only_if_its_download_or_its_trial_has_failed(pods, expected)
 )
 def test_pod_loses_its_protection_only_with_evidence_that_it_cannot_start(waiting, status, expected):
     assert cannot_start(pod("a", waiting=waiting, status=status)) == expected
+
+
+MOVES = {"fits": {("a", "new"): Fit(destination=Destination.ELSEWHERE, may_download=False)}}
+DIGEST = "sha256:" + "1" * 64
+OTHER_DIGEST = "sha256:" + "2" * 64
+
+
+def requested(reason, *, conditions=(), **fields):
+    update = encode(PodUpdate(id="new-0", images=("app:new",), **fields))
+    return announced("a", reason, annotations={UPDATE_ANNOTATION: update}, conditions=conditions)
+
+
+def test_working_pod_is_kept_while_its_next_version_lacks_its_configuration():
+    assert action([announced("a")]) == "SWITCH"
+    assert action([announced("a")], missing_config=lambda *_: "The Secret does not exist.") is None
+
+
+@cases("window, expected", {"no window": (None, "RECREATE"), "window may be closed": (WINDOW, None)})
+def test_node_that_the_pod_leaves_gets_no_download_with_a_new_pull_secret(window, expected):
+    assert action([pod("a")], goal={"window": window}, **MOVES) == expected
+
+
+@cases(
+    "digest, was_sent, expected",
+    {
+        "same image": (DIGEST, False, "SWITCH"),
+        "digest is not known yet": ("", False, "SWITCH"),
+        "tag has moved": (OTHER_DIGEST, False, "DOWNLOAD"),
+        "second download runs": (OTHER_DIGEST, True, None),
+    },
+)
+def test_node_switches_only_with_the_digest_of_the_revision(digest, was_sent, expected):
+    pins = (ImagePin(image="app:new", digest=digest),)
+    report = {"type": UPDATE_DIGESTS, "status": "True", "message": f"Update new-0: app:new@{DIGEST}"}
+    old = requested("Downloaded", conditions=[report], pins=pins if was_sent else ())
+    assert action([old], pins_of=lambda *_: pins) == expected
+
+
+@cases(
+    "old, expected",
+    {
+        "deferred": (requested("DownloadDeferred"), "DOWNLOAD"),
+        "already requested again": (requested("DownloadDeferred", is_recovery=True), None),
+        "downloaded": (requested("Downloaded"), "SWITCH"),
+    },
+)
+def test_recovery_does_not_wait_for_a_deferred_download(old, expected):
+    assert action([old], goal={"is_recovery": True}) == expected

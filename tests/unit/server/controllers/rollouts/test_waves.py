@@ -95,3 +95,10 @@ def test_stand_in_keeps_its_place_so_that_no_second_node_gets_the_update():
     waves = (Wave(name="lab", node_selector=selector), Wave(name="rest"))
     assigned = assign_waves(waves, fleet(d={"wave": "lab"}), current=0)
     assert [name for name, wave in assigned.items() if wave == "lab"] == ["d"]
+
+
+@pytest.mark.parametrize(("wave_of_a", "expected"), [("canary", "crrrr"), ("", "lrrrr")])
+def test_empty_later_wave_gets_a_stand_in_only_if_the_earlier_waves_have_no_node_left(wave_of_a, expected):
+    lab = Wave(name="lab", node_selector=meta_v1.LabelSelector(match_labels={"ring": "lab"}))
+    assigned = assign_waves((WAVES[0], lab, WAVES[-1]), fleet(a={"wave": wave_of_a}), current=1)
+    assert "".join(assigned[name][0] for name in "abcde") == expected

@@ -5,11 +5,19 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.daemonset import rollout as daemonset
 from edgekube.server.controllers.deployment import staged as deployment
 from edgekube.server.controllers.deployment.plan import new_replica_set
 from edgekube.server.controllers.rollouts.reconciler import Directions
-from edgekube.server.controllers.rollouts.workload import intended_node, preferring_node, replicas_of
+from edgekube.server.controllers.rollouts.workload import (
+    has_images,
+    intended_node,
+    lacks_node,
+    preferring_node,
+    replicas_of,
+    trial_states,
+)
 from edgekube.server.controllers.statefulset import rollout as statefulset
 from tests.support.rollout_states import TIME, node, observe, owner, pod, stored, successor, workload
 from tests.support.tables import cases
@@ -132,3 +140,40 @@ def test_successor_counts_as_the_replica_once_its_predecessor_ends(deleted, expe
 @pytest.mark.parametrize(("bound_to", "expected"), [("", "b"), ("a", "a")])
 def test_pod_belongs_to_its_preferred_node_until_it_is_bound(bound_to, expected):
     assert intended_node(preferring_node(pod("a", spec={"nodeName": bound_to}), "b")) == expected
+
+
+@cases(
+    "revision, pushes_of, expected",
+    {
+        "same push": ("old", lambda _: {"app:new": "digest"}, True),
+        "tag was pushed again": ("old", lambda revision: {"app:new": revision}, False),
+        "unknown revision": ("gone", lambda _: {}, False),
+    },
+)
+def test_same_tag_is_the_same_image_only_with_the_same_push(revision, pushes_of, expected):
+    assert has_images(workload([], pushes_of=pushes_of), revision, images=("app:new",)) is expected
+
+
+@pytest.mark.parametrize(("state", "expected"), [("Trial", {"a", "a-next"}), ("RolledBack", set())])
+def test_server_judges_a_pod_again_after_its_trial_has_failed(state, expected):
+    assert trial_states(workload([pod("a"), successor("a", state)])).keys() == expected
+
+
+@cases(
+    "label, volume, is_excused",
+    {
+        "Secret": ("pod-template-hash", {"secret": {"secretName": "x"}}, True),
+        "projected volume": ("pod-template-hash", {"projected": {"sources": []}}, True),
+        "claim": ("pod-template-hash", {"persistentVolumeClaim": {"claimName": "x"}}, False),
+        "label": ("tier", {"secret": {"secretName": "x"}}, False),
+    },
+)
+def test_unscheduled_pod_counts_only_against_a_change_that_affects_placement(label, volume, is_excused):
+    def template_of(revision):
+        spec = pod("a", spec={"volumes": [{"name": revision, **volume}]}).spec
+        return core_v1.PodTemplateSpec(metadata=meta_v1.ObjectMeta(labels={label: revision}), spec=spec)
+
+    described = workload([], template_of=template_of)
+    unbound = pod("a", "new", spec={"nodeName": ""})
+    assert lacks_node(described, unbound, even_with="old") is is_excused
+    assert not lacks_node(described, unbound, even_with="gone")
