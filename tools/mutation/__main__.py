@@ -1,13 +1,11 @@
-"""Run the mutation suite. It fails if a module has more surviving mutants than survivors.toml records."""
+"""Run the mutation suite. It fails if a mutant survives that survivors.toml does not record."""
 
 import argparse
 import math
 import multiprocessing
-import os
 import re
 import sys
 import tempfile
-import time
 import tomllib
 from functools import partial
 from pathlib import Path
@@ -19,6 +17,9 @@ from tools.mutation.runner import Runner
 
 AREAS = Path(__file__).with_name("areas.toml")
 SURVIVORS = Path(__file__).with_name("survivors.toml")
+HEADER = (
+    "# The fingerprints of the known survivors. To see them, run: python -m tools.mutation --recheck MODULE\n"
+)
 FAST_TESTS = "not extended and not e2e and not root"
 # These tests would start an etcd for each mutant.
 WITHOUT_ETCD = "not (test_store.py and etcd)"
@@ -34,28 +35,37 @@ def expand(folder: str, patterns: list[str]) -> list[Path]:
     return paths
 
 
-def count_survivors(runner: Runner, switches: Switches, *, path: Path, seconds: float, options) -> int | None:
-    """Print a module's survivors and return their number. Return None if the time ran out."""
-    skipped = set(options.resume.read_text().splitlines()) if options.resume.exists() else set()
-    survivors = 0
-    for number, mutant in enumerate(switches.mutants):
-        if mutant.path != path:
-            continue
-        key = repr((str(path), mutant.line, mutant.after))
-        if key in skipped:
-            continue
-        if time.monotonic() > options.deadline:
-            return None
-        if runner.kills(number, seconds):
-            with options.resume.open("a") as killed:
-                print(key, file=killed)
-        else:
-            survivors += 1
+def record(path: Path, fingerprints: set[str]) -> None:
+    """Replace the recorded survivors of one module."""
+    recorded = tomllib.loads(SURVIVORS.read_text()) | {str(path): " ".join(sorted(fingerprints))}
+    lines = (
+        f'"{name}" = "{text}"\n' for name, text in sorted(recorded.items()) if text and Path(name).exists()
+    )
+    SURVIVORS.write_text(HEADER + "".join(lines))
+
+
+def check_module(runner: Runner, switches: Switches, *, path: Path, options) -> bool:
+    """Test the mutants of one module, print the survivors, and return whether all of them are recorded."""
+    mutants = {number: mutant for number, mutant in enumerate(switches.mutants) if mutant.path == path}
+    recorded = set(tomllib.loads(SURVIVORS.read_text()).get(str(path), "").split())
+    recorded &= {mutant.fingerprint for mutant in mutants.values()}
+    # A survivor runs every test that reaches it, so repeating the recorded ones would take most of the time.
+    survivors = set() if options.recheck else set(recorded)
+    for number, mutant in mutants.items():
+        is_selected = (mutant.fingerprint in recorded) == options.recheck
+        if is_selected and not runner.kills(number, options.quick):
+            survivors.add(mutant.fingerprint)
             print(mutant.diff("no test fails" if runner.is_reached(number) else "no test has this case"))
-    return survivors
+    if options.record:
+        record(path, survivors)
+    new = survivors - recorded
+    has_passed = options.record or not new
+    verdict = "PASSED" if has_passed else "FAILED"
+    print(f"{verdict} {path}: {len(survivors)} of {len(mutants)} mutants survive, and {len(new)} are new")
+    return has_passed
 
 
-def run_area(paths: list[Path], tests: list[Path], *, seconds: float, options) -> None:
+def run_area(paths: list[Path], tests: list[Path], *, options) -> None:
     """Test the mutants of some modules, and exit. This process must not have imported the modules yet."""
     switches = Switches()
     sys.meta_path.insert(0, MutatingImporter(paths, switches))
@@ -63,23 +73,7 @@ def run_area(paths: list[Path], tests: list[Path], *, seconds: float, options) -
 
     def judge(runner: Runner) -> None:
         print()
-        for path in paths:
-            survivors = count_survivors(runner, switches, path=path, seconds=seconds, options=options)
-            if survivors is None:
-                print(f"NOT REACHED {path}")
-                continue
-            recorded = tomllib.loads(SURVIVORS.read_text())
-            if options.record:
-                recorded[str(path)] = survivors
-                SURVIVORS.write_text(
-                    "".join(f'"{name}" = {count}\n' for name, count in sorted(recorded.items()))
-                )
-            allowed = recorded.get(str(path), 0)
-            total = sum(mutant.path == path for mutant in switches.mutants)
-            if survivors <= allowed:
-                passed.append(path)
-            verdict = "PASSED" if path in passed else "FAILED"
-            print(f"{verdict} {path}: {survivors} of {total} mutants survived, {allowed} are recorded")
+        passed.extend(path for path in paths if check_module(runner, switches, path=path, options=options))
 
     with tempfile.TemporaryDirectory() as folder:
         arguments = [
@@ -93,9 +87,7 @@ def run_area(paths: list[Path], tests: list[Path], *, seconds: float, options) -
             "-k",
             WITHOUT_ETCD,
         ]
-        status = pytest.main(
-            [*arguments, *map(str, tests)], [Runner(switches, judge, deadline=options.deadline)]
-        )
+        status = pytest.main([*arguments, *map(str, tests)], [Runner(switches, judge)])
     sys.exit(int(status or passed != paths))
 
 
@@ -103,18 +95,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="tools.mutation", description=__doc__)
     add = parser.add_argument
     add("files", nargs="?", default="", help="a regular expression for module paths, or the name of an area")
-    add("--minutes", type=float, default=30, help="stop after this time, and list the remaining modules")
     add("--quick", type=float, default=math.inf, metavar="SECONDS", help="limit the tests of one mutant")
-    add(
-        "--resume",
-        type=Path,
-        default=os.devnull,
-        metavar="FILE",
-        help="list killed mutants here, and skip them",
-    )
-    add("--record", action="store_true", help="write the numbers of survivors to survivors.toml")
+    add("--recheck", action="store_true", help="test the recorded survivors instead of the other mutants")
+    add("--record", action="store_true", help="write the survivors to survivors.toml")
     options = parser.parse_args()
-    options.deadline = time.monotonic() + options.minutes * 60
     sys.stdout.reconfigure(line_buffering=True)
 
     areas = tomllib.loads(AREAS.read_text())
@@ -125,8 +109,7 @@ def main() -> None:
     for name, area in areas.items():
         paths = [path for path in expand("edgekube", area["modules"]) if re.search(options.files, str(path))]
         if paths:
-            seconds = min(options.quick, area.get("seconds_per_mutant", math.inf))
-            run = partial(run_area, paths, expand("tests", area["tests"]), seconds=seconds, options=options)
+            run = partial(run_area, paths, expand("tests", area["tests"]), options=options)
             process = multiprocessing.get_context("fork").Process(target=run)
             process.start()
             process.join()
@@ -134,7 +117,7 @@ def main() -> None:
     if not statuses:
         sys.exit(f"No module in {AREAS} matches {options.files!r}.")
     if failed := [name for name, status in statuses.items() if status]:
-        sys.exit(f"These areas failed or were not finished: {', '.join(failed)}")
+        sys.exit(f"These areas failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

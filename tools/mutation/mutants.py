@@ -1,6 +1,7 @@
 """Compile mutants into a module, each behind a switch."""
 
 import ast
+import hashlib
 import importlib.util
 import re
 from dataclasses import dataclass
@@ -32,6 +33,12 @@ class Mutant:
     function: str
     before: str
     after: str
+
+    @property
+    def fingerprint(self) -> str:
+        """A short hash that identifies the change in its module, even after its lines have moved."""
+        text = "".join(f"{self.function}:{self.before}:{self.after}".split())
+        return hashlib.sha256(text.encode()).hexdigest()[:6]
 
     def diff(self, note: str) -> str:
         removed = [f"-{line}" for line in self.before.splitlines()]

@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -33,18 +34,16 @@ class Test:
 class Runner:
     """Run the tests, and then call `judge` with this object while the session's fixtures still exist."""
 
-    def __init__(self, switches: Switches, judge: Callable[["Runner"], None], *, deadline: float) -> None:
+    def __init__(self, switches: Switches, judge: Callable[["Runner"], None]) -> None:
         self._switches = switches
         self._judge = judge
-        self._deadline = deadline
+        self._killers: dict[tuple[Path, str], set[Test]] = defaultdict(set)
         self._tests: dict[int, list[Test]] = defaultdict(list)
         self._passes_in_fork: dict[Test, bool] = {}
         self._forked = False
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         for item in session.items:
-            if time.monotonic() > self._deadline:
-                break
             self._observe(item)
             if session.testsfailed:
                 raise session.Failed("the tests must pass without a mutant")
@@ -63,11 +62,14 @@ class Runner:
 
     def kills(self, number: int, budget_seconds: float) -> bool:
         """Return whether a test fails with this mutant. No further test starts after `budget_seconds`."""
-        own_file = f"test_{self._switches.mutants[number].path.stem}"
+        mutant = self._switches.mutants[number]
+        own_file = f"test_{mutant.path.stem}"
+        killers = self._killers[mutant.path, mutant.function]
 
         def priority(test: Test) -> tuple[bool, float]:
             # The module's own tests are more likely to fail, so they run before slightly faster ones.
-            weight = 1 if test.item.path.name.startswith(own_file) else 4
+            # The same applies to the tests that have killed another mutant of this function.
+            weight = 1 if test in killers else 3 if test.item.path.name.startswith(own_file) else 12
             return number not in test.raised, weight * test.cpu_seconds
 
         tests = []
@@ -80,6 +82,7 @@ class Runner:
             if failed not in self._passes_in_fork:
                 self._passes_in_fork[failed] = not self._first_failure([failed], None)
             if self._passes_in_fork[failed]:
+                killers.add(failed)
                 return True
             print(f"Ignoring {failed.item.nodeid}, which fails in a forked process without a mutant.")
             tests = tests[tests.index(failed) + 1 :]
