@@ -218,7 +218,7 @@ def _state_without_remaining_work(target: workloads.Target) -> tuple[str, str]:
         return "Complete", "The workload has no pods."
     nodes = target.rollout.status.nodes if target.rollout else ()
     # A DaemonSet does not count its offline nodes.
-    if any(node.state == "Offline" for node in nodes):
+    if any(node.state == "Offline" or node.reason == NODE_OFFLINE for node in nodes):
         return "Progressing", "The pods start when one of their nodes is online."
     return "Complete", "The DaemonSet has no pods, because it selects no node that is online."
 

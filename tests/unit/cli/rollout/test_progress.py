@@ -97,11 +97,20 @@ def test_stable_revision_is_complete_only_when_its_online_pods_are_ready(workloa
     assert state_of(stable(workload_type, nodes, desired=2))[0] == phase
 
 
+@pytest.mark.parametrize(("reason", "phase"), [("", "Progressing"), ("NodeLost", "Blocked")])
+def test_late_node_of_a_halted_rollout_is_reported_as_blocked(reason, phase):
+    status = StagedRolloutStatus(phase="Complete", reason=reason, nodes=(SOAKED, DOWNLOADING))
+    target = stable(apps_v1.Deployment, status.nodes, desired=2)
+    assert state_of(target._replace(rollout=StagedRollout(status=status)))[0] == phase
+
+
 def test_finished_waves_do_not_wait_for_several_pods_of_an_offline_node():
     assert state_of(stable(apps_v1.Deployment, (SOAKED, OFFLINE), desired=3))[0] == "Complete"
 
 
-@pytest.mark.parametrize(("nodes", "phase"), [((OFFLINE,), "Progressing"), ((), "Complete")])
+@pytest.mark.parametrize(
+    ("nodes", "phase"), [((OFFLINE,), "Progressing"), ((PINNED_OFFLINE,), "Progressing"), ((), "Complete")]
+)
 def test_first_revision_of_a_daemon_set_waits_for_its_only_node(nodes, phase):
     assert state_of(stable(apps_v1.DaemonSet, nodes, desired=0))[0] == phase
 
