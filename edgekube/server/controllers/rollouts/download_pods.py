@@ -1,7 +1,8 @@
 """Makes another node download an update's images if the new pod cannot stay on the old pod's node.
 
 A node receives a request and its pull Secrets only for one of its pods. The request therefore goes on a
-*download pod*, whose containers never start. A workload has at most one, which the old pod owns.
+*download pod*, whose containers never start. A workload has at most one on each node. One old pod owns it,
+and all old pods whose replacements would go to that node wait for it.
 """
 
 import dataclasses
@@ -69,11 +70,32 @@ class DownloadPods:
         )
 
     async def sync(self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter) -> set[str]:
-        """Return the UID of the old pod that must wait for another node, if any.
+        """Return the UIDs of the old pods that must wait for another node.
 
         Args:
             steps: The intended recreations of working pods.
         """
+        downloads = await self._delete_obsolete(workload, steps)
+        by_node = {pod.spec.node_name: pod for pod in downloads.values()}
+        held = set()
+        for step in steps:
+            uid = step.replica.pod.metadata.uid
+            download = downloads.get(uid)
+            if download is None:
+                node = workload.fit_of(step.replica, step.goal.revision).node
+                if node == step.replica.node or not self._is_online(node):
+                    continue
+                download = by_node.get(node) or await self._start(workload, step, node=node, writer=writer)
+                if download is None:
+                    continue
+                by_node[node] = download
+            if not _is_over(download):
+                held.add(uid)
+        return held
+
+    async def _delete_obsolete(self, workload: Workload, steps: Sequence[Step]) -> dict[str, core_v1.Pod]:
+        """Delete the download pods that serve no step. Return the others by the UID of their old pod."""
+        downloads = {}
         for pod in tuple(self._by_workload.of((self._kind, key_of(workload.owner)))):
             if pod.metadata.deletion_timestamp:
                 continue
@@ -86,34 +108,40 @@ class DownloadPods:
                 or not self._is_online(pod.spec.node_name)
             ):
                 await self._writer.delete(pod)
-                continue
-            condition = pod_rollouts.update_condition(pod)
-            is_over = not is_active(pod) or (condition is not None and condition.status == "True")
-            return set() if is_over else {step.replica.pod.metadata.uid}
-        for _, replica, goal in steps:
-            node = workload.fit_of(replica, goal.revision).node
-            if node == replica.node or not self._is_online(node):
-                continue
-            try:
-                new = await writer.preview(replica, goal)
-                pod = await self._writer.create(download_pod(workload, replica.pod, new=new, node=node))
-            except StatusError as error:
-                if not is_rejection(error):
-                    raise
-                # A quota that has no room for another pod must not block the update.
-                self._events.warning(
-                    workload.owner, "UpdateDownloadFailed", f"Node {node} cannot download first: {error}"
-                )
-                break
-            await writer.request_download(
-                pod, replica, goal=dataclasses.replace(goal, window=None, keeps_node=True)
+            else:
+                downloads[step.replica.pod.metadata.uid] = pod
+        return downloads
+
+    async def _start(
+        self, workload: Workload, step: Step, *, node: str, writer: StepWriter
+    ) -> core_v1.Pod | None:
+        """Create a download pod on a node. Return None if the API server rejects it."""
+        _, replica, goal = step
+        try:
+            new = await writer.preview(replica, goal)
+            pod = await self._writer.create(download_pod(workload, replica.pod, new=new, node=node))
+        except StatusError as error:
+            if not is_rejection(error):
+                raise
+            # A quota that has no room for another pod must not block the update.
+            self._events.warning(
+                workload.owner, "UpdateDownloadFailed", f"Node {node} cannot download first: {error}"
             )
-            return {replica.pod.metadata.uid}
-        return set()
+            return None
+        await writer.request_download(
+            pod, replica, goal=dataclasses.replace(goal, window=None, keeps_node=True)
+        )
+        return pod
 
     def _is_online(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))
         return node is not None and is_node_ready(node)
+
+
+def _is_over(download: core_v1.Pod) -> bool:
+    """Return whether a node has the images, or has rejected or evicted the download pod."""
+    condition = pod_rollouts.update_condition(download)
+    return not is_active(download) or (condition is not None and condition.status == "True")
 
 
 def _workload_of(pod: core_v1.Pod) -> Iterable[tuple[str, Key]]:

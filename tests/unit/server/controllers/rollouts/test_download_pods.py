@@ -32,11 +32,13 @@ def download_for(name):
 OWN = download_for("a")
 
 
-async def held_pods(writer, existing=()):
-    context = offline_context({NODES: [node("a"), node("b"), node("c", ready=False)], PODS: existing})
-    app = workload([pod("a")], fits={("a", "new"): Fit(destination=Destination.ELSEWHERE, node="b")})
-    step = Step(Action.RECREATE, replicas_of(app)[0], Goal(revision="new", id="new-0"))
-    return await download_pods.DownloadPods(context, "Deployment").sync(app, [step], writer=writer)
+async def held_pods(writer, existing=(), *, moves=("ab",)):
+    """Return the pods that must wait. Each move consists of the names of a pod and of its next node."""
+    context = offline_context({NODES: [*map(node, "abde"), node("c", ready=False)], PODS: existing})
+    fits = {(name, "new"): Fit(destination=Destination.ELSEWHERE, node=target) for name, target in moves}
+    app = workload([pod(name) for name, _ in moves], fits=fits)
+    steps = [Step(Action.RECREATE, each, Goal(revision="new", id="new-0")) for each in replicas_of(app)]
+    return await download_pods.DownloadPods(context, "Deployment").sync(app, steps, writer=writer)
 
 
 @cases(
@@ -55,6 +57,24 @@ async def held_pods(writer, existing=()):
 async def test_pod_waits_for_its_own_download_on_an_online_node(writer, existing, held, deleted, created):
     assert await held_pods(writer, [existing]) == set(held)
     assert (writer.delete.called, writer.create.called) == (deleted, created)
+
+
+@cases(
+    "moves, existing, held, created",
+    {
+        "same node": (("ab", "db"), [], "ad", "b"),
+        "same node, which downloads": (("ab", "db"), [announced("b", "", **OWN)], "ad", ""),
+        "same node, which has downloaded": (("ab", "db"), [announced("b", **OWN)], "", ""),
+        "two nodes": (("ab", "de"), [], "ad", "be"),
+        "two nodes, of which one has downloaded": (("ab", "de"), [announced("b", **OWN)], "d", "e"),
+        "second pod stays": (("ab", "dd"), [], "a", "b"),
+        "second node is offline": (("ab", "dc"), [], "a", "b"),
+        "choice of the node has changed": (("ae",), [announced("b", **OWN)], "", ""),
+    },
+)
+async def test_every_moving_pod_waits_for_its_next_node(writer, moves, existing, held, created):
+    assert await held_pods(writer, existing, moves=moves) == set(held)
+    assert sorted(call.args[0].spec.node_name for call in writer.create.call_args_list) == list(created)
 
 
 async def test_download_pod_attracts_the_replacement_and_gets_no_token(writer):
