@@ -3,7 +3,7 @@
 from copy import deepcopy
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from edgekube.api import structural
@@ -82,10 +82,14 @@ def test_structural_schema_defaulting_is_idempotent(tree, schema):
 
 
 @given(trees, roots)
-def test_pruning_unknown_fields_does_not_change_the_number_of_validation_errors(tree, schema):
-    before = len(validation_errors(tree, schema))
+@example({"a": None, "b": 1}, {"properties": {"a": {"type": "string"}, "b": {"type": "string"}}})
+def test_pruning_adds_no_validation_error_and_removes_only_those_about_null(tree, schema):
+    """Like Kubernetes, pruning removes a null field that is not nullable and has no default."""
+    before = {cause.message for cause in validation_errors(tree, schema)}
     structural.prune(tree, schema)
-    assert len(validation_errors(tree, schema)) == before
+    after = {cause.message for cause in validation_errors(tree, schema)}
+    assert after <= before
+    assert all(message.endswith(': "null"') for message in before - after)
 
 
 @pytest.mark.parametrize(

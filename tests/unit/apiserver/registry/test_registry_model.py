@@ -143,7 +143,8 @@ class RegistryStateMachine(RuleBasedStateMachine):
     def delete_several(self, label):
         selector = ",".join(f"{key}={value}" for key, value in label.items())
         assert self.send("DELETE", MAPS, labelSelector=selector)[0] == 200
-        for name in [name for name, entry in self.model.items() if label.items() <= entry[1].items()]:
+        # The server deletes the objects in the order of their names.
+        for name in sorted(name for name, entry in self.model.items() if label.items() <= entry[1].items()):
             if self.model[name][3]:
                 self.record(name, self.send("GET", f"{MAPS}/{name}")[1])
             else:

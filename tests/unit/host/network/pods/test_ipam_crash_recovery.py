@@ -4,6 +4,7 @@ The first test runs the allocator against a dictionary that stands in for the ke
 order. The second uses the real pod network and crashes at each step of attaching and detaching a pod.
 """
 
+import math
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -39,14 +40,14 @@ class Agent:
     kernel: dict[str, str] = field(default_factory=dict)
     confirmed: dict[str, str] = field(default_factory=dict)
     """The addresses that `attach` has confirmed and that have not been detached since, by pod UID."""
-    steps_left: int = 9
+    steps_left: float = math.inf
     """The number of steps left before the process is killed."""
 
     def __post_init__(self) -> None:
         self.start()
 
     def start(self) -> None:
-        self.steps_left = 9
+        self.steps_left = math.inf
         self.store = PodAddressAllocator("10.244.1.0/29", self.path, reserved=frozenset({"10.244.1.1"}))
         self.store.adopt(self.kernel)
         for uid in [uid for uid in self.store.all() if uid not in self.kernel]:
