@@ -3,6 +3,8 @@
 - When a connection attempt is canceled, aiomqtt still logs in and keeps the connection open.
 - aiomqtt ignores a disconnection that arrives together with the broker's CONNACK.
 - paho does not close a socket whose TLS handshake fails.
+- If the broker refuses the client's certificate, aiomqtt reports only a timeout. paho logs an error for each
+  attempt, and misses the TLS alert if the connection has already been reset.
 - When a connection ends, aiomqtt keeps watching the closed socket.
 - When a connection ends, aiomqtt also leaves an exception unretrieved.
 - Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
@@ -14,7 +16,9 @@
 """
 
 import asyncio
+import contextlib
 import socket
+import ssl
 import time
 from collections.abc import Iterable
 from types import TracebackType
@@ -50,6 +54,8 @@ class _PropertylessClient(PahoClient):
     """A paho client that reads messages in batches and skips their unused MQTT properties."""
 
     _opened_socket: socket.socket
+    tls_error = ""
+    """The last TLS error that a read has raised, such as the broker's alert about a revoked certificate."""
 
     def open_socket(self, options: Iterable[SocketOption]) -> socket.socket:
         """Perform the blocking TCP and TLS handshakes. This changes no state and calls no callbacks."""
@@ -101,7 +107,20 @@ class _PropertylessClient(PahoClient):
             raise ConnectionAbortedError(
                 "the MQTT broker exceeded the limits that were negotiated for the connection"
             )
-        return super()._sock_recv(bufsize)
+        try:
+            return super()._sock_recv(bufsize)
+        except ssl.SSLError as error:
+            self.tls_error = str(error)
+            raise
+
+    def _sock_send(self, buf: bytes | bytearray) -> int:
+        try:
+            return super()._sock_send(buf)
+        except (ssl.SSLError, ConnectionError):
+            # The broker may have sent an alert before it reset the connection.
+            with contextlib.suppress(OSError):
+                self._sock_recv(1)
+            raise
 
     def _handle_publish(self) -> MQTTErrorCode:
         # The packet contains the topic, packet identifier, properties and payload (MQTT 5.0, section 3.3.2).
@@ -176,6 +195,7 @@ class MqttClient(aiomqtt.Client):
             clean_start=self._clean_start,
             properties=self._properties,
         )
+        client.disable_logger()
         try:
             client.send_connect(await open_in_thread(lambda: client.open_socket(self._socket_options)))
         except OSError as error:
@@ -183,8 +203,9 @@ class MqttClient(aiomqtt.Client):
         # `wait_for` would cancel the future, which aiomqtt's callbacks do not expect.
         await asyncio.wait([self._connected], timeout=self.timeout)
         if not self._connected.done():
-            raise aiomqtt.MqttError("Operation timed out")
+            raise aiomqtt.MqttError(client.tls_error or "Operation timed out")
         self._connected.result()
+        client.enable_logger(self._logger)
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None

@@ -20,7 +20,6 @@ from tests.support.e2e.harness import free_port
 from tests.support.waiting import eventually
 
 pytestmark = [
-    pytest.mark.expected_logs("the MQTT broker refuses this board"),
     pytest.mark.e2e,
     pytest.mark.timeout(240),
     pytest.mark.attack("stolen board", "regains access after its node is removed"),

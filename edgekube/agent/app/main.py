@@ -37,6 +37,7 @@ from edgekube.lib.filesystem import wide_stat
 from edgekube.lib.problems import Problems
 from edgekube.lib.process import open_files, single_heap
 from edgekube.lib.supervisor import Component, supervise
+from edgekube.protocol import mqtt
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +68,8 @@ class RemovalNotice(logging.Filter):
         if ALERT in record.getMessage():
             record.msg = self._text
             record.args = ()
+            record.levelno = logging.ERROR
+            record.levelname = "ERROR"
         return True
 
 
@@ -97,7 +100,7 @@ def _run(options: AgentOptions, problems: Problems, publisher: HealthPublisher) 
                 forwarding_for_join(options.websocket_url, problems, certificate=paths.api_certificate)
             )
         member = ensure_member(options, paths)
-    logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
+    mqtt.log.addFilter(RemovalNotice(paths.membership))
     _set_oom_score_adj(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()

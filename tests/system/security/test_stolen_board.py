@@ -16,7 +16,6 @@ from tests.system.outages.offline.observations import processes
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.timeout(300),
-    pytest.mark.expected_logs("the MQTT broker refuses this board"),
 ]
 
 MIRROR_POD = {

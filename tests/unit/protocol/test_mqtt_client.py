@@ -5,6 +5,7 @@ import contextlib
 import gc
 import socket
 import ssl
+import struct
 import threading
 
 import aiomqtt
@@ -200,3 +201,22 @@ async def test_client_detects_that_the_broker_closes_the_connection_right_after_
         peer.sendall(ACCEPTED)
     with pytest.raises(aiomqtt.MqttError, match="Disconnected"):
         await asyncio.wait_for(task, WAIT_SECONDS)
+
+
+@pytest.mark.parametrize("is_reset_first", [False, True])
+async def test_tls_alert_after_the_handshake_is_raised_and_not_logged(listener, tls, caplog, is_reset_first):
+    """In TLS 1.3, the client has finished its handshake before the broker checks its certificate."""
+    client_context, broker_context = tls
+    broker_context.verify_mode = ssl.CERT_REQUIRED
+    task = start(create_client(listener, tls_context=client_context, timeout=0.2))
+    peer = await accept(listener)
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with peer.dup() as same_connection:
+        # This call blocks the event loop, so the client cannot send its CONNECT packet yet.
+        with pytest.raises(ssl.SSLError):
+            broker_context.wrap_socket(peer, server_side=True)
+        if is_reset_first:
+            same_connection.close()
+        with pytest.raises(aiomqtt.MqttError, match="ALERT_CERTIFICATE_REQUIRED"):
+            await task
+    assert not [record for record in caplog.records if record.name == "mqtt"]
