@@ -17,6 +17,8 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from edgekube.api import cron
+from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.client import kubeconfig
 from edgekube.client.rest import RestClient
 from edgekube.host.runtime.podman.service import IDLE_SECONDS
@@ -130,6 +132,7 @@ def measure_start(cluster_type):
 def measure_idle(cluster_type, seconds):
     with running_cluster(cluster_type) as (cluster, _):
         time.sleep(SETTLE_SECONDS)
+        _skip_daily_snapshot(seconds)
         before = _usage(cluster)
         time.sleep(seconds)
         rates = {row: (value - before[row]) / seconds for row, value in _usage(cluster).items()}
@@ -142,6 +145,14 @@ def measure_idle(cluster_type, seconds):
         publish.SERVER_ANONYMOUS: server.anonymous / MIB,
         **rates,
     }
+
+
+def _skip_daily_snapshot(seconds):
+    """Wait for the daily snapshot if it is due. Extrapolating from 15 minutes would count it 96 times."""
+    now = time.time()
+    remaining = cron.parse(BackupConfiguration().schedule).next(now) - now
+    if remaining < seconds + SETTLE_SECONDS:
+        time.sleep(remaining + SETTLE_SECONDS)
 
 
 def _usage(cluster):
