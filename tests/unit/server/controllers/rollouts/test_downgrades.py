@@ -233,3 +233,29 @@ def test_protection_does_not_keep_a_trial_from_ending():
     subject = pod("b", "between", spec=CLAIM)
     assert is_protected([subject])
     assert not is_protected([subject, successor("b")])
+
+
+@pytest.mark.parametrize("volume", [CLAIM, {}], ids=["claim", "no claim"])
+def test_status_names_the_decision_if_a_lost_node_still_has_a_pod_with_a_claim(volume):
+    pods = [pod("a", "new", spec=volume), pod("a2", "new")]
+    state = {"nodes": {"a": OFFLINE}, "status": {"data_revisions": {"data": "new"}}}
+    assert ("edgekube rollout abort" in plan(observe(pods, **state)).status.message) is bool(volume)
+
+
+@cases(
+    "nodes, reason",
+    {
+        "protected": ({}, "NewerData"),
+        "offline": ({"b": OFFLINE}, "NodeOffline"),
+    },
+)
+def test_protection_does_not_hide_an_outage(nodes, reason):
+    (node,) = plan(observe([pod("b", "new", spec=CLAIM)], nodes=nodes, **PINNED)).status.nodes
+    assert node.reason == reason
+
+
+def test_failed_node_records_its_return_so_that_a_pod_that_arrives_later_is_protected():
+    state = TOLERANT | {"status": stored("b", "Failed", revision="new")}
+    status = plan(observe([pod("a"), pod("b")], **state)).status
+    assert goes_back(pod("b", "new", spec=CLAIM), state)
+    assert not goes_back(pod("b", "new", spec=CLAIM), state | {"status": asdict(status)})

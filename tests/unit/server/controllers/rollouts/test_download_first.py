@@ -239,3 +239,19 @@ def test_recreate_waits_for_an_offline_pod_only_to_protect_an_old_one(revisions,
         *(announced(f"b-{each}", revision=each) for each in revisions),
     ]
     assert plan(workload(pods, **RECREATE), BOTH_ONLINE | {"a": node("a", ready=False)}).held == set(held)
+
+
+def test_recreate_does_not_wait_for_a_pod_of_a_deleted_node():
+    described = workload([announced("a"), pod("b")], **RECREATE)
+    assert plan(described, NODES | {"b": node("b", ready=False)}).held == {"b"}
+    assert not plan(described, NODES).held
+
+
+def test_crashing_pod_without_a_registry_is_reported_if_its_images_are_missing():
+    planned = plan(workload([announced("a", "DownloadBlocked", **CRASHING)]), NODES)
+    assert (planned.steps, len(planned.failures)) == ([], 1)
+
+
+def test_pod_is_held_before_its_node_responds_to_a_download_that_always_pulls():
+    update = encode(PodUpdate(id="new-0", images=("app:new",), always_pull=("app:new",)))
+    assert plan(workload([pod("a", annotations={UPDATE_ANNOTATION: update})]), NODES).held == {"a"}

@@ -8,7 +8,7 @@ import pytest
 from edgekube.server.controllers.rollouts.health import observe_health
 from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.workload import preferring_node
-from tests.support.rollout_states import in_place, node, observe, pod, workload
+from tests.support.rollout_states import TIME, in_place, node, observe, pod, workload
 from tests.support.tables import cases
 
 READY = pod("a")
@@ -245,3 +245,48 @@ def test_further_reports_do_not_extend_the_excuse_for_a_canceled_trial():
 @cases("last, expected", {"still unready": (UNREADY, True), "ready again": (READY, False)})
 def test_loss_of_readiness_ends_when_the_pod_is_ready(last, expected):
     assert measure({0: READY, 500: UNREADY, 510: last}).has_lost_readiness is expected
+
+
+def test_pod_that_is_being_deleted_is_no_evidence_of_an_outage():
+    assert measure({0: READY, 500: UNREADY}).has_lost_readiness
+    assert measure({0: READY, 500: pod("a", ready=False, deletionTimestamp=TIME)}) is None
+
+
+ON_TRIAL = {"annotations": in_place("a", "Trial").metadata.annotations}
+SUSPENDED = {"status": {"conditions": [{"type": "Ready", "status": "False", "reason": "PodSuspended"}]}}
+
+
+@cases(
+    "states, count",
+    {
+        "keeps running": ([{}, {}], 0),
+        "reported twice": ([{}, SUSPENDED, SUSPENDED], 1),
+        "trial begins": ([{}, SUSPENDED | ON_TRIAL], 0),
+        "trial ends": ([ON_TRIAL, SUSPENDED], 0),
+    },
+)
+def test_each_suspension_outside_a_trial_counts_once(states, count):
+    assert measure({now: pod("a", **state) for now, state in enumerate(states)}).suspensions == count
+
+
+@cases("state, crashed_at", {"trial": (ON_TRIAL, None), "no trial": ({}, 500)})
+def test_restart_that_begins_a_trial_is_no_crash(state, crashed_at):
+    assert measure({0: READY, 500: pod("a", restarts=1, **state)}).crashed_at == crashed_at
+
+
+@pytest.mark.parametrize(("ready", "since"), [(True, 0), (False, 500)])
+def test_time_in_a_trial_counts_toward_the_soak_but_not_toward_the_timeout(ready, since):
+    assert measure({0: pod("a", ready=ready, **ON_TRIAL), 500: pod("a", ready=ready)}).since == since
+
+
+@pytest.mark.parametrize(
+    ("trial", "now", "expected"), [("Trial", 510, True), ("Trial", 700, False), ("Committed", 500, False)]
+)
+def test_node_may_leave_only_a_trial_that_was_just_canceled(trial, now, expected):
+    assert measure({0: in_place("a", trial), 500: READY, now: READY}).may_leave_trial is expected
+
+
+@pytest.mark.parametrize(("now", "kept"), [(8010, 8000), (8200, 0)])
+def test_restart_that_is_reported_just_after_a_boot_keeps_the_soak(now, kept):
+    history = {0: READY, 8000: READY, now: pod("a", restarts=1)}
+    assert measure(history, boot_at=8000).earlier_ready_seconds == kept

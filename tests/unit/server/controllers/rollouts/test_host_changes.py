@@ -3,12 +3,12 @@
 import dataclasses
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from edgekube.api.edge.failure_causes import CONTAINER_CAUSE_PREFIX
 from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
 from edgekube.api.edge.os_updates import OS_UPDATES_ANNOTATION
-from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave, WaveStatus
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.server.controllers.rollouts.host_changes import (
@@ -318,3 +318,55 @@ def test_trial_may_begin_while_the_window_is_open(reason, expected):
 def test_carrier_that_has_skipped_its_security_updates_does_not_soak():
     assert members(observed([carrier(successor("b", "Committed"))]))["b"].is_ready_for(0)
     assert not members(observed([carrier(pod("b", "new"))]))["b"].is_ready_for(0)
+
+
+@pytest.mark.parametrize(
+    ("pods", "action"), [([announced("a")], "SWITCH"), ([pod("a"), successor("a", "Committed")], "COMMIT")]
+)
+def test_server_waits_for_neither_an_offline_agent_nor_its_own_trial(pods, action):
+    state = observed([*pods, pod("b")], "package", nodes={"a": SERVER, "b": OFFLINE})
+    assert actions(plan(state)) == {"a": action}
+
+
+@pytest.mark.parametrize(("finished", "wave"), [(["server/a"], "canary"), (["server/a", "canary"], "rest")])
+def test_wave_of_a_server_does_not_shift_the_waves_of_the_policy(finished, wave):
+    status = {"waves": tuple(WaveStatus(name=name, phase="Complete") for name in finished)}
+    result = plan(observed([pod("a", "new"), pod("b"), pod("c")], "package", status=status))
+    assert [node.wave for node in result.status.nodes] == ["server/a", wave, "rest"]
+
+
+def test_waves_stay_the_same_while_the_policy_is_missing():
+    pods = [pod("a"), pod("b")]
+    status = plan(observed(pods, policy=None, status={"waves": plan(observed(pods)).status.waves})).status
+    assert [wave.name for wave in status.waves] == ["canary", "rest", "server/a"]
+
+
+@pytest.mark.parametrize(("before", "revision"), [("Updated", "new"), ("Pending", "old")])
+def test_deleted_carrier_does_not_undo_the_change_to_its_machine(before, revision):
+    state = observed([], daemon_nodes=frozenset("b"), status=stored("b", before))
+    assert plan(state).revisions == {"b": revision}
+
+
+def test_node_that_joins_after_the_rollout_gets_its_security_updates():
+    status = {"phase": "Complete", "stable_revision": "new", "tested_revision": "new"}
+    assert actions(plan(observed([carrier(pod("b", "new"))], "updates", status=status))) == {"b": "DOWNLOAD"}
+
+
+def test_failure_to_catch_up_is_recorded_only_once():
+    pods = [pod("b", "older"), successor("b", "RolledBack", revision="old", update_id="old-0")]
+    status = stored("b", "Switching", fallback_revision="older") | {"phase": "RolledBack"}
+    for _ in range(2):
+        status = asdict(plan(observed(pods, status=status)).status)
+        assert status["message"].count("Node b failed to catch up") == 1
+
+
+@pytest.mark.parametrize(
+    ("namespace", "node", "expected"),
+    [("kube-system", OFFLINE, True), ("kube-system", {}, False), ("default", OFFLINE, False)],
+)
+def test_pending_reboot_counts_as_a_switch_only_for_an_offline_carrier(namespace, node, expected):
+    report = {"annotations": {OS_UPDATES_ANNOTATION: '{"rebootRequired": true}'}}
+    state = observed(
+        [pod("b")], namespace=namespace, nodes={"b": node | report}, status=stored("b", "Waiting")
+    )
+    assert members(state)["b"].has_started is expected

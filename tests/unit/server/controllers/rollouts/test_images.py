@@ -4,6 +4,7 @@ import dataclasses
 
 import pytest
 
+from edgekube.api.edge import stamp
 from edgekube.api.edge.image_pins import IMAGE_DIGESTS, pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_DIGESTS
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -13,8 +14,9 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     StagedRolloutSpec,
     StagedRolloutStatus,
 )
+from edgekube.api.types import meta_v1
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
-from tests.support.rollout_states import announced, in_place, pod, workload
+from tests.support.rollout_states import TIME, announced, in_place, pod, workload
 from tests.support.tables import cases
 
 REAL = f"sha256:{'1' * 64}"
@@ -125,6 +127,7 @@ def test_retry_forgets_an_unconfirmed_digest(attempt, revision, reported_by, is_
         "restarted again": ({"older": 2, "new": 3}, UNDONE, UNDONE),
         "not undone": ({"older": 2, "new": 2}, UNDONE, UNDONE),
         "tag has moved back": ({"old": 2, "new": 2}, UNDONE, UNDONE),
+        "only the second restart is undone": ({"older": 3, "new": 2}, UNDONE, UNDONE),
     },
 )
 def test_edit_does_not_release_the_image_of_an_undone_restart(restarts, downloaded, expected):
@@ -247,3 +250,65 @@ def test_running_pod_gets_missing_pins_and_keeps_those_of_a_deleted_revision():
     pods = [pod("a"), pinned(pod("b")), pinned(pod("c", "older")), pod("d", status={"phase": "Failed"})]
     images = RevisionImages(workload(pods, revisions={"old": 2, "new": 3}), status)
     assert [each.metadata.name for each, _ in images.changes()] == ["a"]
+
+
+@cases(
+    "known, others, expected",
+    {
+        "confirmed": (entry("old"), [], (REAL, "")),
+        "unconfirmed": (entry("old", FORGED, reported_by="b"), [], (UNDONE, "a")),
+        "pushed": (entry("old", pushed=True), [], (UNDONE, "a")),
+        "another revision": (entry("deleted"), [], (UNDONE, "a")),
+        "a pod has started": (entry("old"), [pod("b", "new")], (UNDONE, "a")),
+    },
+)
+def test_undone_image_is_replaced_only_by_a_confirmed_stable_one_before_it_starts(known, others, expected):
+    def template_of(revision):
+        restart = {"kubectl.kubernetes.io/restartedAt": TIME} if revision == "older" else {}
+        return pod("a", "new", annotations=restart)
+
+    report = {"type": UPDATE_DIGESTS, "status": "True", "message": f"Update new-0: app:new@{UNDONE}"}
+    status = {
+        "revision": "new",
+        "stable_revision": "old",
+        "image_digests": (known, entry("older", UNDONE, reported_by="a")),
+    }
+    assert learned([announced("a", conditions=[report]), *others], status, template_of=template_of) == [
+        expected
+    ]
+
+
+@pytest.mark.parametrize(("withdrawn", "expected"), [((), [(REAL, "a")]), (("new",), [])])
+def test_return_to_a_revision_keeps_its_digest_unless_it_was_withdrawn(withdrawn, expected):
+    status = {"revision": "old", "image_digests": (entry("new", reported_by="a"),)}
+    assert learned([], status | {"withdrawn_revisions": withdrawn}) == expected
+
+
+def test_digests_are_dropped_with_their_revision():
+    status = StagedRolloutStatus(image_digests=(entry("old"), entry("deleted")))
+    assert learn_digests(workload([]), StagedRollout(status=status)) == (entry("old"),)
+
+
+@pytest.mark.parametrize(("image", "count"), [("app:new", 1), (f"app@{REAL}", 0)])
+def test_no_pin_overrides_a_digest_in_the_template(image, count):
+    app = workload([], new_spec={"containers": [{"name": "main", "image": image}]})
+    assert len(RevisionImages(app, StagedRolloutStatus()).pins("new", "a")) == count
+
+
+@cases(
+    "source, current, state, expected",
+    {
+        "restored": ("older", "old", SAME_TAG, [REAL]),
+        "another template": ("older", "old", {}, []),
+        "deleted revision": ("deleted", "old", SAME_TAG, []),
+        "rollout has started": ("older", "new", SAME_TAG, []),
+    },
+)
+def test_undo_under_a_new_name_keeps_the_digest_of_the_restored_revision(source, current, state, expected):
+    record = stamp.encode(stamp.Record(supplements={source: {}}))
+    rollout = StagedRollout(
+        metadata=meta_v1.ObjectMeta(annotations={stamp.RECORD_ANNOTATION: record}),
+        status=StagedRolloutStatus(revision=current, image_digests=(entry(source),)),
+    )
+    digests = learn_digests(workload([], **state), rollout)
+    assert [each.digest for each in digests if each.revision == "new"] == expected

@@ -54,6 +54,7 @@ def test_node_is_a_success_only_if_all_of_its_pods_have_soaked_without_trouble(s
         "outage without a response to a ping": (UNREADY, DOWN | {"responded": ""}, "NotReady"),
         "short outage long after the soak": (UNREADY, DOWN | PROVEN, None),
         "long outage long after the soak": (UNREADY, DOWN | PROVEN | {"age": 90}, "NotReady"),
+        "running pod with a reason": (pod("a", "new", status={"reason": "NodeLost"}), {}, None),
     },
 )
 def test_node_fails_only_for_trouble_that_the_update_explains(subject, state, expected):
@@ -77,6 +78,10 @@ def test_node_fails_only_for_trouble_that_the_update_explains(subject, state, ex
             PROVEN | {"health": {"early_boots": 3}, "age": 60, "responded": ""},
             False,
         ),
+        "failure counts only once": ([UNREADY], DOWN | FAILED | {"status": COMPLETE}, False),
+        "down on an unaffected node": ([UNREADY], DOWN | {"is_same_on": lambda *_: True}, False),
+        "stopped by its node": ([NEW], {"health": {"suspensions": 3}}, True),
+        "stopped by its node after the soak": ([NEW], PROVEN | {"health": {"suspensions": 3}}, False),
     },
 )
 def test_node_is_in_doubt_only_while_the_update_may_be_harming_it(pods, state, expected):
@@ -181,3 +186,50 @@ def test_unreachable_registry_postpones_only_an_overdue_update(age, fallback, st
     pulling = pod("a", "new", waiting="ImagePullBackOff", conditions=[cause])
     found = member([pulling], age=age, before={"fallback_revision": fallback}, status=status)
     assert (found.lacks_images, found.failure) == (expected, None)
+
+
+@cases(
+    "state, expected",
+    {
+        "update": ({}, True),
+        "has never left the revision": ({"before": {"fallback_revision": "new"}}, False),
+        "rolled back": ({"status": {"phase": "RolledBack"}}, False),
+    },
+)
+def test_node_tests_only_a_released_revision_that_is_new_to_it(state, expected):
+    assert member([NEW], **state).is_testing is expected
+
+
+@cases(
+    "pods, before",
+    {
+        "interrupted switch": ([OLD], {"state": "Switching"}),
+        "equal trial": ([OLD, successor("a", update_id="between-0")], {}),
+    },
+)
+def test_switch_is_presumed_only_while_the_node_is_offline(pods, before):
+    assert member(pods, before=before, **DISCONNECTED).has_started
+    assert not member(pods, before=before).has_started
+
+
+@cases("pods, expected", {"no pod": ([], True), "old pod is back": ([OLD], False)})
+def test_update_resumes_when_a_node_without_the_images_has_a_pod_again(pods, expected):
+    assert member(pods, before={"reason": "NotDownloaded"}).lacks_images is expected
+
+
+def test_pin_releases_the_soak_that_an_edit_waits_for():
+    assert member([NEW], before={"carried_over": True}).is_carried_over
+    assert not member([NEW], before={"carried_over": True}, **PINNED).is_carried_over
+
+
+@cases("subject, expected", {"ready": (NEW, "new"), "not ready": (UNREADY, "")})
+def test_first_revision_becomes_the_fallback_as_soon_as_it_works(subject, expected):
+    assert member([subject], status=COMPLETE | {"tested_revision": ""}).fallback == expected
+
+
+@cases("tested, has_failed", {"has worked elsewhere": ("new", False), "has never worked": ("old", True)})
+def test_revision_without_waves_fails_if_no_node_can_pull_it(tested, has_failed):
+    cause = {"type": "cause.edgekube.io/main", "status": "True", "reason": "RegistryUnreachable"}
+    pulling = pod("a", "new", waiting="ImagePullBackOff", conditions=[cause])
+    state = {"before": {"fallback_revision": "old"}, "status": COMPLETE | {"tested_revision": tested}}
+    assert bool(member([pulling], age=90, **state).failure) is has_failed

@@ -84,3 +84,7 @@ def test_unready_pod_is_judged_again_when_the_boot_no_longer_excuses_it():
 def test_retry_never_reuses_the_id_of_an_earlier_attempt():
     history = [StagedRolloutStatus(attempt=a, repeats=r) for a, r in ((0, 0), (1, 0), (1, 1))]
     assert len({attempt_id(status, "new") for status in history}) == 3
+
+
+def test_wave_is_judged_again_a_minute_after_a_soaked_node_has_returned():
+    assert 60 in observe([POD], policy={"soak_seconds": 600}).deadlines(POD)

@@ -291,3 +291,28 @@ def test_working_pod_is_kept_while_another_replica_may_take_its_room(pods, missi
 async def test_pod_without_a_node_can_always_be_replaced(state, is_refused):
     _, fit = await checked(workload([pod("a", **state)]), taints=CLOSED["taints"])
     assert fit.is_refused == is_refused
+
+
+@pytest.mark.parametrize("goal", [{"is_recovery": True}, {"is_untested": True}])
+async def test_refusal_that_also_applies_to_a_recovery_is_kept_so_that_it_is_reported(goal):
+    app = workload([pod("a")], new_spec={"nodeSelector": {"tpyo": "yes"}})
+    checks, _ = await checked(app, **goal)
+    checks.reconsider({"a"})
+    assert checks.begin(app, ()).fits["a", "new"].is_refused
+
+
+async def test_refusal_is_not_checked_again_after_its_revision_is_deleted():
+    checks, _ = await checked(workload([pod("a")]), taints=CLOSED["taints"])
+    assert checks.due(1000)
+    checks.begin(workload([pod("a")], revision="old", revisions={"old": 1}), ())
+    assert not checks.due(1000)
+
+
+async def test_successful_check_is_not_repeated():
+    checks, _ = await checked(workload([pod("a")]))
+    assert checks.requeue_after(100) is None
+
+
+async def test_stateful_set_can_drop_a_claim_that_no_longer_exists():
+    _, fit = await checked(workload([pod("a", spec=VOLUME)], owner=owner("StatefulSet")))
+    assert not fit.is_refused

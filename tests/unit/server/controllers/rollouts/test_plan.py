@@ -657,6 +657,8 @@ def test_ordered_statefulset_waits_only_for_an_earlier_pod_that_is_offline(nodes
         "healthy": ([pod("b")], PARALLEL, "a"),
         "broken pod of a StatefulSet": ([pod("b", ready=False)], PARALLEL, "b"),
         "trial of a superseded revision": ([pod("b"), successor("b", update_id="older-0")], {}, "b"),
+        "broken pod of a Deployment": ([pod("b", ready=False)], {}, "a"),
+        "daemon without a pod": ([], DAEMONS, "a"),
     },
 )
 def test_canary_is_a_node_that_is_already_disturbed(pods, state, canary):
@@ -775,6 +777,13 @@ def test_rollout_ends_if_only_finished_waves_remain():
         "no data": ("new", {}, {}, False),
         "rolled back": ("new", HOST_DATA, {"status": ROLLED_BACK}, False),
         "no node": ("new", HOST_DATA | {"nodeName": ""}, {}, False),
+        "pinned after the rollout": (
+            "new",
+            HOST_DATA,
+            {"status": COMPLETE, "spec": {"pins": {"a": "old"}}},
+            True,
+        ),
+        "daemon": ("new", HOST_DATA, DAEMONS, False),
     },
 )
 def test_replacement_inherits_the_node_whose_files_a_newer_revision_wrote(revision, spec, state, is_recorded):
@@ -857,6 +866,12 @@ def test_new_pod_on_a_node_of_a_later_wave_can_go_back(state, action):
         "other pod is out of service": (pod("a2", ready=False), {"age": 60}, WINDOW),
         "rollout was just aborted": (pod("a2", "new"), {"spec": {"aborted_revision": "new"}}, None),
         "pinned": (pod("a2", "new"), {"spec": {"pins": {"a": "old"}}, "status": ROLLED_BACK}, WINDOW),
+        "other pod is down": (pod("a2", ready=False), {"age": 90}, None),
+        "pinned revision is down": (
+            pod("a2", "older", ready=False),
+            {"age": 90, "spec": {"pins": {"a": "older"}}},
+            WINDOW,
+        ),
     },
 )
 def test_window_protects_a_working_pod_unless_it_is_rolled_back(other, state, window):
@@ -930,3 +945,134 @@ def test_rollout_is_planned_again_in_time_to_name_the_node_that_is_stalled():
 @pytest.mark.parametrize(("revision", "goal"), [("older", "older"), ("deleted", "old")])
 def test_mistyped_pin_never_requires_a_revision_that_is_gone(revision, goal):
     assert planned([pod("a", revision)], spec={"pins": {"a": "typo"}}).revisions == {"a": goal}
+
+
+@cases(
+    "state, pings",
+    {
+        "end of the soak": ({"age": 60}, {"a"}),
+        "during the soak": ({"age": 59}, set()),
+        "end of the wave": ({"age": 60, "status": CANARY_PASSED}, {"a"}),
+        "paused": ({"age": 60, "status": CANARY_PASSED, "spec": {"paused": True}}, set()),
+        "catching up": ({"status": COMPLETE}, set()),
+    },
+)
+def test_node_is_not_pinged_early_because_its_response_would_count_later(state, pings):
+    assert plan(replace(observe([pod("a", "new")], **state), responded=frozenset())).pings == pings
+
+
+@pytest.mark.parametrize(("since", "pings"), [(0, {"a"}), (30, set())])
+def test_node_that_kept_rebooting_is_pinged_only_when_all_its_pods_have_soaked(since, pings):
+    observed = observe([pod("a", "new"), pod("a2", "new")], age=60)
+    observed.health["a"] = observed.health["a"]._replace(early_boots=3, since=since)
+    assert plan(replace(observed, responded=frozenset())).pings == pings
+
+
+@pytest.mark.parametrize(
+    ("ready", "age", "witnesses"), [(True, 10, {"a"}), (True, 9, set()), (False, 10, set())]
+)
+def test_response_releases_a_recreation_only_after_the_new_pod_is_available(ready, age, witnesses):
+    assert planned([pod("a", "new", ready=ready)], age=age).witnesses == witnesses
+
+
+@pytest.mark.parametrize(("soaked", "phase"), [(True, "Complete"), (False, "Progressing")])
+def test_empty_wave_relies_only_on_a_node_that_has_passed_its_soak(soaked, phase):
+    status = CANARY_PASSED | stored("a", "Updated", wave="canary", soaked=soaked)
+    policy = {"waves": CANARY, "soak_seconds": 600}
+    assert planned([pod("a", "new")], policy=policy, status=status, age=60).status.phase == phase
+
+
+def test_pin_takes_effect_after_a_rollback():
+    state = {"status": ROLLED_BACK | stored("a", "Failed"), "spec": {"pins": {"b": "older"}}}
+    assert actions(planned([pod("a"), pod("b")], **state)) == {"b": "DOWNLOAD"}
+
+
+def test_rollback_is_recorded_only_once():
+    status = planned([pod("a")], status=ROLLED_BACK | stored("a", "Failed")).status
+    assert status.withdrawn_revisions == ("new",)
+
+
+@cases(
+    "others, action",
+    {
+        "withdrawn revision": ([pod("b2", "older")], "DOWNLOAD"),
+        "passed trial": ([pod("b2"), successor("b2", "Committed")], "COMMIT"),
+    },
+)
+def test_new_pod_on_a_node_of_a_later_wave_does_not_hinder_the_other_pods_there(others, action):
+    status = stored("b", "Pending", wave="rest") | {"withdrawn_revisions": ("older",)}
+    result = planned([pod("a", "new"), pod("b", "new"), *others], policy={"waves": CANARY}, status=status)
+    assert actions(result) == {"b2": action}
+
+
+@cases(
+    "state, phase",
+    {
+        "no obstacle": ({}, "Progressing"),
+        "policy is missing": ({"policy": None}, "Blocked"),
+        "nodes are offline": (DAEMONS | {"nodes": {"a": OFFLINE, "b": OFFLINE}}, "Blocked"),
+    },
+)
+def test_deferred_waves_do_not_hide_that_a_rollout_is_blocked(state, phase):
+    assert planned([], missing=2, status={"waves_deferred": True}, **state).status.phase == phase
+
+
+def test_broken_pod_does_not_open_a_wave_to_other_unselected_nodes():
+    selector = meta_v1.LabelSelector(match_labels={"canary": "yes"})
+    result = planned(
+        [pod("a"), pod("b", ready=False), pod("c")],
+        policy={"waves": (Wave(name="canary", nodes=2, node_selector=selector),)},
+        nodes={"c": {"labels": {"canary": "yes"}}},
+        age=90,
+        **PARALLEL,
+    )
+    assert result.revisions == {"a": "old", "b": "new", "c": "new"}
+
+
+def test_soak_from_before_an_edit_does_not_pass_the_first_wave():
+    status = stored("a", "Updated", soaked=True, carried_over=True)
+    result = planned([pod("a", "new"), pod("b"), pod("c")], policy={"waves": CANARY}, status=status, age=60)
+    assert (result.status.waves[0].phase, actions(result)) == ("Updating", {"b": "DOWNLOAD"})
+
+
+@pytest.mark.parametrize(("tested", "revision"), [("old", "old"), ("", "new")])
+def test_node_goes_back_before_a_fix_only_if_a_revision_has_worked(tested, revision):
+    status = {"tested_revision": tested, "withdrawn_revisions": ("older",)}
+    assert planned([pod("a", "older")], status=status).revisions == {"a": revision}
+
+
+@cases(
+    "pods, revision",
+    {
+        "its trial has begun": ([pod("b", "older"), successor("b")], "new"),
+        "no trial": ([pod("b", "older")], "older"),
+        "trial of another update": ([pod("b", "older"), successor("b", update_id="other-0")], "older"),
+        "no pod": ([], "older"),
+    },
+)
+def test_unaffected_node_does_not_begin_to_catch_up_during_a_rollout(pods, revision):
+    result = planned(
+        [pod("a"), *pods],
+        status=stored("b", "Pending", fallback_revision="older"),
+        is_same_on=lambda node, *pair: node == "b" and "older" not in pair,
+        **DAEMONS,
+    )
+    assert result.revisions["b"] == revision
+
+
+@pytest.mark.parametrize(("soaked", "revision"), [(True, "new"), (False, "old")])
+def test_node_that_has_soaked_is_not_downgraded_if_it_returns_without_its_pod(soaked, revision):
+    status = stored("b", "Offline", reason="NodeOffline", soaked=soaked)
+    assert planned([pod("a"), successor("a")], status=status, **DAEMONS).revisions["b"] == revision
+
+
+@cases(
+    "node, phase",
+    {
+        "offline": (OFFLINE, "Progressing"),
+        "full disk": ({"conditions": [{"type": "DiskPressure", "status": "True"}]}, "Blocked"),
+    },
+)
+def test_intermittent_connection_explains_no_other_obstacle_of_a_wave(node, phase):
+    shop = node | {"annotations": {"edgekube.io/connection": "intermittent"}}
+    assert planned([pod("a")], nodes={"a": shop}).status.phase == phase

@@ -4,6 +4,7 @@ import dataclasses
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge import host_changes
 from edgekube.api.edge.image_pins import ImagePin, PodImages, pod_images_of
@@ -189,3 +190,20 @@ async def test_images_for_a_rollback_are_stored_or_the_outage_is_raised(writer):
         await subject.set_images(pod("a"), images)
     await subject.set_images(pod("a"), images)
     assert pod_images_of(patched(writer)) == images
+
+
+async def test_outage_of_the_api_does_not_count_as_a_preview_without_a_policy(writer):
+    with pytest.raises(ServiceUnavailable):
+        await apply(Action.DOWNLOAD, [pod("a")], error=ServiceUnavailable("no store"), owner=owner(policy=""))
+    await apply(Action.DOWNLOAD, [pod("a")], error=DENIED, owner=owner(policy=""))
+    writer.patch.assert_called_once()
+
+
+@pytest.mark.parametrize(("namespace", "expected"), [("kube-system", False), ("default", True)])
+async def test_carrier_leaves_the_check_of_the_connection_to_its_machine(writer, namespace, expected):
+    new = pod("created", "new", annotations={host_changes.ANNOTATION: "{}"})
+    new = replace(new, metadata=replace(new.metadata, namespace=namespace))
+    app = dataclasses.replace(workload([pod("a")]), new_pod=lambda *_: new)
+    step = Step(Action.SWITCH, replicas_of(app)[0], dataclasses.replace(GOAL, is_untested=True))
+    await pod_writer.StepWriter(None, None, workload=app, **TIMES).apply(step)
+    assert replacement_of(writer.create.call_args.args[0]).checks_connection is expected

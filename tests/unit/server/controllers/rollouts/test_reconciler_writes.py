@@ -17,6 +17,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     Wave,
 )
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts import reconciler
@@ -345,3 +346,84 @@ def test_only_a_pin_starts_an_older_revision_on_the_data_of_a_host(pins, expecte
     status = {"revisions": {"old": 1, "new": 2}, "data_revisions": {"node/a": "new"}}
     stored = observe([], spec={"pins": pins}, status=status).rollout
     assert reconciler.Directions(rollout=stored).revision_for("a") == expected
+
+
+async def test_rollout_waits_for_the_caches_that_it_reads():
+    reconciler.RolloutReconciler(offline_context({}), "Deployment").watch(controller := Mock())
+    calls = [*controller.wait_for.mock_calls, *controller.watch.mock_calls]
+    assert {core.NAMESPACES.plural, RESOURCE_CLAIM_TEMPLATES.plural} <= {
+        call.args[0].resource.plural for call in calls
+    }
+
+
+@pytest.mark.parametrize(("promoted", "kept"), [("new", "new"), ("older", "")])
+async def test_promotion_lasts_only_while_its_revision_is_current(rollout, promoted, kept):
+    stored = (await rollout.reconcile(PODS)).rollout
+    rollout.informers.of(STAGED_ROLLOUTS).set(
+        replace(stored, spec=replace(stored.spec, promoted_revision=promoted))
+    )
+    rollout.writer.update.side_effect = lambda obj, **_: obj
+    assert (await rollout.reconcile(PODS)).rollout.spec.promoted_revision == kept
+
+
+async def test_delayed_progress_is_stored_within_seconds(rollout):
+    rollout.clock.return_value = 1000.0
+    await rollout.reconcile(PODS)
+    assert (await rollout.reconcile([announced("a", "Downloading"), *PODS[1:]])).requeue_after == 3
+
+
+@cases(
+    "pods, writes",
+    {
+        "downloading": ([announced("a", "Downloading")], 1),
+        "deleted for the update": ([announced("a")], 2),
+        "lost before its download": ([], 2),
+    },
+)
+async def test_cause_of_the_deletion_of_a_stateful_pod_is_stored_at_once(rollout, pods, writes):
+    state = NO_TRIALS | {"owner": owner("StatefulSet")}
+    await rollout.reconcile(PODS, **state)
+    await rollout.reconcile([*pods, *PODS[1:]], missing=1 - len(pods), **state)
+    assert rollout.writer.update.call_count == writes
+
+
+@cases("second, pinged", {"ready to be recreated": (announced("b"), {"a"}), "downloading": (pod("b"), set())})
+async def test_updated_node_is_pinged_only_just_before_the_next_recreation(
+    rollout, monkeypatch, second, pinged
+):
+    (policy,) = policies = rollout.informers.of(ROLLOUT_POLICIES)
+    policies.set(replace(policy, spec=replace(policy.spec, soak_seconds=60)))
+    monkeypatch.setattr(reconciler.NodePings, "require", require := Mock(return_value=None))
+    await rollout.reconcile([pod("a", "new"), second, pod("c")], **NO_TRIALS)
+    assert {name for call in require.mock_calls for name in call.args[0]} == pinged
+
+
+@pytest.mark.parametrize(("waiting", "delay"), [({"a"}, 30), (set(), None)])
+async def test_wait_for_a_download_on_another_node_is_checked_again(rollout, monkeypatch, waiting, delay):
+    monkeypatch.setattr(reconciler.DownloadPods, "sync", AsyncMock(return_value=waiting))
+    assert (await rollout.reconcile([announced("a")], owner=owner(policy=""))).requeue_after == delay
+
+
+@pytest.mark.parametrize(("stable", "waits"), [("old", True), ("new", False)], ids=["update", "undo"])
+async def test_rollback_does_not_wait_for_a_download_on_another_node(rollout, monkeypatch, stable, waits):
+    monkeypatch.setattr(reconciler.DownloadPods, "sync", sync := AsyncMock(return_value=set()))
+    await rollout.reconcile([pod("a", stable)], revision="old", revisions={stable: 1, "old": 2})
+    directions = await rollout.reconcile([announced("a")], **NO_TRIALS)
+    assert directions.rollout.status.replacements == {"a": "a"}
+    assert bool(sync.call_args.args[1]) is waits
+
+
+async def test_images_for_a_rollback_are_released_with_the_policy(rollout):
+    pinned = (await rollout.reconcile(PODS)).pinned(pod("a", "new"))
+    assert pod_images_of(pinned).fallbacks
+    await rollout.reconcile([pinned], owner=owner(policy=""))
+    reconciler.StepWriter.set_images.assert_called_with(pinned, replace(pod_images_of(pinned), fallbacks=()))
+
+
+@pytest.mark.parametrize(("deleted_at", "count"), [("", 1), ("2026-01-01T00:00:00Z", 0)])
+async def test_workload_that_is_being_deleted_gets_no_new_rollout(monkeypatch, deleted_at, count):
+    writer = record_writes(monkeypatch, reconciler)
+    monkeypatch.setattr(reconciler.ContentKeeper, "prepare", AsyncMock())
+    app = replace(owner(), metadata=replace(owner().metadata, deletion_timestamp=deleted_at))
+    await reconciler.RolloutReconciler(offline_context({}), "Deployment").prepare(app, Mock())
+    assert writer.create.call_count == count

@@ -38,6 +38,11 @@ def recorded(pods, *, action=None, **status):
         "failed trial": ([OLD, successor("a", "RolledBack")], {}, False),
         "trial of another update": ([OLD, successor("a", revision="older", update_id="older-0")], {}, False),
         "no volume": ([pod("a", "between")], {}, False),
+        "ephemeral volume": (
+            [pod("a", "new", spec={"volumes": [{"name": "v", "ephemeral": {}}]})],
+            {},
+            False,
+        ),
     },
 )
 def test_data_requires_a_revision_from_its_start_until_its_rollback(pods, state, is_required):

@@ -454,3 +454,57 @@ def test_trial_counts_as_catching_up_only_if_it_has_the_stable_content(stable, r
 @pytest.mark.parametrize(("stable", "phase"), [("new", "Complete"), ("old", "Blocked")])
 def test_undo_to_the_stable_revision_needs_no_node_to_test_it(stable, phase):
     assert planned([], {"stable_revision": stable}, has_excluded_pods=True).status.phase == phase
+
+
+@cases(
+    "pods, is_kept",
+    {
+        "trial of that rollout": ([successor("a", revision="older", update_id="older-0")], True),
+        "trial of another attempt": ([successor("a", revision="older", update_id="older-1")], False),
+        "no trial": ([], False),
+    },
+)
+def test_edit_lets_a_node_skip_the_waves_only_if_the_previous_rollout_has_reached_it(pods, is_kept):
+    status = stored("a", "Pending", revision="old") | {"revision": "older"}
+    observed = observe([pod("a"), *pods], status=status, **ONLY_C_DIFFERS)
+    assert current_status(observed, replicas_of(observed.workload)).nodes[0].carried_over is is_kept
+
+
+@pytest.mark.parametrize(("stable", "phase"), [("new", "Complete"), ("old", "RolledBack")])
+def test_undo_clears_a_failure_that_an_edit_would_keep(stable, phase):
+    status = stored("a", "Failed") | {"phase": "RolledBack", "stable_revision": stable}
+    result = planned([pod("a", stable)], status, **ONLY_C_DIFFERS).status
+    assert (result.phase, result.nodes[0].state == "Failed") == (phase, phase == "RolledBack")
+
+
+def test_undo_does_not_cancel_the_trial_of_a_node_that_is_already_going_back():
+    status = {
+        "phase": "RolledBack",
+        "stable_revision": "new",
+        "tested_revision": "new",
+        "revisions": {"new": 1, "older": 2},
+    }
+    assert actions(planned([pod("a", "older"), successor("a", "Committed")], status)) == {"a": "COMMIT"}
+
+
+def test_edit_during_a_loss_gets_a_new_canary_if_the_budget_allows_it():
+    status = stored("a", "Offline", reason="OfflineAfterSwitch") | {
+        "revision": "older",
+        "images": ("app:new",),
+    }
+    state = {"nodes": {"a": OFFLINE}, "policy": {"waves": CANARY, "max_failures": 1}}
+    assert actions(plan(observe([pod("a", "older"), pod("b"), pod("c")], status=status, **state))) == {
+        "b": "DOWNLOAD"
+    }
+
+
+def test_one_unstable_pod_of_a_canary_that_cannot_get_its_edit_is_reported():
+    pods = [pod("a"), pod("c", "older"), pod("c2", "older", waiting="CrashLoopBackOff")]
+    state = {"missing_config": lambda _, node: "A key is missing." if node == "c" else ""}
+    assert planned(pods, {}, **state, **ONLY_C_DIFFERS).status.reason == "Stalled"
+
+
+def test_fix_proceeds_if_the_revision_that_lost_a_node_has_left_the_history():
+    status = stored("a", "Offline", reason="OfflineAfterSwitch")
+    state = {"revisions": {"old": 2, "new": 3}, "nodes": {"a": OFFLINE}} | with_env(old={}, new={})
+    assert actions(planned([pod("b")], status, **state)) == {"b": "DOWNLOAD"}
