@@ -2,6 +2,7 @@
 
 import signal
 import socket
+import uuid
 from unittest.mock import ANY, Mock, call
 
 import pytest
@@ -63,3 +64,27 @@ def test_guard_checks_for_a_new_lease_after_it_has_released_its_lock(tmp_path, m
         call.flock(ANY, fcntl.LOCK_UN),
         read,
     ]
+
+
+def test_keepalive_reaches_an_abstract_socket(system):
+    name = uuid.uuid4().hex
+    system.environ = {"NOTIFY_SOCKET": f"@{name}"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{name}")
+        fence_guard.feed_watchdog()
+        assert systemd.recv(100, socket.MSG_DONTWAIT) == b"WATCHDOG=1"
+
+
+def test_guard_without_systemd_has_a_recent_heartbeat_while_it_holds_its_lock(tmp_path, system, monkeypatch):
+    times = [0]
+    ages = []
+    system.environ = {}
+    monkeypatch.setattr(fence_guard, "time", Mock(monotonic=lambda: sum(times), sleep=times.append))
+    monkeypatch.setattr(fence_guard, "kill_pod", lambda _uid: False)
+    heartbeat = tmp_path / "leases.alive"
+    heartbeat.write_text("-1000")
+    fence_guard.fcntl.flock.side_effect = lambda *_: ages.append(sum(times) - float(heartbeat.read_text()))
+    (tmp_path / "leases").mkdir()
+    (tmp_path / "leases/db").write_text("-55")
+    fence_guard.guard(tmp_path / "leases")
+    assert ages == [0, 1]

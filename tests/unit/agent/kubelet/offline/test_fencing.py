@@ -36,11 +36,12 @@ class Node:
         )
         self.renew = AsyncMock(return_value=["db"])
         self.start_guard = AsyncMock()
+        self.events = Mock()
         self.fence = PodFence(
             FenceDependencies(self.renew, self.start_guard),
             folder=folder,
             containers=Mock(),
-            events=Mock(),
+            events=self.events,
             errors=ObjectErrors(),
         )
         self.fence.add(self.worker)
@@ -127,3 +128,47 @@ async def test_failing_guard_is_reported_until_it_starts(tmp_path):
             node.start_guard.side_effect = None
             await asyncio.sleep(3)
             assert not problems.current
+
+
+async def test_new_pod_gets_its_lease_at_once_on_a_node_that_renews_none(tmp_path):
+    node = Node(tmp_path, is_deleted=True)
+    later = Node(tmp_path)
+    async with running(node.fence.run()):
+        await asyncio.sleep(1)
+        node.renew.assert_not_called()
+        node.fence.add(later.worker)
+        await asyncio.sleep(0.1)
+    assert not later.stopped
+
+
+@pytest.mark.parametrize("ending", ["finished", "state.final"])
+async def test_lease_ends_with_its_pod(tmp_path, ending):
+    node = Node(tmp_path)
+    async with running(node.fence.run()):
+        await asyncio.sleep(1)
+        assert (tmp_path / "db").exists()
+        node.worker.configure_mock(active=False, **{ending: True})
+        await asyncio.sleep(60)
+    assert (node.renew.call_count, (tmp_path / "db").exists()) == (1, False)
+
+
+async def test_expired_lease_is_reported_once_and_counts_as_a_disruption(tmp_path):
+    node = Node(tmp_path, is_running=True, restartPolicy="Never")
+    node.renew.side_effect = Disconnected("offline")
+    async with running(node.fence.run()):
+        await asyncio.sleep(100)
+    (event,) = node.events.pod_event.mock_calls
+    assert (event.args[1], event.kwargs["warning"]) == ("NodeOffline", True)
+    assert node.worker.terminate.call_args.args[0].disrupted
+
+
+async def test_guard_does_not_count_as_failing_while_no_lease_is_granted(tmp_path):
+    node = Node(tmp_path)
+    node.start_guard.side_effect = OSError("damaged")
+    async with running(node.fence.run()):
+        for granted, reasons in (([], set()), (["db"], {"FailedFencing"})):
+            node.events.reset_mock()
+            node.renew.return_value = granted
+            await asyncio.sleep(3)
+            events = node.events.pod_event.mock_calls
+            assert {each.args[1] for each in events if each.kwargs["warning"]} == reasons

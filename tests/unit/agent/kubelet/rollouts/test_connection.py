@@ -5,6 +5,8 @@ import asyncio
 import pytest
 
 from edgekube.agent.kubelet.kubelet import KubeletHooks
+from edgekube.agent.kubelet.rollouts.connection import ConnectionChecks
+from edgekube.agent.kubelet.rollouts.plan import Connection
 from edgekube.api.edge.pod_rollouts import SWITCHED
 from tests.support.kubelet.updates import NEW, OLD, announcing, app_pod, on_trial, replacing
 
@@ -51,3 +53,37 @@ async def test_only_a_rollback_begins_without_the_server(node, checks_connection
     await begin(node, lambda: False, checks_connection=checks_connection)
     await asyncio.sleep(15)
     assert node.machine.running() == {running}
+
+
+@pytest.mark.parametrize(
+    ("is_up", "after_ten_seconds"),
+    [(True, Connection(response_age=1, up_seconds=11)), (False, Connection(down_seconds=10))],
+)
+async def test_results_from_before_a_long_gap_do_not_count(is_up, after_ten_seconds):
+    checks = ConnectionChecks(lambda: asyncio.sleep(0, is_up), lambda: None)
+    task = asyncio.create_task(checks.run())
+
+    async def observe_after(seconds):
+        await asyncio.sleep(seconds)
+        return checks.observe(asyncio.get_running_loop().time(), is_urgent=False)
+
+    try:
+        for _ in range(2):
+            assert await observe_after(100) == Connection()
+            await observe_after(10.01)
+            assert await observe_after(1) == pytest.approx(after_ten_seconds, abs=0.1)
+    finally:
+        task.cancel()
+
+
+async def test_slow_reconnection_counts_against_the_version(node):
+    """The connection returns 100 seconds after the new version has stopped."""
+    is_connected = True
+    await begin(node, lambda: is_connected)
+    for _ in range(2):
+        await node.runs_only(NEW)
+        is_connected = False
+        await node.runs_only(OLD, 45)
+        await asyncio.sleep(100)
+        is_connected = True
+    await node.until(lambda: "UpdateRolledBack" in node.reporter.reasons())

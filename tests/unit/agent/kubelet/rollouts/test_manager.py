@@ -323,3 +323,57 @@ async def test_predecessor_resumes_with_its_own_image_after_the_update_was_withd
     node.delete(successor)
     await node.runs_only(OLD)
     assert {info.image_id for info in node.containers() if info.image == OLD} == {own}
+
+
+@pytest.mark.parametrize(
+    ("min_ready_seconds", "reason", "has_failed"),
+    [(10, "Evicted", True), (10, "Preempting", False), (0, "Evicted", False)],
+)
+async def test_only_an_eviction_before_the_commit_is_recorded_as_a_rollback(
+    node, min_ready_seconds, reason, has_failed
+):
+    await node.run_pod(announcing(app_pod("old", OLD), NEW))
+    await node.run_pod(replacing(app_pod("new", NEW), min_ready_seconds=min_ready_seconds))
+    await asyncio.sleep(2)
+    node.kubelet.workers["new"].terminate(TerminationReason(reason=reason, message="The cause."))
+    await node.runs_only(OLD, seconds=5)
+    assert (node.reporter.last("new").reason == "RolledBack") is has_failed
+    assert ("UpdateRolledBack" in node.reporter.reasons()) is has_failed
+
+
+@pytest.mark.parametrize("deleted", ["old", "new", None])
+async def test_trial_cannot_fail_after_one_of_its_pods_was_deleted(node, deleted):
+    await node.run_pod(announcing(app_pod("old", "fake/stubborn"), "fake/stubborn:2"))
+    successor = app_pod("new", "fake/stubborn:2", container=NEVER_READY)
+    node.put(replacing(successor, overlap=True, ready_timeout_seconds=3))
+    await node.reach("new", SWITCHED, "Trial", seconds=5)
+    if deleted:
+        node.delete(app_pod(deleted, ""))
+    await asyncio.sleep(5)
+    assert ("UpdateRolledBack" in node.reporter.reasons()) is (deleted is None)
+
+
+async def test_successor_reports_its_commit_after_its_predecessor_is_gone(node):
+    old = app_pod("old", OLD)
+    await node.run_pod(announcing(old, NEW))
+    node.put(replacing(app_pod("new", NEW), min_ready_seconds=0))
+    await node.reach("new", SWITCHED, "Committed", seconds=5)
+    node.cache.pods.delete(key_of(old))
+    await node.reboot()
+    await node.reach("new", SWITCHED, "Committed", seconds=5)
+
+
+async def test_successor_with_a_finished_init_container_is_committed(node):
+    await node.run_pod(announcing(app_pod("old", OLD), NEW))
+    spec = {"initContainers": [{"name": "setup", "image": "fake/exit:0"}]}
+    node.put(replacing(app_pod("new", NEW, spec=spec), min_ready_seconds=0))
+    await node.reach("new", SWITCHED, "Committed", seconds=5)
+
+
+async def test_overlapping_successor_keeps_running_while_its_predecessor_terminates(node):
+    old = app_pod("old", "fake/stubborn")
+    await node.run_pod(announcing(old, NEW))
+    await node.run_pod(replacing(app_pod("new", NEW), overlap=True))
+    node.delete(old)
+    await asyncio.sleep(2)
+    assert node.machine.running() == {"fake/stubborn", NEW}

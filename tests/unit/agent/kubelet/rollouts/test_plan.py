@@ -3,6 +3,7 @@
 import pytest
 
 from edgekube.agent.kubelet.rollouts.plan import (
+    Connection,
     ObservedSwitch,
     PodActivity,
     SwitchRecord,
@@ -72,3 +73,18 @@ def test_step_forward_counts_only_when_it_is_on_the_disk(phase, unsaved):
 def test_one_pod_starts_only_after_the_other_has_stopped(phase, old, new, overlaps, may_run):
     holds = plan_holds(phase, old=old, new=new, overlaps=overlaps)
     assert [name for name, is_held in holds._asdict().items() if not is_held] == may_run
+
+
+@cases(
+    "connection, expected",
+    {
+        "recent response": (Connection(response_age=1, up_seconds=1), "Trial"),
+        "old response": (Connection(response_age=50, up_seconds=50), "Waiting"),
+        "last request failed": (Connection(response_age=1), "Waiting"),
+    },
+)
+def test_trial_begins_only_after_a_recent_response_of_the_server(connection, expected):
+    observed = ObservedSwitch(
+        boot_id="1", ready_timeout_seconds=90, min_ready_seconds=10, connection=connection
+    )
+    assert plan(SwitchRecord(id="u"), observed).phase == expected

@@ -105,3 +105,15 @@ def test_termination_message_explains_a_failed_trial():
     failed = {"name": "main", "image": "", "imageID": "", "ready": False, "restartCount": 3, "state": state}
     pod = build_pod("app", status={"containerStatuses": [failed]})
     assert unready_cause(pod.status) == "Container main failed: The key is wrong."
+
+
+def test_last_exit_explains_a_crash_loop():
+    waiting = SimpleNamespace(reason="CrashLoopBackOff", message="back-off 10s")
+    crashing = SimpleNamespace(
+        name="main",
+        ready=False,
+        state=SimpleNamespace(waiting=waiting, terminated=None, running=None),
+        last_state=SimpleNamespace(terminated=SimpleNamespace(exit_code=7, reason="Error", message="")),
+    )
+    status = SimpleNamespace(init_container_statuses=(), container_statuses=[crashing])
+    assert "main exited with code 7" in unready_cause(status)

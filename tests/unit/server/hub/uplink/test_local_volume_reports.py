@@ -17,6 +17,7 @@ from edgekube.protocol.wire import LocalVolumeReport
 from edgekube.server.hub.uplink import local_volume_reports
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH, plan_status
 from tests.support.controllers.offline_context import offline_context, record_writes
+from tests.support.tasks import running
 from tests.support.waiting import until
 
 NOW = parse_time("2026-01-31T12:00:00Z")
@@ -44,6 +45,7 @@ def report(*, uid="u1", role="Primary", sent_at=NOW, **fields):
         ("n1", {"usedBytes": 1 << 61}),
         ("n1", {"sent_at": float("nan")}),
         ("n1", {"epoch": 1 << 62}),
+        ("n1", {"promise": "x" * 65}),
     ],
 )
 def test_report_that_does_not_match_the_spec_is_ignored(node, fields):
@@ -161,3 +163,45 @@ async def test_confirmation_corrects_the_time_from_a_clock_that_was_set_back(clu
         await until(lambda: not link.unconfirmed)
         (stored,) = (await cluster.client.get(LOCAL_VOLUMES, key)).status.nodes[0].standbys
         assert parse_time(stored.time) < parse_time(copy["time"]) - 80000
+
+
+@pytest.mark.parametrize(("fields", "expected"), [({"usedBytes": 9}, 9), ({}, 5)])
+def test_size_is_the_last_one_that_the_primary_has_reported(fields, expected):
+    volume = plan_status(VOLUME, "n1", report=report(usedBytes=5), now=NOW)
+    assert plan_status(volume, "n1", report=report(**fields), now=NOW).status.nodes[0].used_bytes == expected
+
+
+@pytest.mark.parametrize(("lag", "confirmed_age", "age"), [(5, 0, 5), (86400, 3600, 3600)])
+def test_delayed_report_or_slow_clock_does_not_make_a_copy_newer(lag, confirmed_age, age):
+    sent = report(standbys=[{"node": "n3", "time": format_time(NOW - lag)}], sent_at=NOW - lag)
+    volume = plan_status(VOLUME, "n1", report=sent, now=NOW, copy_ages=lambda _: {"n3": confirmed_age})
+    assert parse_time(volume.status.nodes[0].standbys[0].time) == NOW - age
+
+
+async def test_replaced_oversized_and_obsolete_reports_are_confirmed(monkeypatch):
+    record_writes(monkeypatch, local_volume_reports)
+    monkeypatch.setattr(local_volume_reports, "MAX_PENDING_PER_NODE", 2)
+    confirmed = set()
+    writer = report_writer(lambda _node, ids: confirmed.update(ids))
+    obsolete = msgspec.structs.replace(report(), name="deleted")
+    for number, body in enumerate([report(), report(), report(message="x" * 40_000), obsolete]):
+        writer.enqueue("n1", (1, number), body)
+    await writer.reconcile(("n1", "pv1"))
+    await writer.reconcile(("n1", "deleted"))
+    assert confirmed == {(1, number) for number in range(4)}
+
+
+@pytest.mark.looptime
+async def test_report_is_not_lost_while_the_volumes_are_being_listed(monkeypatch):
+    update = record_writes(monkeypatch, local_volume_reports).update
+    informers = offline_context({}).informers
+    writer = local_volume_reports.LocalVolumeReportWriter(
+        None, informers, mark_written=Mock(), clock=lambda: NOW
+    )
+    writer.enqueue("n1", (1, 1), report())
+    async with running(writer.controller.run()):
+        await asyncio.sleep(1)
+        informers.of(LOCAL_VOLUMES).set(VOLUME)
+        informers.of(LOCAL_VOLUMES).synced.set()
+        await asyncio.sleep(1)
+    update.assert_called_once()

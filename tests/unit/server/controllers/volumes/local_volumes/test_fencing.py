@@ -66,3 +66,13 @@ def test_pods_have_stopped_only_with_proof(recorded, fields, expected):
 )
 def test_volume_is_checked_again_while_it_waits_for_a_lease(fields, expected):
     assert depends_on_time(state(volume(fencing=UNFENCED), same_pods_seconds=600, **fields)) is expected
+
+
+def test_record_is_removed_when_a_volume_no_longer_has_copies():
+    assert fencing_to_record(state(volume(copies=1, fencing=SHORT), pods=[pod(lease=30)])) is None
+
+
+def test_record_outlasts_the_removal_of_the_primary():
+    found = state(volume(fencing=SHORT), pods=[pod(lease=30)])
+    del found.nodes["a"]
+    assert fencing_to_record(found) == SHORT

@@ -1,6 +1,7 @@
 """Tests that the controller applies the templates of workloads that have no pod."""
 
 import dataclasses
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -8,7 +9,7 @@ from msgspec.structs import replace
 
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS, STATEFUL_SETS
-from edgekube.api.kinds.batch_v1 import CRON_JOBS
+from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import (
     NODES,
     PERSISTENT_VOLUME_CLAIMS,
@@ -31,6 +32,7 @@ from tests.support.controllers.local_volumes import (
 )
 from tests.support.controllers.offline_context import offline_context, record_writes
 from tests.support.controllers.placement import placement_of
+from tests.support.tables import cases
 
 KEY = Key("", "pvc-1")
 NAME = "data-db-0"
@@ -149,3 +151,74 @@ async def test_pod_is_pinned_only_if_its_creator_has_named_the_node(api_client):
     next_pods = NextPods(dataclasses.replace(offline_context({}), client=api_client))
     await next_pods.find_pinned(KEY, (await api_client.list(PODS)).items)
     assert [pod.metadata.name for pod in next_pods.admitted(KEY)] == ["pinned"]
+
+
+def admitting(objects, **options):
+    context = offline_context(objects, **options)
+    context.client.create.side_effect = lambda _, draft, **_options: draft
+    return context
+
+
+async def admit(next_pods, claim=NAME):
+    await next_pods.admit(KEY, Key("shop", claim))
+    return next_pods.admitted(KEY)
+
+
+async def test_dry_run_creates_no_pod_and_expires_with_its_template_or_after_five_minutes():
+    tick = Mock(return_value=1000)
+    context = admitting({}, tick=tick)
+    next_pods = NextPods(context)
+    for zone in ("north", "south"):
+        context.informers.of(DEPLOYMENTS).set(workloads(nodeSelector={"zone": zone})[DEPLOYMENTS])
+        assert [each.spec.node_selector for each in await admit(next_pods)] == [{"zone": zone}]
+    assert context.client.create.call_args.kwargs["dry_run"]
+    context.client.create.side_effect = Forbidden("the policy has changed")
+    for now, counts in ((1299, (1, 0)), (1300, (0, 1))):
+        tick.return_value = now
+        assert (len(await admit(next_pods)), len(next_pods.rejected(KEY))) == counts
+
+
+@cases(
+    "owner, conditions, count",
+    {
+        "new": ({}, {}, 1),
+        "suspended": ({}, {"Suspended": "True", "Failed": "False"}, 1),
+        "complete": ({}, {"Suspended": "False", "Complete": "True"}, 0),
+        "run of a CronJob": ({"kind": "CronJob", "controller": True}, {}, 0),
+        "only owned by a CronJob": ({"kind": "CronJob"}, {}, 1),
+        "controlled by an operator": ({"kind": "Database", "controller": True}, {}, 1),
+    },
+)
+async def test_job_has_a_next_pod_unless_it_has_finished_or_belongs_to_a_cron_job(owner, conditions, count):
+    owners = [{"apiVersion": "v1", "name": "db", "uid": "1", **owner}] if owner else []
+    tree = {
+        "metadata": META | {"ownerReferences": owners},
+        "spec": workloads()[CRON_JOBS].spec.job_template.spec,
+        "status": {"conditions": [{"type": kind, "status": status} for kind, status in conditions.items()]},
+    }
+    assert len(await admit(NextPods(admitting({JOBS: [msgspec.convert(tree, batch_v1.Job)]})))) == count
+
+
+@cases(
+    "claim, expected",
+    {
+        "claim of a replica": ("data-db-2", {"data-db-2", "shared"}),
+        "claim of all replicas": ("shared", {"data-db-0", "shared"}),
+        "similar name": ("data-db-old", set()),
+    },
+)
+async def test_claim_of_a_stateful_set_is_tied_to_the_lasting_claims_of_its_replica(claim, expected):
+    volumes = [
+        {"name": "shared", "persistentVolumeClaim": {"claimName": "shared"}},
+        {"name": "scratch", "ephemeral": {}},
+    ]
+    next_pods = NextPods(offline_context({STATEFUL_SETS: [workloads(volumes=volumes)[STATEFUL_SETS]]}))
+    assert {each.name for each in next_pods.claims_beside(Key("shop", claim))} == expected
+
+
+async def test_change_of_a_template_causes_a_reconcile(monkeypatch):
+    monkeypatch.setattr(controller, "Controller", Mock())
+    cluster = Cluster(monkeypatch, STATEFUL_SETS)
+    cache = cluster.context.informers.of(STATEFUL_SETS)
+    watches = (call.args for call in cluster.reconciler.controller.watch.mock_calls)
+    assert [keys_of(*cache) for watched, keys_of in watches if watched is cache] == [[KEY]]

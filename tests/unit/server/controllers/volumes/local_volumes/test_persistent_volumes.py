@@ -1,10 +1,12 @@
 """Tests which directories the controller manages, and how a volume follows its PersistentVolume."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.server.controllers.volumes.local_path_provisioner import RESTORE_FROM
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume, on_primary
 from edgekube.server.controllers.volumes.local_volumes.plan import plan
 from tests.support.controllers.local_volumes import (
@@ -17,6 +19,7 @@ from tests.support.controllers.local_volumes import (
     storage_class,
     volume,
 )
+from tests.support.tables import cases
 
 
 def existing(*, provisioner=LOCAL_PATH, **metadata):
@@ -87,3 +90,44 @@ def test_host_path_follows_the_directory_of_the_primary():
     spec = replace(existing().spec, local=None, host_path=core_v1.HostPathVolumeSource(path="/earlier"))
     updated = on_primary(state(persistent=replace(existing(), spec=spec)))
     assert updated.spec.host_path.path == "/ssd/pvc-1_shop_db"
+
+
+@cases(
+    "annotations, expected",
+    {
+        "empty": ({}, ("Empty", "", "", "")),
+        "restored": ({RESTORE_FROM: "pvc-0/ab12"}, ("Backup", "pvc-0", "ab12", TIME)),
+    },
+)
+def test_new_volume_starts_empty_unless_it_names_a_backup(annotations, expected):
+    meta = persistent_volume().metadata
+    meta = replace(meta, annotations={**meta.annotations, **annotations}, creation_timestamp=TIME)
+    spec = new_local_volume(replace(persistent_volume(), metadata=meta), {}).spec
+    assert (spec.source.type, spec.source.volume, spec.source.backup, spec.restored_at) == expected
+
+
+def requiring(key, operator):
+    term = {"matchExpressions": [{"key": key, "operator": operator, "values": ["host"]}]}
+    return msgspec.convert({"required": {"nodeSelectorTerms": [term]}}, core_v1.VolumeNodeAffinity)
+
+
+@cases(
+    "changes, roles",
+    {
+        "hostname label": ({"node_affinity": requiring("kubernetes.io/hostname", "In")}, {"b": "Primary"}),
+        "excluded host": ({"node_affinity": requiring("kubernetes.io/hostname", "NotIn")}, None),
+        "other label": ({"node_affinity": requiring("zone", "In")}, None),
+        "no affinity": ({"node_affinity": None}, None),
+        "no directory": ({"local": None}, None),
+    },
+)
+def test_existing_directory_is_managed_only_on_the_host_that_it_requires(changes, roles):
+    nodes = {"b": node("b", labels={"kubernetes.io/hostname": "host"})}
+    found = new_local_volume(replace(existing(), spec=replace(existing().spec, **changes)), nodes)
+    assert (found and roles_in(found.spec)) == roles
+
+
+@pytest.mark.parametrize(("primary", "is_updated"), [("b", True), ("removed", False)])
+def test_node_affinity_follows_only_a_primary_that_exists(primary, is_updated):
+    current = volume(roles={"a": "Standby", primary: "Primary"})
+    assert bool(on_primary(state(current, persistent=existing()))) is is_updated

@@ -15,17 +15,30 @@ from edgekube.api.edge.local_volumes import (
     StandbyCopy,
     VolumeNodeStatus,
     VolumeRequest,
+    VolumeUser,
 )
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.lib.clock import format_time
 from edgekube.server.controllers.volumes.local_path_provisioner import new_volume
 from edgekube.server.controllers.volumes.local_volumes.persistent_volumes import new_local_volume
-from edgekube.server.controllers.volumes.local_volumes.plan import depends_on_time, plan, planned_status
-from edgekube.server.controllers.volumes.local_volumes.state import VolumeState, primary_name, standby_names
+from edgekube.server.controllers.volumes.local_volumes.plan import (
+    depends_on_time,
+    plan,
+    planned_status,
+    sends_data_elsewhere,
+)
+from edgekube.server.controllers.volumes.local_volumes.state import (
+    Plan,
+    VolumeState,
+    primary_name,
+    standby_names,
+)
 from edgekube.server.hub.uplink.local_volume_reports import MAX_EPOCH
+from tests.support.controllers import local_volumes as build
 from tests.support.controllers.local_volumes import confirmed_at
 from tests.support.controllers.placement import ALLOCATABLE, placement_of
+from tests.support.tables import cases
 
 START = 1_800_000_000
 
@@ -894,3 +907,68 @@ def test_newer_data_on_a_removed_node_is_not_offered(make):
     del cluster.nodes["b"]
     cluster.settle()
     assert "use-data" not in cluster.status.message
+
+
+MOVING = {"transition": {"action": "Move", "fromNode": "a", "toNode": "b"}}
+
+
+@cases(
+    "before, after, expected",
+    {
+        "no change": ({}, {}, False),
+        "move to the standby begins": ({}, MOVING, True),
+        "move continues": (MOVING, MOVING, False),
+        "standby is retired": ({}, {"roles": {"b": "Retired"}}, False),
+        "standby is replaced": ({}, {"roles": {"b": "Retired", "c": "Standby"}}, True),
+    },
+)
+def test_admission_is_repeated_before_data_goes_to_another_node(before, after, expected):
+    planned = Plan(spec=build.volume(**after).spec)
+    assert sends_data_elsewhere(build.state(build.volume(**before)), planned) is expected
+
+
+@cases(
+    "spec, users, fields, expected",
+    {
+        "idle": ({}, (), {"siblings": [build.volume()]}, False),
+        "review": ({"review": {}}, (), {}, True),
+        "pod waits for a node": ({}, (), {"pods": [build.pod("")]}, True),
+        "pod has just left": ({}, (VolumeUser(workload="Pod/old"),), {}, True),
+        "move waits for another volume": (MOVING, (), {"siblings": [build.volume()]}, True),
+    },
+)
+def test_waiting_volume_is_checked_again_without_an_event(spec, users, fields, expected):
+    current = build.volume(**spec)
+    current = replace(current, status=replace(current.status, users=users))
+    assert depends_on_time(build.state(current, **fields)) is expected
+
+
+def test_persistent_volume_follows_the_primary_also_without_a_claim_or_a_transition():
+    persistent = build.persistent_volume()
+    unbound = replace(persistent, spec=replace(persistent.spec, claim_ref=None))
+    planned = plan(build.state(build.volume(roles={"a": "Standby", "b": "Primary"}), persistent=unbound))
+    (term,) = planned.persistent.spec.node_affinity.required.node_selector_terms
+    assert (term.match_expressions[0].values, planned.spec.claim_name) == (("b",), "db")
+
+
+def test_deletion_continues_if_an_unrelated_persistent_volume_takes_the_name():
+    current = build.volume(roles={"a": "Deleted", "b": "Deleted"}, reports={"b": {"state": "Deleted"}})
+    unrelated = replace(build.persistent_volume(), metadata=meta_v1.ObjectMeta(name="pvc-1"))
+    assert build.roles_in(plan(build.state(current, persistent=unrelated)).spec) == {"a": "Deleted"}
+
+
+@pytest.mark.parametrize(
+    ("copies", "primary", "role"), [(2, build.WRITTEN_OFF, "Primary"), (1, build.OFFLINE, "Standby")]
+)
+def test_leftover_standby_of_a_volume_without_copies_is_not_promoted(copies, primary, role):
+    found = build.state(
+        build.volume(copies=copies), a=primary, pods=[build.pod("")], persistent=build.persistent_volume()
+    )
+    for _ in range(3):
+        planned = plan(found)
+        found = dataclasses.replace(
+            found,
+            volume=replace(found.volume, spec=planned.spec),
+            persistent=planned.persistent or found.persistent,
+        )
+    assert build.roles_in(found.spec)["b"] == role

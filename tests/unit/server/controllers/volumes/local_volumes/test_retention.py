@@ -10,7 +10,8 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.server.controllers.volumes.local_volumes import controller
 from edgekube.server.controllers.volumes.local_volumes.plan import plan
-from tests.support.controllers.local_volumes import TIME, persistent_volume, roles_in, state, volume
+from edgekube.server.controllers.volumes.local_volumes.retention import recovery_status
+from tests.support.controllers.local_volumes import CLAIM, TIME, persistent_volume, roles_in, state, volume
 from tests.support.controllers.offline_context import offline_context, record_writes
 
 KEY = Key("", "pvc-1")
@@ -69,3 +70,27 @@ async def test_data_is_deleted_after_a_week_of_running_time_whatever_the_date_is
 def test_request_to_delete_set_aside_data_ends_with_the_data_or_the_epoch(epoch, paths, stays):
     current = volume(discard={"epoch": epoch, "locations": ["a:/1"]}, reports={"a": {"setAsidePaths": paths}})
     assert bool(plan(state(current, persistent=persistent_volume())).spec.discard) == stays
+
+
+def test_recovered_volume_gets_a_full_period_after_its_next_deletion():
+    current = replace(volume(), status=replace(volume().status, retained_hours=167))
+    assert recovery_status(state(current, persistent=persistent_volume())).retained_hours == 0
+
+
+def test_time_without_a_limit_does_not_count_toward_a_later_limit():
+    found = state(protected("Retain", retention={"since": TIME}), uncounted_seconds=3600)
+    assert recovery_status(found).retained_hours == 0
+
+
+def test_last_settings_and_siblings_of_a_claim_outlast_its_deletion():
+    persistent = persistent_volume()
+    persistent = replace(persistent, spec=replace(persistent.spec, persistent_volume_reclaim_policy="Retain"))
+    claim = replace(CLAIM, metadata=replace(CLAIM.metadata, labels={"app": "db"}))
+    other = replace(volume(), metadata=replace(volume().metadata, name="pvc-2"))
+    status = recovery_status(state(protected("Delete"), persistent=persistent, claim=claim, siblings=[other]))
+    assert (status.claim.reclaim_policy, status.claim.labels, status.siblings) == (
+        "Retain",
+        {"app": "db"},
+        ("pvc-2",),
+    )
+    assert recovery_status(state(replace(volume(), status=status))) == status

@@ -25,6 +25,7 @@ def claim(settings):
         "claim before all others": ({"copies": "1"}, {"copies": "3"}, {"copies": "3"}, (1, 300)),
         "other claim of the pod": ({}, {"copies": "3", "copy-interval": "1h"}, {}, (3, 3600)),
         "other claim cannot reduce": ({}, {"copies": "1"}, {"copies": "3"}, (3, 300)),
+        "shortest interval": ({}, {"copy-interval": "1h"}, {"copyInterval": "10s"}, (1, 10)),
         "invalid value": ({"copies": "two"}, {}, {}, (2, 60)),
         "misspelled annotation": ({"copys": "2"}, {}, {}, (2, 60)),
         "misspelled parameter": ({}, {}, {"copys": "2"}, (2, 60)),
@@ -64,3 +65,9 @@ def test_only_the_annotation_allows_a_conversion():
 def test_inherited_protection_outlasts_the_deletion_of_the_app(own, pods, copies):
     found = state(claim=claim(own), pods=pods, storage_class=storage_class())
     assert with_settings(found, found.spec).copies == copies
+
+
+@cases("is_ephemeral, is_protected", {"lasting": (False, True), "ephemeral": (True, False)})
+def test_backups_protect_only_a_volume_that_outlives_its_pod(is_ephemeral, is_protected):
+    found = state(claim=claim({"copies": "1"}), has_backups=True)
+    assert with_settings(found, replace(found.spec, is_ephemeral=is_ephemeral)).is_protected is is_protected

@@ -5,7 +5,13 @@ from msgspec.structs import replace
 
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.volumes.local_volumes.plan import plan, planned_status
-from edgekube.server.controllers.volumes.local_volumes.standbys import plan_standbys, target_refusal
+from edgekube.server.controllers.volumes.local_volumes.standbys import (
+    candidates,
+    failover_obstacle,
+    plan_standbys,
+    target_refusal,
+    without_forbidden_standbys,
+)
 from edgekube.server.controllers.volumes.local_volumes.state import Plan
 from tests.support.controllers.local_volumes import (
     OFFLINE,
@@ -57,6 +63,7 @@ def test_volume_goes_only_where_all_its_pods_may_run(fields, reason):
         "report of an earlier epoch": ("Retired", {"c": SET_ASIDE | {"epoch": 4}}, {}, "Retired"),
         "report of an earlier role": ("Standby", {"c": SET_ASIDE}, {}, "Retired"),
         "offline": ("Retired", {"c": SET_ASIDE}, {"c": OFFLINE}, "Retired"),
+        "deletion is in progress": ("Deleted", {}, {}, "Deleted"),
         "offline before it has deleted": ("Deleted", {}, {"c": OFFLINE}, "Retired"),
         "standby has no copy": ("Retired", {"c": SET_ASIDE, "b": {"state": "Pending"}}, {}, "Retired"),
         "standby is offline": ("Retired", {"c": SET_ASIDE}, {"b": OFFLINE}, "Retired"),
@@ -178,3 +185,121 @@ def test_other_nodes_are_checked_only_while_the_volumes_of_a_pod_disagree(roles,
     checked = set()
     plan_standbys(state(pods=[pod()], siblings=[volume(roles=roles)], free_disk_bytes=checked.add))
     assert ("c" in checked) is checks_others
+
+
+def test_no_node_may_take_the_volume_until_a_pod_is_known():
+    assert candidates(state(pods=[pod()])) == ["b", "c"]
+    assert candidates(state()) == []
+
+
+def test_pod_with_a_volume_that_is_not_a_claim_can_move():
+    scratch = core_v1.Volume(name="tmp", empty_dir=core_v1.EmptyDirVolumeSource())
+    user = replace(pod(), spec=replace(pod().spec, volumes=(*pod().spec.volumes, scratch)))
+    assert target_refusal(state(pods=[user]), "b") == ""
+
+
+@cases(
+    "spec, handlers, is_refused",
+    {
+        "handler is missing": ({"runtimeClassName": "safe"}, ["crun"], True),
+        "runtime is down": ({"runtimeClassName": "safe"}, [], False),
+        "default runtime": ({}, ["crun"], False),
+    },
+)
+def test_node_is_refused_only_for_a_handler_that_it_is_known_to_lack(spec, handlers, is_refused):
+    found = state(pods=[pod(**spec)], runtime_handlers={"safe": "gvisor"}, b={"handlers": handlers})
+    assert ("runtime handler" in target_refusal(found, "b")) is is_refused
+
+
+def test_required_neighbor_counts_if_it_moves_with_the_volume():
+    term = {"topologyKey": "host", "labelSelector": {"matchLabels": {"app": "db"}}}
+    follower = pod(affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}})
+    metadata = replace(follower.metadata, name="main", uid="main", labels={"app": "db"})
+    neighbor = replace(pod(affinity={"nodeAffinity": {}}), metadata=metadata)
+    host = {"labels": {"host": "b"}}
+    assert target_refusal(state(pods=[follower, neighbor], b=host), "b") == ""
+    assert "affinity" in target_refusal(state(pods=[follower], b=host), "b")
+
+
+def test_busy_node_receives_a_copy_only_if_no_other_node_can():
+    alone = volume(placements=volume().spec.placements[:1])
+    user = needing(ports=[{"containerPort": 53, "hostPort": 53}])
+    other = replace(
+        user, metadata=replace(user.metadata, uid="other"), spec=replace(user.spec, node_name="b")
+    )
+    for settings, standby in [({}, "c"), (OFFLINE, "b")]:
+        planned = plan_standbys(state(alone, pods=[user], other_pods=[other], c=settings))
+        assert roles_in(planned.spec) == {"a": "Primary", standby: "Standby"}
+
+
+@pytest.mark.parametrize(("primary", "role"), [({}, "Retired"), (WRITTEN_OFF, "Standby")])
+def test_forbidden_standby_keeps_its_role_only_after_the_primary_was_lost(primary, role):
+    found = state(a=primary, pods=[pod(nodeSelector={"usb": "yes"})])
+    assert roles_in(without_forbidden_standbys(found, found.spec))["b"] == role
+
+
+def test_copy_that_remains_on_a_forbidden_node_is_reported():
+    current = volume(copies=3, roles={"c": "Retired"}, reports={name: {"hasCopy": True} for name in "bc"})
+    found = state(current, pods=[pod(nodeSelector={"usb": "yes"})], b={"labels": {"usb": "yes"}})
+    message = plan_standbys(found).message
+    assert [name for name in "abc" if f"Node {name} keeps its last copy" in message] == ["c"]
+
+
+TAINTED = {"taints": [{"key": "x", "effect": "NoSchedule"}]}
+
+
+@cases(
+    "changes, fields, reason",
+    {
+        "same standby": ({}, {"siblings": [volume()]}, ""),
+        "different standbys": (
+            {},
+            {"siblings": [volume(roles={"b": "Retired", "c": "Standby"})]},
+            "on other nodes",
+        ),
+        "unprotected volume": (
+            {},
+            {"siblings": [volume(copies=1, roles={"b": "Deleted"})]},
+            "has no standby copy",
+        ),
+        "only standby refuses the pod": ({}, {"b": TAINTED}, "taint"),
+        "second standby accepts it": ({"roles": {"c": "Standby"}}, {"b": TAINTED}, ""),
+        "cordon": ({}, {"b": {"unschedulable": True}}, ""),
+        "no copy is required": ({"copies": 1}, {"b": TAINTED}, ""),
+        "primary is offline": ({}, {"a": OFFLINE, "b": TAINTED}, ""),
+        "move": (
+            {"transition": {"action": "Move", "fromNode": "a", "toNode": "b"}},
+            {"siblings": [volume(copies=1)]},
+            "",
+        ),
+    },
+)
+def test_only_a_lasting_obstacle_to_a_failover_is_reported(changes, fields, reason):
+    obstacle = failover_obstacle(state(volume(**changes), pods=[pod()], **fields))
+    assert bool(obstacle) is bool(reason)
+    assert reason in obstacle
+
+
+def test_standby_that_has_registered_again_without_a_status_stays():
+    found = state(pods=[pod()])
+    found.nodes["b"] = replace(found.nodes["b"], status=replace(found.nodes["b"].status, conditions=()))
+    assert roles_in(plan_standbys(found).spec) == {"a": "Primary", "b": "Standby"}
+
+
+@cases(
+    "parameters, has_copy, is_replaced",
+    {
+        "first copy": ({"copies": "2"}, False, True),
+        "other disk": ({"path": "/usb"}, False, False),
+        "later copy": ({}, True, False),
+    },
+)
+def test_free_space_matters_only_for_a_first_copy_on_the_measured_disk(parameters, has_copy, is_replaced):
+    reports = {"a": {"usedBytes": 100}, "b": {"state": "Pending", "hasCopy": has_copy}}
+    found = state(
+        volume(copy={"error": "failed"}, reports=reports),
+        pods=[pod()],
+        storage_class=storage_class(parameters=parameters),
+        free_disk_bytes={"b": 99, "c": 500}.get,
+    )
+    assert ("c" in roles_in(plan_standbys(found).spec)) is is_replaced

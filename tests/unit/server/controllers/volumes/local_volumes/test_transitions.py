@@ -58,6 +58,11 @@ def test_target_takes_over_only_after_the_final_copy_of_all_volumes(changes, rol
         "primary is offline": ({}, {"a": OFFLINE}, "node a became unavailable"),
         "data is missing": ({"reports": {"a": {"state": "Missing"}}}, {}, "data is missing"),
         "restore is incomplete": ({"reports": {"a": {"missedBackup": "1"}}}, {}, "different moments"),
+        "restore of another volume is incomplete": (
+            {},
+            {"siblings": [volume(reports={"a": {"missedBackup": "1"}})]},
+            "different moments",
+        ),
         "other volume moves elsewhere": (
             {},
             {"siblings": [volume(transition=replace(MOVE, to_node="c"))]},
@@ -132,3 +137,77 @@ def test_older_data_is_suggested_only_if_the_target_will_not_return(target, is_s
 
 def test_move_does_not_count_as_a_restore_when_a_backup_is_selected():
     assert step(SWITCHED | {"source": None}).spec.restored_at == ""
+
+
+@pytest.mark.parametrize(("action", "released"), [("Move", ()), ("Failover", ()), ("UseStandby", ("boot",))])
+def test_switch_releases_a_promise_only_if_the_owner_abandons_the_data(action, released):
+    found = state(volume(reports={"b": {"promise": "boot"}}))
+    spec = switch(found, replace(MOVE, action=action), source=VolumeSource(type="Standby"))
+    assert spec.released_promises == released
+
+
+@cases(
+    "changes, sibling, primary, is_committed",
+    {
+        "move does not wait": ({}, {}, "b", True),
+        "approved failover waits": ({"action": "Failover", "is_approved": True}, {}, "b", False),
+        "canceled while waiting": ({"action": "UseStandby", "is_requested": True}, {}, "a", False),
+        "canceled after the other has committed": (
+            {"action": "UseStandby", "is_requested": True},
+            SWITCHED | {"source": None},
+            "b",
+            True,
+        ),
+    },
+)
+def test_volumes_that_leave_an_online_primary_stay_together(changes, sibling, primary, is_committed):
+    transition = replace(MOVE, **changes)
+    found = state(volume(transition=transition, **SWITCHED), siblings=[volume(**sibling)])
+    spec = plan_transition(found, transition).spec
+    assert (roles_in(spec)[primary], spec.source is None) == ("Primary", is_committed)
+
+
+@cases(
+    "changes, is_stopped",
+    {
+        "restore": ({"action": "Restore"}, True),
+        "import": ({"action": "Import"}, True),
+        "restore in place": ({"action": "Restore", "from_node": "b"}, False),
+        "node already has the copy": ({"action": "Failover"}, False),
+    },
+)
+def test_new_primary_that_becomes_forbidden_receives_no_more_data(changes, is_stopped):
+    transition = replace(MOVE, **changes)
+    current = volume(transition=transition, reports={"b": {"state": "Pending"}}, **SWITCHED)
+    allowed = plan_transition(state(current, pods=[pod()]), transition)
+    assert (allowed.result.state, allowed.message) == ("Running", "")
+    result = plan_transition(state(current, pods=[pod(nodeSelector={"usb": "yes"})]), transition).result
+    assert (result.state == "Failed", "selector" in result.message) == (is_stopped, is_stopped)
+
+
+@pytest.mark.parametrize(("origin", "has_warning"), [("a", False), ("b", True)])
+def test_canceled_restore_in_place_warns_that_the_data_may_have_been_replaced(origin, has_warning):
+    transition = replace(MOVE, action="Restore", from_node=origin, is_requested=True)
+    current = volume(transition=transition, reports={"b": {"state": "Pending"}}, **SWITCHED)
+    result = plan_transition(state(current), transition).result
+    assert (result.state, "keeps that data" in result.message) == ("Failed", has_warning)
+
+
+@cases(
+    "changes, pods, is_refused",
+    {
+        "one pod runs": ({}, [pod(), pod(phase="Pending")], True),
+        "pod was evicted": ({}, [pod(is_deleted=True)], False),
+        "pod was already stopped": (FINAL, [pod()], False),
+    },
+)
+def test_missing_image_prevents_only_a_move_that_would_stop_a_working_pod(changes, pods, is_refused):
+    result = step(changes | {"reports": {"b": {"imageError": "The pull failed."}}}, pods=pods).result
+    assert (result.state == "Failed", "The pull failed." in result.message) == (is_refused, is_refused)
+
+
+def test_reverted_failover_records_no_failure_that_would_revert_the_next_one():
+    transition = replace(MOVE, id="", action="Failover")
+    current = volume(transition=transition, reports={"b": {"state": "Pending"}}, **SWITCHED)
+    planned = plan_transition(state(current, b=OFFLINE), transition)
+    assert (roles_in(planned.spec)["a"], planned.result) == ("Primary", None)

@@ -3,13 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.edge.local_volumes import VolumeRequest
+from edgekube.api.edge.local_volumes import RequestResult, VolumeRequest
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.volumes.local_volumes.failover import plan_failover
 from edgekube.server.controllers.volumes.local_volumes.triggers import (
     follow_sibling,
+    join_promotion,
     plan_drain,
     plan_request,
+    promotion_to_join,
 )
 from tests.support.controllers.local_volumes import (
     OFFLINE,
@@ -110,6 +112,7 @@ def test_standby_replaces_an_online_primary_only_after_a_loss_and_a_confirmed_st
         "copy of an earlier epoch": ("Standby", {"state": "Pending", "hasCopy": True}, "", "b"),
         "no copy": ("Standby", {"state": "Pending"}, "", None),
         "data of a later epoch": ("Retired", {"state": "Pending", "epoch": 6}, "", "b"),
+        "named node with earlier data": ("Retired", {"state": "SetAside", "setAsidePaths": ["/1"]}, "b", "b"),
         "no report": ("Standby", {"epoch": 4}, "b", None),
         "node is deleting its data": ("Deleted", {}, "b", None),
     },
@@ -136,6 +139,7 @@ def test_request_cannot_name_a_node_on_which_the_pod_may_not_run(action, labels,
         "evicted": ({}, "b"),
         "one pod still runs": ({"pods": [pod(is_deleted=True), pod()]}, None),
         "no pod": ({"pods": []}, None),
+        "scaled to zero": ({"pods": [], "next_pods": [pod("")]}, None),
         "not cordoned": ({"a": {}}, None),
     },
 )
@@ -201,3 +205,95 @@ def test_owner_can_leave_an_online_primary_for_its_standby_only_if_its_data_is_d
     current = volume(reports={"a": {"isDamaged": is_damaged}})
     planned = plan_request(state(current), VolumeRequest(id="1", action="UseStandby"))
     assert planned.result.state == ("Running" if is_damaged else "Failed")
+
+
+def promoted(**changes):
+    """Return another volume of the pod, whose copy on b the owner is promoting."""
+    return volume(
+        roles={"a": "Retired", "b": "Primary"}, transition=MOVE | {"action": "UseStandby"} | changes
+    )
+
+
+NO_COPY = {"reports": {"b": {"state": "Pending", "setAsidePaths": ["/1"]}}}
+
+
+@cases(
+    "changes, promotion, must_join",
+    {
+        "requested": ({}, {}, True),
+        "approved": ({}, {"action": "Failover", "isApproved": True}, True),
+        "automatic": ({}, {"action": "Failover"}, False),
+        "ephemeral": ({"isEphemeral": True}, {}, False),
+        "from another node": ({}, {"fromNode": "c"}, False),
+        "target has no role": ({}, {"toNode": "c"}, False),
+        "target is deleting its copy": ({"roles": {"b": "Deleted"}}, {}, False),
+        "target has no copy": (NO_COPY, {}, False),
+        "copy of a reverted promotion": (
+            NO_COPY | {"source": {"type": "Existing", "promotedOn": "b"}},
+            {},
+            True,
+        ),
+        "review": ({"review": {}}, {}, False),
+        "own transition": ({"transition": MOVE}, {}, False),
+        "same request": ({"request": {"id": "r", "action": "UseStandby"}}, {}, True),
+        "other request": ({"request": {"id": "r", "action": "Restore"}}, {}, False),
+    },
+)
+def test_only_an_idle_volume_with_a_copy_joins_the_owners_promotion(changes, promotion, must_join):
+    assert bool(promotion_to_join(state(volume(**changes), siblings=[promoted(**promotion)]))) is must_join
+
+
+@cases(
+    "fields, reason",
+    {
+        "no proof": ({"a": OFFLINE}, "may still be running"),
+        "forbidden node": ({"pods": [pod(nodeSelector={"usb": "yes"})]}, "selector"),
+    },
+)
+def test_volume_joins_a_promotion_only_if_its_own_pods_allow_it(fields, reason):
+    allowed = {"a": WRITTEN_OFF, "siblings": [promoted(isRequested=True)]}
+    joined = join_promotion(state(**allowed)).spec.transition
+    # This volume has no request, so a requested transition would count as canceled.
+    assert (joined.to_node, joined.is_requested) == ("b", False)
+    planned = join_promotion(state(**allowed | fields))
+    assert (target(planned), planned.result.state) == (None, "Failed")
+    assert reason in planned.result.message
+
+
+@pytest.mark.parametrize(("join", "action"), [(join_promotion, "UseStandby"), (follow_sibling, "Move")])
+def test_volume_does_not_join_a_transition_again_after_a_failure(join, action):
+    siblings = [promoted(action=action)]
+    status = replace(volume().status, result=RequestResult(id="move", state="Failed"))
+    assert join(state(siblings=siblings)).spec != volume().spec
+    assert join(state(replace(volume(), status=status), siblings=siblings)) is None
+
+
+USB = {"labels": {"usb": "yes"}}
+NEEDS_USB = pod("", nodeSelector={"usb": "yes"})
+
+
+@cases(
+    "fields, reason",
+    {
+        "cordoned": ({"a": CORDONED}, ""),
+        "offline": ({"a": WRITTEN_OFF}, "is not Ready"),
+        "forbidden": ({"pods": [NEEDS_USB]}, "selector"),
+        "forbidden but in use": ({"pods": [NEEDS_USB, pod()]}, ""),
+    },
+)
+def test_restore_in_place_needs_a_primary_that_runs_or_may_run_the_pod(fields, reason):
+    planned = plan_request(state(**fields), VolumeRequest(id="r", action="Restore", node="a"))
+    assert target(planned) == (None if reason else "a")
+    assert not reason or reason in planned.result.message
+
+
+@pytest.mark.parametrize(
+    ("report", "expected"), [({"state": "Missing"}, "c"), ({}, None), ({"epoch": 4}, None)]
+)
+def test_allowed_standby_replaces_a_forbidden_primary_only_after_a_loss(report, expected):
+    current = volume(roles={"c": "Standby"}, handover="r", reports={"a": {"handover": "r"} | report})
+    planned = plan_request(
+        state(current, pods=[NEEDS_USB], c=USB), VolumeRequest(id="r", action="UseStandby")
+    )
+    assert target(planned) == expected
+    assert expected or "has not reported a loss" in planned.result.message

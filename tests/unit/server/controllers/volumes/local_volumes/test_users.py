@@ -3,8 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.types import meta_v1
 from edgekube.server.controllers.volumes.local_volumes.plan import plan, planned_status
-from edgekube.server.controllers.volumes.local_volumes.users import known_users
+from edgekube.server.controllers.volumes.local_volumes.users import (
+    has_departing_users,
+    known_users,
+    workload_of,
+)
 from tests.support.controllers.local_volumes import (
     CLAIM,
     OFFLINE,
@@ -128,3 +133,30 @@ def test_move_does_not_stop_a_pod_that_its_target_could_not_start(phase, is_refu
     spec = settled(moving, claim=CLAIM, pods=[pod(phase=phase)])
     assert (spec.transition is None) is is_refused
     assert bool(spec.handover) is not is_refused
+
+
+@cases(
+    "kind, name, labels, expected",
+    {
+        "revision": ("ReplicaSet", "db-abc", {"pod-template-hash": "abc"}, "Deployment/db"),
+        "plain ReplicaSet": ("ReplicaSet", "db-abc", {}, "ReplicaSet/db-abc"),
+        "scheduled run": ("Job", "db-29000000", {}, "CronJob/db"),
+        "plain Job": ("Job", "db-1", {}, "Job/db-1"),
+        "other kind": ("DaemonSet", "db-29000000", {"pod-template-hash": "abc"}, "DaemonSet/db-29000000"),
+    },
+)
+def test_pod_belongs_to_the_workload_that_controls_it(kind, name, labels, expected):
+    owner = meta_v1.OwnerReference(api_version="v1", kind=kind, name=name, uid="1", controller=True)
+    owners = (replace(owner, name="other", controller=False), owner)
+    meta = replace(pod().metadata, labels=labels, owner_references=owners)
+    assert workload_of(replace(pod(), metadata=meta)) == expected
+
+
+def test_many_equal_pods_do_not_push_a_restriction_out_of_the_record():
+    found = state(pods=[*[pod()] * 40, pod(nodeSelector=TRUSTED)])
+    assert [each.node_selector for each in planned_status(found, plan(found)).users] == [{}, TRUSTED]
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(59, True), (60, False)])
+def test_missing_pod_is_checked_again_for_a_minute(seconds, expected):
+    assert has_departing_users(state(recorded(volume(), pod()), same_pods_seconds=seconds)) is expected
