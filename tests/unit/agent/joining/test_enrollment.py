@@ -127,3 +127,63 @@ def test_board_does_not_search_while_its_configured_server_responds(lan):
     for is_overdue in (False, True):
         assert joining.attempt(token, is_overdue=is_overdue).codes
     lan.fetch.assert_called_once()
+
+
+@pytest.mark.parametrize(("urls", "joins"), [(["home"], True), (["home", "neighbor"], False)])
+def test_configured_servers_are_trusted_without_a_pin_only_if_they_are_one_cluster(lan, urls, joins):
+    assert (enrollment.Enrollment(lan.board, urls, searches=False).attempt(None) is None) == joins
+
+
+def test_token_that_arrives_later_is_not_sent_to_a_cluster_that_responded_before(lan, monkeypatch):
+    send = Mock(return_value=JoinPending("", ""))
+    monkeypatch.setattr(enrollment, "send_request", send)
+    lan.offered = ["home", "neighbor"]
+    joining = enrollment.Enrollment(lan.board, [], searches=True)
+    assert len(joining.attempt(None).codes) == 2
+    send.reset_mock()
+    status = joining.attempt(JoinToken.new(HASHES["home"]))
+    assert [call.args[0] for call in send.call_args_list] == ["home"]
+    assert send.call_args.kwargs["request"].token_authority == HASHES["home"]
+    assert status.codes == (short_code(FINGERPRINT, "", authority=HASHES["home"]),)
+    assert "--pin" not in status.text
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_only_a_new_board_applies_over_coap_if_it_cannot_connect(lan, is_member):
+    lan.board.is_member = is_member
+    lan.fetch.side_effect = ServerUnavailable("no route to host")
+    lan.coap.return_value = JoinPending("nonce", "")
+    status = enrollment.Enrollment(lan.board, [], searches=True).attempt(None)
+    assert len(status.codes) == (0 if is_member else 1)
+
+
+def test_code_from_an_unverified_host_is_hidden_if_a_server_with_that_ca_is_verified(lan):
+    def fetch(url, _expected):
+        if url == "home":
+            raise ServerUnavailable("certificate verify failed")
+        return AUTHORITIES["home"]
+
+    lan.fetch.side_effect = fetch
+    lan.coap.return_value = JoinPending("forged", "")
+    status = enrollment.Enrollment(lan.board, ["configured"], searches=True).attempt(None)
+    assert status.codes == (short_code(FINGERPRINT, "", authority=HASHES["home"]),)
+
+
+@pytest.mark.parametrize(("existing_node", "flags"), [("", ""), ("shed", " --name shed --replace")])
+def test_waiting_board_shows_the_reason_and_the_command_that_approves_it(
+    lan, monkeypatch, existing_node, flags
+):
+    monkeypatch.setattr(
+        enrollment, "send_request", Mock(return_value=JoinPending("", "token expired", "", existing_node))
+    )
+    status = enrollment.Enrollment(lan.board, ["home"], searches=False).attempt(None)
+    assert "home: token expired" in status.text
+    assert f"edgekube node approve {status.codes[0]}{flags}\n" in f"{status.text}\n"
+
+
+@pytest.mark.parametrize("offered", [[], ["neighbor"]])
+def test_board_reports_that_no_server_of_its_cluster_responds(lan, offered):
+    lan.offered = offered
+    status = enrollment.Enrollment(lan.board, [], searches=True).attempt(JoinToken.new(HASHES["home"]))
+    assert "no server answers" in status.text
+    assert ("except for servers whose CA" in status.text) == bool(offered)

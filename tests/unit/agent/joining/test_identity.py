@@ -1,10 +1,13 @@
 """Tests of what a board keeps from its earlier identity when it joins."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from edgekube.agent.joining import identity
 from edgekube.config import membership
 from edgekube.config.joining import trust
+from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer
 from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
@@ -12,6 +15,7 @@ from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import ProblemError
 from tests.support.join_objects import AUTHORITY, NOW
 
+ROTATED = pki.new_authority("rotated", NOW)
 FACTS = membership.ClusterFacts(
     cluster="home", brokers=(), cluster_dns="", cluster_domain="", cluster_cidr="", service_cidr=""
 )
@@ -24,14 +28,15 @@ def paths(tmp_path):
 
 @pytest.fixture
 def join(paths, monkeypatch):
-    def join(*, name="pi", serial="s1", authority=AUTHORITY):
+    def join(*, name="pi", serial="s1", authority=AUTHORITY, former=(), replace_key=False):
         monkeypatch.setattr(identity, "serial_number", lambda _files: serial)
         monkeypatch.setattr(identity, "board_model", lambda _files: "")
-        board = identity.Applicant.load(paths, "pi", files=None)
+        board = identity.Applicant.load(paths, "pi", files=None, replace_key=replace_key)
         # The key must survive a restart while the board waits for approval.
         assert identity.Applicant.load(paths, "pi", files=None).key == board.key
         pem = authority.certificate.decode()
-        board.save(JoinAnswer(name, "", pem, FACTS, (pem,)), server="")
+        authorities = (pem, *(each.certificate.decode() for each in former))
+        board.save(JoinAnswer(name, "", pem, FACTS, authorities), server="")
         assert not membership.is_copied(paths, serial)
         return board.key
 
@@ -68,3 +73,58 @@ def test_board_that_has_only_its_key_left_trusts_no_server(paths, join):
     remove_mirrored(paths.membership)
     with pytest.raises(ProblemError, match="cannot verify its server"):
         trust.required_authority(paths)
+
+
+def test_node_that_has_switched_to_a_new_ca_accepts_its_old_token_but_not_the_old_ca(paths, join):
+    join()
+    join(authority=ROTATED, former=[AUTHORITY])
+    token = JoinToken.new(pki.fingerprint(AUTHORITY.certificate))
+    assert trust.pinned_authority(token, paths) == pki.fingerprint(ROTATED.certificate)
+    assert trust.token_mismatch(token, paths.api_authority) is None
+    assert identity.read_credential(paths.broker_authority) == ROTATED.certificate
+
+
+def test_each_key_replacement_creates_a_new_key(join):
+    assert len({join(), join(replace_key=True), join(replace_key=True)}) == 3
+
+
+def test_next_key_survives_damage_to_its_file(paths, join):
+    join()
+    key = identity.Applicant.load(paths, "pi", files=None, replace_key=True).key
+    paths.next_key.write_bytes(b"")
+    assert join() == key
+
+
+def test_board_without_a_membership_applies_as_a_new_node(paths, join):
+    join()
+    assert identity.Applicant.load(paths, "pi", files=None).is_member
+    remove_mirrored(paths.membership)
+    assert not identity.Applicant.load(paths, "pi", files=None).is_member
+
+
+def test_copied_card_is_detected_after_a_join_without_a_serial_number(paths, join):
+    join()
+    join(serial="")
+    assert membership.is_copied(paths, "copy")
+
+
+def test_lost_serial_number_of_the_key_is_recorded_again(paths, join):
+    join()
+    remove_mirrored(paths.key_serial)
+    join()
+    assert membership.is_copied(paths, "copy")
+
+
+@pytest.mark.parametrize(
+    ("serial", "is_member", "broker"), [("s1", True, AUTHORITY), ("copy", False, ROTATED)]
+)
+def test_crash_before_the_membership_is_saved_makes_the_board_repeat_its_request(
+    paths, join, monkeypatch, serial, is_member, broker
+):
+    join()
+    monkeypatch.setattr(membership, "save", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        join(serial=serial, authority=ROTATED, former=[AUTHORITY])
+    assert paths.membership.exists() == is_member
+    # A member repeats its request only while it cannot verify the broker.
+    assert identity.read_credential(paths.broker_authority) == broker.certificate

@@ -75,6 +75,7 @@ async def test_watch_is_closed_when_its_client_certificate_expires(schemas, tmp_
 
 
 def test_subject_needs_a_name_and_only_its_organizations_are_groups():
+    _user_of.cache_clear()  # A repeated run must not get the results of the previous one.
     nameless = ((("organizationName", "a"), (USER_UID, "7"), ("organizationalUnitName", "system:masters")),)
     assert _user_of(nameless, 100) is None
     user = _user_of((*nameless, (("commonName", "ann"),)), 100)

@@ -10,7 +10,8 @@ from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig, ServiceAccountTokens
 from edgekube.apiserver.authn.token_file import TokenFileAuthenticator
-from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator
+from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator, StaticTokenAuthenticator
+from edgekube.apiserver.base.user import User
 from edgekube.lib import pki
 from tests.support.fixed_objects import DELETED, FixedObjects, changed, named
 
@@ -87,3 +88,57 @@ async def test_deleting_the_token_file_revokes_its_tokens(tmp_path):
     assert await authenticator.authenticate(Credentials(token="#old")) is None
     file.unlink()
     assert await authenticator.authenticate(Credentials(token="secret")) is None
+
+
+async def test_token_file_that_is_moved_back_is_valid_again(tmp_path):
+    file = tmp_path / "tokens"
+    file.write_text('secret, ann, 1, "a,b,"\n')
+    authenticator = TokenFileAuthenticator(file, iter(range(0, 1000, 10)).__next__)
+    moved = file.rename(tmp_path / "moved")
+    assert await authenticator.authenticate(Credentials(token="secret")) is None
+    moved.rename(file)
+    user = await authenticator.authenticate(Credentials(token="secret"))
+    assert user.groups == ("a", "b", "system:authenticated")
+
+
+async def test_restoring_the_previous_token_file_revokes_the_newer_tokens(tmp_path):
+    file = tmp_path / "tokens"
+    file.write_text("old,ann,1\n")
+    authenticator = TokenFileAuthenticator(file, iter(range(0, 1000, 10)).__next__)
+    previous = file.rename(tmp_path / "previous")
+    file.write_text("newer,joe,2\n")
+    assert await authenticator.authenticate(Credentials(token="newer"))
+    previous.replace(file)
+    assert await authenticator.authenticate(Credentials(token="newer")) is None
+
+
+async def test_empty_static_token_does_not_match_a_request_without_a_token():
+    authenticator = StaticTokenAuthenticator({"": User("ann")})
+    authenticator.add("secret", User("joe"))
+    assert (await authenticator.authenticate(Credentials(token="secret"))).name == "joe"
+    assert await authenticator.authenticate(Credentials()) is None
+
+
+def tokens_with(**changes):
+    reader = FixedObjects((SERVICE_ACCOUNTS, named("x", "a")))
+    return ServiceAccountTokens(replace(CONFIG, **changes), reader, lambda: NOW)
+
+
+async def test_token_of_the_previous_key_is_valid_only_during_the_rotation():
+    credentials = Credentials(token=tokens_with().issue("a", REFERENCE, seconds=600))
+    new_key = pki.new_key()
+    assert await tokens_with(key=new_key, other_key=CONFIG.key).authenticate(credentials)
+    assert await tokens_with(key=new_key).authenticate(credentials) is None
+
+
+def test_reported_expiry_is_the_end_of_the_lifetime():
+    assert tokens_with().expiry(600) == datetime(2026, 1, 1, 0, 10, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(("audience", "limit"), [("short", 2), ("long" * 1000, 0)], ids=["short", "long"])
+async def test_verified_tokens_use_limited_memory(monkeypatch, audience, limit):
+    monkeypatch.setattr("edgekube.apiserver.authn.service_accounts.MAX_CACHED_TOKENS", 2)
+    tokens = tokens_with(audiences=(audience,))
+    for _ in range(3):
+        assert await tokens.authenticate(Credentials(token=tokens.issue("a", REFERENCE, seconds=600)))
+    assert len(tokens._verified) <= limit

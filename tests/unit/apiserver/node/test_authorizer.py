@@ -11,6 +11,7 @@ from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.authorizer import NodeAuthorizer
 from edgekube.apiserver.node.identity import node_user
+from edgekube.apiserver.node.pod_references import PodReferenceCache
 from tests.support.fixed_objects import FixedCaches, changed, named
 
 VERBS = ("get", "list", "watch", "create", "update", "patch", "delete", "deletecollection")
@@ -142,3 +143,51 @@ def test_standby_may_download_the_pushed_images_of_the_pod(role, namespace, expe
     }
     requests = (AccessRequest(verb=verb, name=pushed_image_name("db"), **target) for verb in VERBS)
     assert [each.verb for each in requests if authorizer.allows(PI, each)] == expected
+
+
+@pytest.mark.parametrize(
+    ("resource", "changes"),
+    [
+        (core.PERSISTENT_VOLUME_CLAIMS, {"metadata.name": "unrelated"}),
+        (core.PERSISTENT_VOLUME_CLAIMS, {"spec": {}}),
+        (core.PERSISTENT_VOLUMES, {"spec": {}}),
+        (core.PODS, {"spec.volumes": [{"name": "s", "secret": {"secretName": "pi"}}]}),
+    ],
+    ids=["missing claim", "unbound claim", "unbound volume", "secret with the name of a claim"],
+)
+def test_pod_without_a_bound_claim_gives_access_to_its_secret_but_not_to_the_volume(resource, changes):
+    objects = dict(objects_of("pi"))
+    objects[resource] = changed(objects[resource], changes)
+    authorizer = NodeAuthorizer(FixedCaches(*objects.items()))
+    assert authorizer.allows(PI, AccessRequest(verb="get", plural="secrets", namespace="a", name="pi"))
+    assert not authorizer.allows(PI, AccessRequest(verb="get", plural="persistentvolumes", name="pi"))
+
+
+def test_reference_without_a_name_does_not_allow_listing_all_secrets():
+    spec = {"containers": [], "nodeName": "pi", "imagePullSecrets": [{"name": ""}, {"name": "pull"}]}
+    authorizer = NodeAuthorizer(FixedCaches((core.PODS, named("web", "a", spec=spec))))
+    assert authorizer.allows(PI, AccessRequest(verb="list", plural="secrets", namespace="a", name="pull"))
+    assert not authorizer.allows(PI, AccessRequest(verb="list", plural="secrets", namespace="a"))
+
+
+def test_only_the_node_of_a_pod_may_download_its_pushed_image():
+    pod = named("db", "a", spec={"containers": [{"name": "c", "image": "db"}], "nodeName": "pi"})
+    authorizer = NodeAuthorizer(FixedCaches((core.PODS, pod)))
+    target = {"group": "edgekube.io", "plural": "pushedimages", "subresource": "registry"}
+    access = AccessRequest(verb="get", namespace="a", name=pushed_image_name("db"), **target)
+    assert authorizer.allows(PI, access)
+    assert not authorizer.allows(node_user("other"), access)
+
+
+def test_update_of_an_expired_event_is_authorized_so_that_the_node_receives_not_found():
+    assert verbs("events", "a", "expired") == "create update patch"
+
+
+def test_references_of_deleted_pods_use_limited_memory(monkeypatch):
+    monkeypatch.setattr("edgekube.apiserver.node.pod_references.MAX_CACHED_PODS", 2)
+    caches = FixedCaches()
+    references = PodReferenceCache(caches)
+    for node in "abc":
+        caches.replace(*objects_of(node))
+        assert references.refers(node, ("secrets", "a", node))
+    assert len(references._pods) <= 2

@@ -12,8 +12,9 @@ from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, 
 from edgekube.api.kinds.storage_v1 import CSI_NODES
 from edgekube.apiserver.base.admission import AdmissionChain, Attributes
 from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import node_user
-from edgekube.apiserver.node.restriction import NodeRestriction
+from edgekube.apiserver.node.restriction import MirrorPodLabels, NodeRestriction
 from edgekube.lib import pki
 from tests.support.controllers.certificates import pkcs10
 from tests.support.fixed_objects import FixedObjects, changed, named
@@ -211,6 +212,7 @@ async def test_node_changes_only_the_size_of_a_claim(path):
     "changes",
     [
         {"name": "foreign"},
+        {"name": "missing"},
         {"kind": "Service"},
         {"kind": "Node"},
         {"kind": "Service", "name": "pi"},
@@ -244,6 +246,8 @@ async def test_node_requests_certificates_only_for_its_own_name(signer):
 
     assert not await refusal("create", CERTIFICATE_SIGNING_REQUESTS, request("pi"))
     assert "its own name" in await refusal("create", CERTIFICATE_SIGNING_REQUESTS, request("other"))
+    malformed = changed(request("pi"), {"spec.request": "AAAA"})
+    assert "its own name" in await refusal("create", CERTIFICATE_SIGNING_REQUESTS, malformed)
 
 
 @pytest.mark.parametrize(
@@ -253,3 +257,42 @@ async def test_node_keeps_but_cannot_remove_a_protected_value(path):
     old = changed(NODE, {path: "x"})
     assert not await refusal("update", NODES, old, old=old)
     assert "not allowed to modify" in await refusal("update", NODES, NODE, old=old)
+
+
+@pytest.mark.parametrize(
+    ("user", "namespace", "kept"),
+    [
+        (node_user("pi"), "a", set()),
+        (node_user("pi"), "kube-system", {"k8s-app"}),
+        (User("ann"), "a", {"app", "k8s-app"}),
+    ],
+)
+async def test_node_cannot_give_a_mirror_pod_the_labels_of_a_workload(user, namespace, kept):
+    pod = changed(MIRROR, {"metadata.labels": {"app": "db", "k8s-app": "kube-dns"}})
+    await MirrorPodLabels().admit(
+        Attributes(verb="create", target=RequestTarget(PODS, namespace), obj=pod, user=user)
+    )
+    assert set(pod["metadata"].get("labels", ())) == kept
+
+
+@pytest.mark.parametrize(
+    ("resource", "old", "changes"),
+    [
+        (PODS, POD, {"status.message": "x" * 140_000}),
+        (PODS, changed(POD, {"status.podIP": "10.42.2.1"}), {"status.phase": "Failed"}),
+        (NODES, NODE, {"metadata.labels.kubernetes.io/hostname": "pi"}),
+        (NODES, changed(NODE, {"metadata.labels.kubernetes.io/hostname": "x"}), {"status.phase": "Running"}),
+        (PERSISTENT_VOLUME_CLAIMS, named("data", "a"), {"metadata.managedFields": [{"manager": "pi"}]}),
+    ],
+    ids=["long messages", "IP of a former CIDR", "own hostname", "hostname from the owner", "field manager"],
+)
+async def test_legitimate_status_update_is_admitted(resource, old, changes):
+    assert not await refusal("update", resource, changed(old, changes), old=old, subresource="status")
+
+
+async def test_node_deletes_its_pod_even_if_the_pod_has_a_finalizer():
+    assert not await refusal("delete", PODS, changed(POD, {"metadata.finalizers": ["x"]}))
+
+
+async def test_node_writes_an_event_about_itself():
+    assert not await refusal("create", EVENTS, EVENT | {"involvedObject": {"kind": "Node", "name": "pi"}})

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLES, ROLE_BINDINGS, ROLES
 from edgekube.apiserver.base.admission import AdmissionChain, Attributes
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
@@ -79,3 +79,30 @@ async def test_user_passes_on_only_held_permissions(phase, resource, new, old, r
     await write(allowed, None)
     with pytest.raises(Forbidden, match=reason):
         await write(changed(allowed, new), None if old is None else changed(allowed, old))
+
+
+@pytest.mark.parametrize(("label", "expected"), [("a", True), ("b", True), ("c", None)])
+def test_aggregated_role_includes_the_matches_of_each_selector_even_if_it_selects_itself(label, expected):
+    selectors = [{"matchLabels": {name: "yes"}} for name in "ab"]
+    aggregated = named("reader", aggregationRule={"clusterRoleSelectors": selectors})
+    caches = FixedCaches(
+        (CLUSTER_ROLES, changed(aggregated, {"metadata.labels.a": "yes"})),
+        (CLUSTER_ROLES, changed(named("part", rules=[RULE]), {f"metadata.labels.{label}": "yes"})),
+        (ROLE_BINDINGS, changed(BINDING, {"roleRef.kind": "ClusterRole"})),
+    )
+    access = AccessRequest(verb="get", plural="secrets", namespace="a")
+    assert RbacAuthorizer(caches).allows(ANN, access) is expected
+
+
+async def test_finalizer_of_a_deleted_binding_can_be_removed_after_its_role_is_gone():
+    rbac = RbacAuthorizer(FixedCaches())
+    check = EscalationCheck(rbac, AuthorizerChain([rbac]))
+
+    async def remove_finalizer(binding):
+        old = changed(binding, {"metadata.finalizers": ["orphan"]})
+        target = RequestTarget(ROLE_BINDINGS, "a")
+        await check.admit(Attributes(verb="update", target=target, obj=binding, old=old, user=ANN))
+
+    await remove_finalizer(changed(BINDING, DELETED))
+    with pytest.raises(NotFound, match="reader"):
+        await remove_finalizer(BINDING)

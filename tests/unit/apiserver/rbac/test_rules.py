@@ -45,3 +45,9 @@ def test_rule_for_one_name_does_not_cover_all_names(name):
 
 def test_resources_and_urls_count_toward_the_limit_on_the_size_of_a_role():
     assert count_permissions([RULE, URL_RULE]) == 4
+
+
+def test_wildcard_with_an_empty_subresource_matches_no_resource():
+    access = AccessRequest(verb="get", plural="secrets", name="web")
+    assert allows(replace(RULE, resources=("*",)), access)
+    assert not allows(replace(RULE, resources=("*/",)), access)

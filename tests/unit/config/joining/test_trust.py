@@ -16,6 +16,7 @@ from edgekube.cli import main
 from edgekube.config import membership
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.joining.messages import JoinAnswer
+from edgekube.config.joining.trust import server_mismatch
 from edgekube.config.membership import ClusterFacts, Membership, NotJoined
 from edgekube.config.options import AgentOptions
 from edgekube.config.paths import AgentPaths, ServerPaths
@@ -56,10 +57,10 @@ def joined(data_dir):
 
 
 @contextmanager
-def server_of(authority, folder):
+def server_of(authority, folder, *, certified_host="127.0.0.1"):
     """Yield the URL of a server that answers only one TLS connection with its CA certificate."""
     files = (folder / "server.crt", folder / "server.key")
-    pki.issue(authority, pki.Subject(name="server", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
+    pki.issue(authority, pki.Subject(name="server", hosts=(certified_host,)), datetime.now(UTC)).save(*files)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*files)
 
@@ -226,3 +227,10 @@ def test_installing_a_server_with_a_join_token_requires_the_url_of_an_existing_s
     with pytest.raises(EdgekubeError, match="--token-file needs --server"):
         install(*args)
     assert install(*args, "--server=https://pi1:6443")["changed"]
+
+
+@pytest.mark.parametrize(("authority", "is_reported"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
+def test_server_at_an_uncertified_address_is_recognized_by_its_ca(tmp_path, authority, is_reported):
+    paths = joined(tmp_path / "agent")
+    with server_of(authority, tmp_path, certified_host="server.example") as url:
+        assert (server_mismatch(url, paths.api_authority) is not None) == is_reported

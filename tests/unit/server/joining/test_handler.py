@@ -1,5 +1,6 @@
 """Tests of each condition under which the join handler stores a request or sends certificates."""
 
+import asyncio
 from datetime import timedelta
 from unittest.mock import AsyncMock
 
@@ -26,6 +27,7 @@ from tests.support.join_objects import (
     NODE,
     NOW,
     PRIVATE_KEY,
+    REQUEST_NAME,
     SUBJECT,
     encode,
     forged_csr,
@@ -34,6 +36,7 @@ from tests.support.join_objects import (
 )
 
 FORMER = pki.new_authority("former", NOW - timedelta(days=1000))
+OLDEST = pki.new_authority("oldest", NOW - timedelta(days=2000))
 LONG_AGO = NOW - timedelta(days=500)
 ISSUED = {"status.certificate": encode(CERTIFICATE)}
 EXPIRED = {"data.expiration": encode(b"2020-01-01T00:00:00Z")}
@@ -238,3 +241,88 @@ async def test_expired_certificate_of_a_stored_request_is_not_sent(tmp_path):
     )
     handler.clock = pki.not_after(CERTIFICATE).timestamp
     assert STORED in await send(handler)
+
+
+async def test_member_with_a_current_certificate_finds_its_server_without_approval(join):
+    assert (
+        await join(certificate=broker_certificate(AUTHORITY), certificate_end=NOW.timestamp() + 1) == "sent "
+    )
+
+
+@pytest.mark.parametrize(("former", "outcome"), [([], STORED), ([OLDEST], STORED), ([FORMER, OLDEST], SENT)])
+async def test_member_switches_only_from_one_of_the_former_cas(tmp_path, former, outcome):
+    handler = handler_of(Cluster((NODES, NODE)), tmp_path)
+    handler.broker_authorities = [each.certificate for each in (AUTHORITY, *former)]
+    assert outcome in await send(handler, certificate_end=0.0, certificate=broker_certificate())
+
+
+@pytest.mark.parametrize(
+    ("is_local_key", "certified", "outcome"),
+    [
+        (True, "replaced", SENT),
+        (True, FINGERPRINT[:32], "must replace its key"),
+        (True, None, "must replace its key"),
+        (False, "replaced", "must replace its key"),
+    ],
+    ids=["new key", "old key", "lost certificate", "key of another server"],
+)
+async def test_node_on_a_server_switches_only_with_a_provably_new_key(
+    join, tmp_path, is_local_key, certified, outcome
+):
+    paths = AgentPaths(tmp_path)
+    write_checked_mirror(paths.key, PRIVATE_KEY if is_local_key else pki.new_key())
+    if certified:
+        write_checked_mirror(paths.broker_certificate, broker_certificate(identity=certified).encode())
+    node = {"metadata.labels.node-role.kubernetes.io/master": ""}
+    assert outcome in await join(node=node, certificate_end=0.0, certificate=broker_certificate())
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+async def test_only_the_key_of_this_servers_agent_marks_a_request_as_local(tmp_path, is_local):
+    write_checked_mirror(AgentPaths(tmp_path).key, PRIVATE_KEY if is_local else pki.new_key())
+    cluster = FixedObjects()
+    await send(handler_of(cluster, tmp_path))
+    [created] = cluster.writes
+    assert ("edgekube.io/join-local" in created.body["metadata"]["annotations"]) == is_local
+
+
+@pytest.mark.parametrize("message", [{}, {"user": "system:node:pi", "certificate_end": 0.0}])
+async def test_certificates_are_sent_only_when_the_broker_accepts_the_node(tmp_path, message):
+    handler = handler_of(
+        Cluster((NODES, NODE), (CERTIFICATE_SIGNING_REQUESTS, join_request(ISSUED))), tmp_path
+    )
+    handler.admitted.side_effect = [TimeoutError, None]
+    assert "broker does not accept" in await send(handler, **message)
+    assert await send(handler, **message) == SENT
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("polls", "evicted"), [(False, REQUEST_NAME), (True, "a")], ids=["abandoned", "polled"]
+)
+async def test_request_is_not_evicted_while_its_board_polls(tmp_path, polls, evicted):
+    waiting = {f"{ANNOTATION}join-address": "192.168.1.2", f"{ANNOTATION}join-reason": "NoToken"}
+    requests = [join_request(waiting | {"metadata.name": name}) for name in (REQUEST_NAME, "a", "b", "c")]
+    cluster = Cluster(*((CERTIFICATE_SIGNING_REQUESTS, each) for each in requests))
+    handler = handler_of(cluster, tmp_path)
+    other = pki.request(pki.new_key(), SUBJECT).decode()
+    assert "too many boards" in await send(handler, csr=other)
+    await asyncio.sleep(121)
+    if polls:
+        assert await send(handler) == "pending"
+    assert STORED in await send(handler, csr=other)
+    assert cluster.written == [f"delete certificatesigningrequests/{evicted}"]
+
+
+@pytest.mark.looptime
+async def test_board_receives_the_reason_why_its_approved_request_has_failed(tmp_path):
+    conditions = [{"type": "Approved", "status": "True"}]
+
+    class FailingSigner(FixedObjects):
+        async def do(self, call):
+            response = await super().do(call)
+            conditions.append({"type": "Failed", "status": "True", "message": "the name is taken"})
+            return response
+
+    cluster = FailingSigner((CERTIFICATE_SIGNING_REQUESTS, join_request({"status.conditions": conditions})))
+    assert await send(handler_of(cluster, tmp_path)) == "the name is taken"

@@ -8,6 +8,7 @@ from edgekube.api.errors import TooManyRequests
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.server.joining.quota import JoinQuota
 from tests.support.fixed_objects import FixedObjects, changed, named
+from tests.support.memory import container_sizes
 
 
 @pytest.mark.looptime
@@ -41,3 +42,11 @@ async def test_full_pool_makes_room_only_by_slowly_deleting_abandoned_requests(p
         assert await reserve(requests) == ["delete certificatesigningrequests/1"]
     with pytest.raises(TooManyRequests):
         await reserve(requests)
+
+
+async def test_flood_of_requests_uses_bounded_memory(monkeypatch):
+    monkeypatch.setattr("edgekube.server.joining.quota.MAX_TRACKED_REQUESTS", 10)
+    quota = JoinQuota()
+    for number in range(30):
+        quota.touch(str(number))
+    assert max(container_sizes(quota).values()) == 10

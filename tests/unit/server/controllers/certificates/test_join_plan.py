@@ -51,3 +51,13 @@ def test_boards_without_a_serial_number_are_not_treated_as_the_same_board():
 def test_node_name_with_a_serial_number_suffix_is_truncated_to_fit_the_certificate_common_name():
     request = dataclasses.replace(REQUEST, name="system:node:" + "a" * 52, serial="10000000:ABCDEF12")
     assert distinct_name(request) == "a" * 43 + "-abcdef12"
+
+
+@pytest.mark.parametrize(("is_reserved", "name"), [(False, "pi"), (True, "pi-s1")])
+def test_known_serial_number_does_not_give_a_board_a_reserved_name(is_reserved, name):
+    assert decide(REQUEST, [node("other", "k2", "s1")], is_reserved=is_reserved).node == name
+
+
+def test_requested_node_is_offered_for_replacement_if_several_have_the_serial_number():
+    nodes = [node("attic", "k2", "s1"), node("pi", "k3", "s1")]
+    assert decide(REQUEST, nodes).existing_node == "pi"

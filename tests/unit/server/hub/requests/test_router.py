@@ -8,6 +8,7 @@ import pytest
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.protocol.wire import Envelope, Request
+from edgekube.server.hub.background_tasks import BackgroundTasks
 from edgekube.server.hub.requests.authority import AuthorityHandler
 from edgekube.server.hub.requests.certificates import CertificateHandler
 from edgekube.server.hub.requests.router import NodeRequestRouter, NodeRequestServer
@@ -46,3 +47,27 @@ async def test_node_counts_as_switched_only_if_it_reports_the_new_ca(reported, e
         "pi", reported
     )
     assert cluster.written == expected
+
+
+@pytest.mark.looptime
+async def test_request_waits_until_the_hub_is_ready_and_can_be_repeated_after_its_reply(monkeypatch):
+    monkeypatch.setattr("edgekube.server.hub.requests.router.MAX_REQUESTS_PER_NODE", 1)
+    handler = AsyncMock(return_value=b"")
+    informers = FixedObjects((NODES, named("pi"))).informers()
+    informers.of(NODES).synced.clear()
+    tasks = BackgroundTasks()
+    server = NodeRequestServer(
+        NodeRequestRouter({"token": handler}), informers, messenger=Mock(), tasks=tasks
+    )
+
+    async def served_after_request():
+        server.request_received("pi", Envelope(1, "epoch", 1, 0, b""), Request(1, "token", b""))
+        await asyncio.sleep(1)
+        return handler.await_count
+
+    assert await served_after_request() == 0
+    async with tasks.open():
+        assert await served_after_request() == 0
+        informers.of(NODES).synced.set()
+        assert await served_after_request() == 1
+        assert await served_after_request() == 2

@@ -88,3 +88,17 @@ async def test_status_of_an_unscheduled_pod_is_neither_written_nor_confirmed(clu
         await asyncio.sleep(5)
         assert [pod.status.phase for pod in (await cluster.client.list(PODS)).items] == ["Running", "Pending"]
         assert link.unconfirmed == 1
+
+
+def test_condition_that_the_node_no_longer_reports_is_removed_and_a_foreign_one_is_unchanged():
+    gate = {"type": "example.com/gate", "status": "True", "observedGeneration": 1}
+    current = {"conditions": [{"type": "Ready", "status": "True"}, gate]}
+    assert patch_of(current, {"observedGeneration": 2})["conditions"] == [gate]
+
+
+def test_long_mount_paths_are_omitted_so_that_the_status_is_not_rejected_as_too_large():
+    mount = core_v1.VolumeMount(name="v", mount_path="/x" * 20_000)
+    spec = core_v1.PodSpec(containers=(core_v1.Container(name="c", volume_mounts=(mount,)),))
+    status = core_v1.ContainerStatus(name="c", image="", image_id="", ready=True, restart_count=0)
+    report = core_v1.PodStatus(container_statuses=(status,))
+    assert with_volume_mounts(report, spec) == report

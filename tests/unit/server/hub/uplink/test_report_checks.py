@@ -1,5 +1,6 @@
 """Tests of the hub's own checks on reports, without the API server's checks behind them."""
 
+import asyncio
 from unittest.mock import Mock
 
 import msgspec
@@ -16,6 +17,8 @@ from edgekube.server.hub.uplink.node_reports import NodeReportWriter
 from edgekube.server.hub.uplink.pod_reports import PodKey, PodReportWriter
 from edgekube.server.hub.uplink.volume_reports import VolumeReportWriter
 from tests.support.fixed_objects import DELETED, FixedObjects, changed, named
+from tests.support.tasks import running
+from tests.support.waiting import until
 
 NODE = changed(named("pi"), {"metadata.labels.kubernetes.io/hostname": "pi"})
 POD = named(
@@ -157,3 +160,101 @@ async def test_written_pod_report_is_forgotten():
     for _ in range(2):
         await writer.reconcile(PodKey("pi", "a", "web", "uid-web"))
     mark_written.assert_called_once_with("pi", (1,))
+
+
+FINAL_STATUS = wire.PodStatusReport("a", "web", "uid-web", b'{"phase": "Succeeded"}')
+TERMINATED = wire.PodTerminated("a", "web", "uid-web")
+VOLUME_DELETED = wire.VolumeDeleted("pv", "uid-pv")
+
+
+@pytest.mark.parametrize(
+    ("report", "is_cordoned", "action", "expected"),
+    [
+        (TERMINATED, True, "Move", []),
+        (FINAL_STATUS, True, "Move", ["patch pods/web/status"]),
+        (TERMINATED, False, "Move", ["delete pods/web"]),
+        (TERMINATED, True, "Restore", ["delete pods/web"]),
+        (TERMINATED, True, None, ["delete pods/web"]),
+    ],
+)
+async def test_volume_delays_only_a_deletion_during_a_move_off_a_cordoned_node(
+    report, is_cordoned, action, expected
+):
+    transition = {"action": action, "fromNode": "pi", "toNode": "next"} if action else None
+    objects = (
+        (PODS, changed(POD, DELETED)),
+        (NODES, changed(NODE, {"spec.unschedulable": is_cordoned})),
+        (
+            LOCAL_VOLUMES,
+            named("pv", spec={"claimNamespace": "a", "claimName": "data", "transition": transition}),
+        ),
+    )
+    assert await report_pod(report, *objects) == expected
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        ([FINAL_STATUS, TERMINATED], ["patch pods/web/status", "delete pods/web"]),
+        ([TERMINATED], ["delete pods/web"]),
+    ],
+)
+async def test_pod_with_a_finalizer_gets_its_final_status_before_the_deletion(reports, expected):
+    cluster = FixedObjects((PODS, changed(POD, DELETED | {"metadata.finalizers": ["job"]})))
+    writer = PodReportWriter({"pi": cluster.client}.get, cluster.informers(), Mock())
+    for number, report in enumerate(reports):
+        writer.enqueue("pi", number, report)
+    await writer.reconcile(PodKey("pi", "a", "web", "uid-web"))
+    assert cluster.written == expected
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("writer_class", "report", "late"),
+    [
+        *((PodReportWriter, TERMINATED, each) for each in (PODS, NODES, LOCAL_VOLUMES)),
+        *((VolumeReportWriter, VOLUME_DELETED, each) for each in (PERSISTENT_VOLUMES, NODES, LOCAL_VOLUMES)),
+    ],
+)
+async def test_report_is_not_confirmed_before_the_caches_have_synced(writer_class, report, late):
+    informers = FixedObjects().informers()
+    mark_written = Mock()
+    writer = writer_class(None, informers, mark_written)
+    for informer in informers:
+        informer.synced.set()
+    informers.of(late).synced.clear()
+    writer.enqueue("pi", 1, report)
+    async with running(writer.controller.run()):
+        await asyncio.sleep(1)
+        assert not mark_written.called
+        informers.of(late).synced.set()
+        await until(lambda: mark_written.called)
+
+
+@pytest.mark.parametrize(
+    ("writer_class", "report", "key"),
+    [
+        (PodReportWriter, TERMINATED, PodKey("pi", "a", "web", "uid-web")),
+        (VolumeReportWriter, VOLUME_DELETED, ("pi", "pv", "uid-pv")),
+    ],
+)
+async def test_repeated_and_confirmed_reports_do_not_use_up_the_limit(monkeypatch, writer_class, report, key):
+    monkeypatch.setattr(f"{writer_class.__module__}.MAX_PENDING_PER_NODE", 1)
+    confirmed = []
+    writer = writer_class(None, FixedObjects((NODES, NODE)).informers(), lambda _, ids: confirmed.extend(ids))
+    for report_ids in ([1, 2], [], [3]):
+        for report_id in report_ids:
+            writer.enqueue("pi", report_id, report)
+        await writer.reconcile(key)
+    assert confirmed == [1, 2, 3]
+
+
+async def test_stale_deletion_report_about_a_volume_in_use_is_confirmed_without_a_write():
+    local_volume = named("pv", spec={"placements": [{"node": "pi", "path": "/v", "role": "Primary"}]})
+    cluster = FixedObjects((PERSISTENT_VOLUMES, named("pv")), (LOCAL_VOLUMES, local_volume), (NODES, NODE))
+    mark_written = Mock()
+    writer = VolumeReportWriter(cluster.client, cluster.informers(), mark_written)
+    writer.enqueue("pi", 1, wire.VolumeDeleted("pv", "predecessor"))
+    await writer.reconcile(("pi", "pv", "predecessor"))
+    mark_written.assert_called_once_with("pi", [1])
+    assert not cluster.written
