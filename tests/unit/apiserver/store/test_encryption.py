@@ -1,9 +1,27 @@
 """Tests what the encrypted store writes to its backend, and how it rotates keys."""
 
+import io
+from hashlib import sha256
+
 import pytest
 
-from edgekube.apiserver.store.base import KeyExists, RevisionMismatch, StoreDamaged, StoreUnavailable
-from edgekube.apiserver.store.encryption import EncryptedStore, ValueCipher
+from edgekube.apiserver.store.base import (
+    KeyExists,
+    RevisionMismatch,
+    StoreDamaged,
+    StoreError,
+    StoreUnavailable,
+)
+from edgekube.apiserver.store.encryption import (
+    CHUNK_BYTES,
+    PAGE_SIZE,
+    EncryptedStore,
+    ValueCipher,
+    open_file,
+    open_stream,
+    seal_chunks,
+    seal_file,
+)
 from edgekube.apiserver.store.memory import MemoryStore
 
 OLD = {"old": b"o" * 32}
@@ -106,3 +124,41 @@ async def test_watch_decrypts_both_values_under_one_of_several_encrypted_prefixe
     [event] = await anext(watch)
     await watch.aclose()
     assert (event.previous.value, event.record.value) == (b"1", b"2")
+
+
+async def test_snapshot_is_refused_if_the_last_of_many_secrets_cannot_be_decrypted(backend, tmp_path):
+    store = encrypted_store(backend)
+    for number in range(PAGE_SIZE):
+        await store.put(f"{SECRET}{number}", b"value", expected=0)
+    await store.snapshot(tmp_path / "backup")
+    await backend.put(SECRET + "z", (await backend.get(SECRET + "0")).value, expected=0)
+    with pytest.raises(StoreDamaged, match="cannot be decrypted"):
+        await store.snapshot(tmp_path / "backup")
+
+
+def seal_in_two_chunks(key, content, purpose):
+    return b"".join(seal_chunks(key, (content[:5], content[5:]), purpose))
+
+
+def open_after_header(key, sealed, purpose):
+    file = io.BytesIO(b"header" + sealed)
+    file.seek(len(b"header"))
+    return open_stream(key, file, purpose)
+
+
+@pytest.mark.parametrize("seal", [seal_file, seal_in_two_chunks])
+@pytest.mark.parametrize("unseal", [open_file, open_after_header])
+def test_sealed_file_opens_only_unchanged_and_with_its_key_and_purpose(seal, unseal):
+    key = OLD["old"]
+    content = b"abc" * (CHUNK_BYTES // 2)
+    sealed = seal(key, content, "snapshot")
+    assert sha256(unseal(key, sealed, "snapshot")).digest() == sha256(content).digest()
+    for arguments in (
+        (NEW["new"], sealed, "snapshot"),
+        (key, sealed, "other"),
+        (key, sealed[:100] + bytes(16) + sealed[116:], "snapshot"),
+        (key, sealed[:-1], "snapshot"),
+        (key, b"", "snapshot"),
+    ):
+        with pytest.raises(StoreError, match="another key, or is damaged"):
+            unseal(*arguments)

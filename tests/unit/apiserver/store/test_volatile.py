@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -119,3 +120,40 @@ async def test_new_leader_keeps_only_the_inherited_keys_in_its_memory():
     primary = VolatilePrimary(memory, Etcd(), term=Term(TOKEN, lambda: True))
     await primary.begin(VolatileKeys(prefixes=("/leases/", "/events/"), inherited=("/events/",)))
     assert [record.key for record in (await memory.list("")).records] == ["/events/a"]
+
+
+async def test_only_an_existing_key_can_be_deleted():
+    leader = await Leader.elected(Etcd())
+    assert [(await leader.write(value)).is_written for value in (b"1", None, None)] == [True, True, False]
+
+
+async def test_deletion_can_be_repeated_after_its_response_was_lost():
+    etcd = Etcd()
+    leader = await Leader.elected(etcd)
+    await leader.write(b"holder", Durability.DURABLE)
+    etcd.after_write = Mock(side_effect=StoreUnavailable("timeout"))
+    with pytest.raises(StoreUnavailable, match="timeout"):
+        await leader.write(None)
+    await leader.write(None)
+    assert await leader.memory.get(KEY) is None
+
+
+async def test_damaged_record_does_not_stop_a_new_leader():
+    etcd = Etcd([Record(KEY, b"", 1, 1, "wrong checksum"), Record("/leases/b", b"1", 1, 1)])
+    memory = MemoryStore()
+    primary = VolatilePrimary(memory, etcd, term=Term(TOKEN, lambda: True))
+    await primary.begin(
+        VolatileKeys(prefixes=("/leases/",), refresh=lambda old: b"%d" % (int(old.value) + 1))
+    )
+    assert (await memory.get(KEY)).damage == "wrong checksum"
+    assert (await memory.get("/leases/b")).value == b"2"
+
+
+async def test_connection_that_will_receive_no_more_changes_is_closed():
+    leader = await Leader.elected(Etcd())
+    connections = [Mock(), Mock()]
+    for connection in connections:
+        await leader.primary.add_follower(connection, "server2")
+    assert [each.close.called for each in connections] == [True, False]
+    leader.primary.end()
+    assert connections[1].close.called

@@ -1,6 +1,7 @@
 """Tests that a watch never skips a change silently."""
 
 import asyncio
+import sys
 
 import pytest
 
@@ -65,3 +66,34 @@ def test_changes_from_before_a_restart_never_lower_the_compacted_revision():
     history.restart(9)
     publish(history, 10)
     assert history.compacted_revision == 9
+
+
+def test_events_after_a_revision_are_complete_or_refused():
+    history = WatchHistory(1, changes=3)
+    publish(history, 2, 3, 4, 5)
+    assert [event.record.revision for event in history.events_after(3)] == [4, 5]
+    with pytest.raises(Compacted):
+        history.events_after(1)
+
+
+def test_byte_limit_counts_previous_values_but_not_the_changes_from_before_a_restart():
+    history = WatchHistory(1, size=10)
+    previous = Record("/a/b", b"1234", 2, 2)
+    history.publish([StoreEvent(previous, None)], 2)
+    history.restart(4)
+    history.publish([StoreEvent(Record("/a/b", b"", each, 2), previous) for each in (5, 6, 7)], 7)
+    assert history.compacted_revision == 5
+
+
+async def test_ended_watch_does_not_keep_later_changes_in_memory():
+    history = WatchHistory(1)
+    publish(history, 2)
+    watch = history.watch("/a/", after=1)
+    await anext(watch)
+    await watch.aclose()
+    event = StoreEvent(Record("/a/b", b"", 3, 1), None)
+    references = sys.getrefcount(event)
+    history.publish([event], 3)
+    history.restart(3)
+    remaining = sys.getrefcount(event)
+    assert remaining == references

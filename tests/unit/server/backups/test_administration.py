@@ -5,14 +5,17 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.errors import BadRequest, Conflict, NotFound
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.routes import Audience
 from edgekube.server.backups import administration
+from edgekube.server.backups.destination import key_id
+from edgekube.server.backups.images import ImageBackup
 from edgekube.server.backups.service import BackupService
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import KEY, NO_IMAGES, MemoryDestination, volume
+from tests.support.memory_backups import CONFIGURATION, KEY, NO_IMAGES, MemoryDestination, volume
 from tests.support.tables import cases
 
 DESTINATION = {"url": "/backups"}
@@ -36,7 +39,7 @@ def admin(disk, volumes, monkeypatch):
         disk.connection,
         volumes=volumes,
         images=NO_IMAGES,
-        snapshots=Mock(key=lambda: "rotated"),
+        snapshots=Mock(key=lambda: "rotated", take=AsyncMock(return_value=b"state")),
         schedule=Mock(),
     )
 
@@ -138,3 +141,103 @@ async def test_backups_of_an_existing_volume_are_pruned_only_behind_closed_gatew
         "discard": ("old",),
     }
     assert not disk.log
+
+
+@cases(
+    "busy",
+    {
+        "maintenance": {"backup": {"isInMaintenance": True}},
+        "restore": {"source": {"type": "Backup"}},
+        "requested restore": {"request": {"id": "r", "action": "Restore"}},
+    },
+)
+@pytest.mark.looptime
+async def test_backups_are_not_pruned_while_they_are_in_use(admin, volumes, busy):
+    volumes.get_live.return_value = volume(backupRequest="", **busy)
+    with pytest.raises(Conflict, match="in progress"):
+        await admin.delete(request(volume="pv", backups=["old"]))
+    volumes.patch.assert_not_called()
+    volumes.get_live.return_value = volume(backupRequest="")
+    await admin.delete(request(volume="pv", backups=["old"]))
+
+
+@pytest.mark.looptime
+@cases(
+    "end, error, message",
+    {
+        "damage": (volume(backup={"damage": "bad pack"}), BackupError, "bad pack"),
+        "deleted volume": (None, Conflict, "was removed"),
+    },
+)
+async def test_pruning_waits_for_the_leader_and_reports_its_failure(admin, volumes, end, error, message):
+    volumes.get_live.side_effect = [volume(backupRequest=""), volume(backup={"isInMaintenance": True}), end]
+    with pytest.raises(error, match=message):
+        await admin.delete(request(volume="pv", backups=["old"]))
+
+
+async def test_schedule_that_is_never_due_is_refused(admin):
+    with pytest.raises(BadRequest, match="date that does not exist"):
+        await admin.configure(request(destination=DESTINATION, schedule="0 3 30 2 *"))
+    await admin.configure(request(destination=DESTINATION, schedule="0 3 28 2 *"))
+
+
+async def test_turning_backups_off_removes_the_key_and_needs_no_destination(admin, disk):
+    await admin.configure(request(destination={"url": ""}, key=KEY))
+    assert (disk.settings.save.call_args.args[0].key, disk.log) == ("", [])
+
+
+async def test_other_destination_is_not_opened_with_the_stored_key(admin, disk):
+    await disk.add_backup(b"good")
+    disk.url = "/other"
+    assert (await admin.configure(request(destination={"url": "/other"}))).key == "rotated"
+
+
+async def test_configuration_selects_the_directory_of_a_replaced_key(admin, disk, monkeypatch):
+    name = f"key-{key_id('rotated')}"
+    disk.files[f"key-directories/{name}"] = b"0"
+    disks = {"/backups": disk, f"/backups/{name}": MemoryDestination(monkeypatch)}
+    monkeypatch.setattr(
+        administration, "run_rclone", lambda target: contextlib.nullcontext(disks[target.url])
+    )
+    assert (await admin.configure(request(destination=DESTINATION))).destination.url == f"/backups/{name}"
+
+
+async def test_revoked_key_gets_no_manual_backup(admin, disk):
+    await admin.back_up_server()
+    await admin.revoke_key()
+    (saved,) = disk.settings.save.call_args.args
+    assert saved == replace(CONFIGURATION, revoked_key=key_id("rotated"))
+    disk.settings.current = lambda: saved
+    with pytest.raises(BackupError, match="paused"):
+        await admin.back_up_server()
+    assert len(await disk.repositories.records()) == 1
+
+
+async def test_manual_backup_fails_if_its_images_do_not_fit(admin, disk):
+    await admin.back_up_server()
+    disk.repositories.images.store = AsyncMock(return_value=ImageBackup(refusal="no room for app:1"))
+    with pytest.raises(BackupError, match="no room for app:1"):
+        await admin.back_up_server()
+
+
+@pytest.mark.parametrize(("size_limit", "error"), [("", None), ("Exhausted", "killed")])
+async def test_verification_does_not_cancel_the_pruning_at_the_size_limit(admin, volumes, size_limit, error):
+    volumes.get_live.return_value = volume(backup={"sizeLimit": size_limit, "maintenanceError": "killed"})
+    await admin.verify(request(volume="pv"))
+    assert volumes.patch.call_args.args[1]["status"]["backup"]["maintenanceError"] == error
+
+
+@pytest.mark.parametrize(("name", "damage"), [("", "bad chunk"), ("pv", "")])
+async def test_damaged_images_count_only_for_the_backups_of_the_server(admin, disk, name, damage):
+    disk.repositories.images.verify = AsyncMock(return_value="bad chunk")
+    assert (await admin.verify(request(volume=name))).error == damage
+
+
+async def test_backups_of_the_server_are_pruned_only_if_their_images_are_intact(admin, disk):
+    backups = [await disk.add_backup(each, "") for each in (b"old", b"newest")]
+    disk.repositories.images.verify = AsyncMock(side_effect=["bad chunk", ""])
+    with pytest.raises(BackupError, match="bad chunk"):
+        await admin.delete(request(backups=backups[:1]))
+    assert len(await disk.repositories.records()) == 2
+    await admin.delete(request(backups=backups[:1]))
+    assert len(await disk.repositories.records()) == 1

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -10,7 +11,7 @@ from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Destination
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Supervisor
 from edgekube.server.backups import destination, repository
-from edgekube.server.backups.destination import DestinationConnection
+from edgekube.server.backups.destination import DestinationConnection, key_id
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import CONFIGURATION, KEY, FakeSettings, MemoryDestination
 from tests.support.tasks import running
@@ -76,6 +77,7 @@ async def test_outage_of_the_destination_fails_each_backup_but_is_no_problem_of_
                     async with connection.open():
                         pass
                 assert not problems.current
+                assert not connection.is_available
 
 
 async def test_each_backup_of_the_server_records_its_own_snapshot(monkeypatch):
@@ -112,3 +114,66 @@ async def test_listing_with_a_wrong_key_is_an_error(monkeypatch):
     assert len(await disk.repositories.backups()) == 1
     with pytest.raises(BackupError, match="the key does not open"):
         await destination.Repositories(disk, "wrong").backups()
+
+
+@pytest.mark.parametrize("content", [b"small", b"a large snapshot"])
+async def test_restic_receives_the_whole_snapshot(monkeypatch, tmp_path, content):
+    disk = MemoryDestination(monkeypatch)
+    monkeypatch.setattr(destination, "SMALL_STORE_BYTES", 10)
+    monkeypatch.setattr(destination, "disk_folder", lambda: tmp_path)
+    received = []
+
+    async def read_input(*command, stdin, **_options):
+        received.append(os.read(stdin, 100))
+        return await disk.restic(*command)
+
+    monkeypatch.setattr(repository, "run_program", read_input)
+    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=content), key=lambda: KEY))
+    assert received == [content]
+
+
+async def test_rotated_key_is_on_the_disk_when_its_backup_ends(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b"state"), key=lambda: "rotated"))
+    assert disk.log[-2:] == ["POST wrapped-keys", "sync"]
+
+
+@pytest.mark.parametrize(("key", "volumes"), [(KEY, [""]), ("rotated", [""]), ("stolen", ["old"])])
+async def test_recovery_opens_the_directory_that_belongs_to_its_key(monkeypatch, key, volumes):
+    old = MemoryDestination(monkeypatch)
+    new = MemoryDestination(monkeypatch)
+    await old.add_backup(b"before the theft", "old")
+    await new.repositories.back_up_server(Mock(take=AsyncMock(return_value=b"state"), key=lambda: "rotated"))
+    name = f"key-{key_id(KEY)}"
+    old.files |= {f"{name}/{path}": content for path, content in new.files.items()}
+    old.files[f"key-directories/{name}"] = b"0"
+    disks = {"/backups": old, f"/backups/{name}": new}
+    monkeypatch.setattr(destination, "run_rclone", lambda target: contextlib.nullcontext(disks[target.url]))
+    records = await destination.use_destination(
+        CONFIGURATION.destination, key, work=destination.Repositories.records
+    )
+    assert [each.volume for each in records] == volumes
+
+
+async def test_lost_repository_of_the_server_is_replaced_only_with_the_key_of_the_volumes(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    await disk.add_backup(b"good")
+    del disk.files[f"server/snapshots/{await disk.add_backup(b'lost', '')}"]
+    disk.repositories.server.check_key = AsyncMock(side_effect=repository.ResticFailed("no repository"))
+    disk.errors["cat"] = "wrong password"
+    with pytest.raises(BackupError, match="does not open the backups of the volume pv"):
+        await disk.repositories.prepare()
+    assert "init" not in disk.log
+    disk.errors.clear()
+    await disk.repositories.prepare()
+    assert "init" in disk.log
+
+
+async def test_only_a_failure_to_open_marks_the_destination_as_unavailable(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    for files, is_available in ((disk.files, True), ({}, False)):
+        disk.files = files
+        with pytest.raises(BackupError):
+            async with disk.connection.open():
+                raise BackupError("bad pack")
+        assert disk.connection.is_available is is_available

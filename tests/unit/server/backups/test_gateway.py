@@ -43,7 +43,7 @@ class Server:
     async def get_live(self, _key):
         return self.live
 
-    async def send(self, method, path, *, user="system:node:a", name="pv", size=7, during=None):
+    async def send(self, method, path, *, user="system:node:a", name="pv", size=7, during=None, headers=()):
         """Send a request with the body "content". The coroutine function `during` runs before its end."""
         chunks = [b"tent", b""]
 
@@ -54,7 +54,7 @@ class Server:
 
         raw = SimpleNamespace(
             method=method,
-            headers={},
+            headers=dict(headers),
             content_length=size,
             content=SimpleNamespace(readany=read),
             transport=self.transport,
@@ -284,3 +284,75 @@ async def test_one_volume_cannot_take_all_the_room_that_other_backups_leave(serv
 async def test_progress_of_a_slow_upload_is_reported_to_the_node(server, seconds, reports):
     await server.send("POST", PACK, during=lambda: asyncio.sleep(seconds))
     assert [each.args[0] for each in server.transport.write.call_args_list] == reports
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [("POST", "open-for-backup"), ("GET", "config"), ("POST", PACK)],
+    ids=["open", "read", "write"],
+)
+async def test_revoked_key_ends_the_access_of_the_primary(server, method, path):
+    await server.send(method, path)
+    server.disk.settings.current = lambda: replace(CONFIGURATION, revoked_key="stolen")
+    with pytest.raises(Forbidden, match="paused"):
+        await server.send(method, path)
+
+
+async def test_revoked_key_gets_no_backup_after_a_restore_of_the_earlier_settings(server):
+    await server.send("POST", "open-for-backup")
+    server.disk.files["revoked-keys/stolen"] = b""
+    with pytest.raises(Forbidden, match="paused"):
+        await server.send("POST", "open-for-backup")
+
+
+async def test_node_can_repeat_an_upload_of_the_current_backup(server):
+    assert [(await server.send("POST", PACK)).status for _ in range(2)] == [200, 200]
+
+
+@pytest.mark.looptime
+async def test_busy_server_refuses_a_namespace_only_while_it_has_open_requests(server, monkeypatch):
+    monkeypatch.setattr(gateway, "BUSY_REQUESTS", 0)
+    server.live = volume(claimNamespace="shop")
+    server.cache.set(server.live)
+    async with running(server.send("POST", PACK, during=asyncio.Event().wait)):
+        await asyncio.sleep(1)
+        with pytest.raises(Conflict, match="busy"):
+            await server.send("POST", "open-for-backup")
+    await server.send("POST", "open-for-backup")
+
+
+@pytest.mark.parametrize(("size_limit", "starts_pruning"), [("", True), ("Exhausted", False)])
+async def test_node_cannot_repeat_a_pruning_that_has_not_helped(server, size_limit, starts_pruning):
+    server.disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1)
+    server.live = volume(backup={"sizeLimit": size_limit})
+    with pytest.raises(Forbidden, match="size limit"):
+        await server.send("POST", PACK)
+    assert server.patch.called is starts_pruning
+
+
+@pytest.mark.parametrize(
+    ("path", "target", "headers"), [("data", "data/", {}), ("config", "config", {"Range": "bytes=2-4"})]
+)
+async def test_download_passes_listings_and_ranges_to_the_destination(server, path, target, headers):
+    server.disk.request = forward = Mock(wraps=server.disk.request)
+    await server.send("GET", path, headers=headers)
+    assert forward.call_args.args == ("GET", f"volumes/pv/{target}")
+    assert (forward.call_args.kwargs["headers"] or {}) == headers
+    gateway.send_stream.assert_awaited_once()
+
+
+async def test_upload_renews_the_allowance_of_its_connection(server, monkeypatch):
+    monkeypatch.setattr(gateway, "renew_allowance", renew := Mock())
+    await server.send("POST", PACK)
+    renew.assert_called()
+
+
+async def test_stale_cache_does_not_give_a_former_primary_the_password_for_a_restore(server):
+    await server.disk.add_backup(b"good")
+    server.cache.set(volume(source=RESTORE))
+    await server.send("POST", "open-for-restore")
+    # A live read of an ObjectWriter also updates the cache.
+    moved = volume(primary="c", source=RESTORE)
+    server.get_live = AsyncMock(side_effect=lambda _key: server.cache.set(moved))
+    with pytest.raises(Forbidden, match="no volume to restore"):
+        await server.send("POST", "open-for-restore")

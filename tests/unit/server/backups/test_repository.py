@@ -1,6 +1,7 @@
 """Tests that recording, verifying and pruning never destroy a good backup. restic is simulated."""
 
 import asyncio
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,7 +12,7 @@ from edgekube.server.backups.destination import Repositories
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import ResticFailed
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import KEY, ONLY_THE_LAST, MemoryDestination
+from tests.support.memory_backups import KEY, ONLY_THE_LAST, MemoryDestination, digest
 
 
 @pytest.fixture
@@ -164,3 +165,41 @@ async def test_stale_lock_blocks_neither_a_backup_of_the_server_nor_a_repair(dis
     disk.files[f"server/index/{'0' * 64}"] = b"half"
     await disk.repositories.back_up_server(Mock(take=AsyncMock(return_value=b""), key=str))
     assert disk.log[:3] == ["unlock", "unlock", "rebuild-index --read-all-packs"]
+
+
+async def test_interrupted_creation_does_not_block_the_next_one(disk, repository):
+    disk.files["volumes/pv/config"] = b"half"  # restic refuses to replace this file.
+    await repository.prepare_backup()
+    assert "volumes/pv/config" not in disk.files
+
+
+async def test_copy_to_another_key_is_recorded_only_if_restic_has_written_it(disk, repository, monkeypatch):
+    for content in (b"first", b"second"):
+        await disk.add_backup(content, claim_name="data")
+    disk.files[f"volumes/pv/index/{'0' * 64}"] = b"half"
+    records = await repository.records()
+    new_disk = MemoryDestination(monkeypatch)
+    target = Repositories(new_disk, "new key").of("pv")
+    with pytest.raises(ResticFailed, match="cannot be read"):
+        await target.copy(repository, records[0])
+    assert {"init", "rebuild-index --read-all-packs"} <= set(new_disk.log)
+    assert not await target.records()
+
+    async def copy(*command, **_options):
+        if "copy" in command:
+            new_disk.add("volumes/pv/snapshots", command[-1].encode())
+        return Mock(exit_code=0)
+
+    new_disk.restic.side_effect = copy
+    new_disk.add("volumes/pv/snapshots", b"interrupted")
+    for record in records:
+        await target.copy(repository, record)
+    copies = [replace(each, snapshot=digest(each.snapshot.encode())) for each in records]
+    assert await target.records() == copies
+    assert await target.names("snapshots") == {each.snapshot for each in copies}
+    assert (await target.describe(copies[0])).claim_name == "data"
+
+
+async def test_volume_without_a_repository_has_no_damage(disk, repository):
+    disk.errors["check"] = "no repository"
+    assert await repository.verify() == ""

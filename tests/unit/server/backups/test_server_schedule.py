@@ -9,12 +9,15 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Destination
 from edgekube.lib.problems import Problems
+from edgekube.server.backups import key_change
 from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.destination import Repositories, key_id
+from edgekube.server.backups.images import ImageBackup
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import CONFIGURATION, KEY, NO_IMAGES, MemoryDestination
+from tests.support.tables import cases
 from tests.support.tasks import running
 
 
@@ -122,6 +125,9 @@ async def test_lost_destination_is_reported_between_backups(disk, monkeypatch, i
         disk.files = files
         await asyncio.sleep(seconds)
         assert not problems.current
+        disk.files = {}
+        await asyncio.sleep(seconds)
+        assert problems.current, "a second outage must also be reported"
 
 
 @pytest.mark.looptime
@@ -277,3 +283,87 @@ async def test_revoked_key_gets_no_backup_even_if_a_restore_has_brought_it_back(
         del disk.files[marker]
         await asyncio.sleep(120)
         assert await disk.repositories.records()
+
+
+@pytest.mark.looptime
+@cases(
+    "earlier, age",
+    {"no backup of the server": ([], 0), "new volume": ([""], 60), "due": (["pv", ""], 90_000)},
+)
+async def test_backup_of_a_volume_does_not_count_as_one_of_the_server(disk, monkeypatch, earlier, age):
+    monkeypatch.setattr("time.time", clock := Mock(return_value=1_800_000_000))
+    for name in earlier:
+        await disk.add_backup(b"earlier", name)
+    clock.return_value += age
+    await disk.add_backup(b"recent")
+    async with running(schedule_for(disk, Problems()).run()):
+        await asyncio.sleep(1)
+    assert (await disk.repositories.server.records())[-1].time == clock()
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("command", ["backup", "check"])
+async def test_images_count_as_backed_up_only_while_the_schedule_succeeds(disk, command):
+    stored = frozenset({("shop", "digest")})
+    disk.repositories.images.store = AsyncMock(return_value=ImageBackup(stored=stored))
+    schedule = schedule_for(disk, Problems())
+    async with running(schedule.run()):
+        for error, expected in (("", stored), ("disk error", set()), ("", stored)):
+            disk.errors[command] = error
+            await disk.repositories.forget_verification()
+            schedule.request_backup()
+            await asyncio.sleep(1)
+            assert schedule.stored_images == expected
+    assert (schedule.stored_images, schedule.last_backup) == (set(), 0)
+
+
+@pytest.mark.looptime
+async def test_former_leader_reports_no_problems(disk):
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1)
+    disk.errors["check"] = "bad pack"
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert {each.reason for each in problems.current} == {"BackupsOverLimit", "ServerBackupDamaged"}
+    assert not problems.current
+
+
+@pytest.mark.looptime
+async def test_key_change_is_reported_and_saved_once(disk, monkeypatch):
+    moved = replace(CONFIGURATION, destination=Destination(url="/backups/new"))
+    monkeypatch.setattr(key_change, "move_backups", lambda *_, key: asyncio.sleep(10, moved))
+    disk.settings.save.side_effect = lambda saved: disk.settings.configure_mock(current=lambda: saved)
+    disk.files["revoked-keys/stolen"] = b""
+    problems = Problems()
+    async with running(schedule_for(disk, problems, "rotated").run()):
+        await asyncio.sleep(1)
+        assert ["paused" in each.message for each in problems.current] == [True]
+        await asyncio.sleep(30)  # The connection still leads to the old directory.
+    disk.settings.save.assert_awaited_once_with(moved)
+
+
+@pytest.mark.looptime
+async def test_verification_replaces_a_time_from_a_wrong_clock_and_ignores_other_files(disk, monkeypatch):
+    monkeypatch.setattr("time.time", lambda: 1_800_000_000)
+    disk.files |= {"server-verified/4000000000": b"", "server-verified/.DS_Store": b""}
+    async with running(schedule_for(disk, Problems()).run()):
+        await asyncio.sleep(1)
+    assert set(await disk.names("server-verified")) == {"1800000000", ".DS_Store"}
+
+
+@pytest.mark.looptime
+async def test_warning_about_large_backups_delays_no_backup_and_ends_with_its_cause(disk, monkeypatch):
+    monkeypatch.setattr("time.time", clock := Mock(return_value=1_800_000_000))
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1000)
+    await disk.add_backup(b"first")
+    disk.files["server/data/pack"] = bytes(300)
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert [each.reason for each in problems.current] == ["ServerBackupsLarge"]
+        clock.return_value += 90_000
+        await asyncio.sleep(600)
+        assert (await disk.repositories.server.records())[-1].number == 2
+        del disk.files["server/data/pack"]
+        await asyncio.sleep(3700)
+        assert not problems.current

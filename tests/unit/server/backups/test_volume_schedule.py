@@ -12,8 +12,10 @@ from edgekube.api.errors import Conflict
 from edgekube.api.resource import Key
 from edgekube.cli.backup.restore import select_backup
 from edgekube.lib.clock import parse_time
-from edgekube.server.backups.volume_schedule import Step, VolumeSchedule, plan
+from edgekube.server.backups.retention import save_retention
+from edgekube.server.backups.volume_schedule import Step, VolumeSchedule, plan, plan_request
 from tests.support.memory_backups import CONFIGURATION, MemoryDestination, digest, volume
+from tests.support.tables import cases
 from tests.support.tasks import running
 
 YESTERDAY = "2026-03-03T03:01:00Z"
@@ -33,6 +35,7 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         ({}, {}, {"recordedAt": LAST_MONTH}, Step.MARK_DUE),
         ({}, {}, {"recordedAt": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
         ({}, {}, DUE, Step.REQUEST),
+        ({"placements": []}, {}, {"recordedAt": ""}, 600),
         ({"retention": {"since": YESTERDAY}}, {}, {"recordedAt": ""}, 600),
         (EPHEMERAL, {}, {"recordedAt": ""}, 600),
         (EPHEMERAL | REQUESTED, SUCCEEDED, {}, Step.CONCLUDE),
@@ -223,6 +226,7 @@ async def test_backup_shows_the_time_of_its_data_but_is_kept_and_selected_by_the
         (4, 1, "", [1, 2, 3, 4]),
         (3, 10**12, "", [1, 2, 3, 4]),
         (1, 1, "bad pack", [1, 2, 3, 4]),
+        (4, 1, "bad pack", [1, 2, 3, 4]),
     ],
 )
 async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
@@ -239,6 +243,7 @@ async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
     )
     *_, end = await reconcile(disk, current, events=(events := Mock()))
     assert [each.number for each in await disk.repositories.records()] == kept
+    assert ("prune --max-repack-size=0" in disk.log) == (not damage)
     outcome = (end["status"]["backup"]["sizeLimit"], events.normal.called)
     assert outcome == (("Exhausted", False) if 1 in kept else (None, True))
 
@@ -269,3 +274,75 @@ async def test_slow_verification_delays_neither_another_namespace_nor_a_due_back
         await asyncio.sleep(121)
     requested = [call.args[0].name for call in writer.patch.mock_calls if "spec" in call.args[1]]
     assert (checked, requested) == (["a1", "b1"], ["a2", "c1"])
+
+
+def with_status(current, **fields):
+    return msgspec.structs.replace(current, status=msgspec.structs.replace(current.status, **fields))
+
+
+async def test_new_volume_gets_a_status_and_a_deleted_one_is_ignored(disk):
+    (patch,) = await reconcile(disk, with_status(volume(), backup=None))
+    assert patch["status"]["backup"]["destination"] == "/backups"
+    assert await reconcile(disk, None) == []
+
+
+def test_sibling_without_a_primary_or_a_status_does_not_prevent_a_backup():
+    due = volume(backupRequest="")
+    new = with_status(volume("new", backupRequest=""), backup=None)
+    assert plan_request([due, volume("unplaced", placements=[]), new]) == [due, new]
+
+
+async def test_backups_share_a_moment_only_if_they_were_captured_together(disk):
+    for name, time in (("a", YESTERDAY), ("b", YESTERDAY), ("c", LAST_MONTH)):
+        snapshot = disk.add(f"volumes/{name}/snapshots", b"good")
+        report = {"backup": {"request": "now", "state": "Succeeded", "id": snapshot, "time": time}}
+        await reconcile(disk, with_status(volume(name, report=report), siblings=("log",)))
+    first, second, earlier = await disk.repositories.backups()
+    assert first.moment == second.moment != earlier.moment
+
+
+@cases(
+    "status, limit, saved_limit, kept, size_limit, frees_space",
+    {
+        "reached": ({"sizeLimit": "Reached"}, 1000, 1000, 2, None, True),
+        "no refusal": ({}, 1000, 1000, 3, None, False),
+        "exhausted": ({"sizeLimit": "Exhausted"}, 1000, 1000, 3, None, True),
+        "raised since the refusal": ({"sizeLimit": "Reached"}, 10**12, 10**12, 3, "Exhausted", True),
+        "lowered by a restore": ({"sizeLimit": "Reached"}, 1000, 10**12, 3, "Exhausted", True),
+    },
+)
+async def test_size_limit_deletes_backups_only_after_a_refusal_that_still_applies(
+    disk, status, limit, saved_limit, kept, size_limit, frees_space
+):
+    configuration = msgspec.structs.replace(CONFIGURATION, retention=Retention(last=2), max_size_bytes=limit)
+    disk.settings.current = lambda: configuration
+    await save_retention(disk, msgspec.structs.replace(configuration, max_size_bytes=saved_limit))
+    for content in (b"1", b"2", b"3"):
+        await disk.add_backup(content)
+    *_, end = await reconcile(disk, volume(backup={"isInMaintenance": True} | status), events=Mock())
+    assert len(await disk.repositories.records()) == kept
+    assert end["status"]["backup"]["sizeLimit"] == size_limit
+    assert ("prune --max-repack-size=0" in disk.log) is frees_space
+
+
+@pytest.mark.looptime
+async def test_volumes_of_a_namespace_are_maintained_one_after_another(disk):
+    async def check(*_command, **_options):
+        return await asyncio.sleep(5, Mock(exit_code=0))
+
+    volumes = {Key("", name): volume(name, backup={"isInMaintenance": True}) for name in "ab"}
+    for name in "ab":
+        await disk.add_backup(b"good", name)
+    disk.restic.side_effect = check
+    schedule = VolumeSchedule(
+        volumes,
+        AsyncMock(),
+        settings=disk.settings,
+        destination=disk.connection,
+        events=None,
+        on_first_backup=None,
+    )
+    _, retry_seconds = await asyncio.gather(*map(schedule.reconcile, volumes))
+    assert retry_seconds > 0
+    await schedule.reconcile(Key("", "b"))
+    assert disk.restic.call_count == 2

@@ -10,6 +10,7 @@ from edgekube.api.errors import StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1
@@ -107,3 +108,35 @@ async def test_image_that_is_used_again_gets_a_new_retention_period(monkeypatch)
     pod = msgspec.convert({"metadata": {"name": "app", "namespace": "default"}, **TEMPLATE}, core.PODS.type)
     await pushed_image_gc.PushedImageCollector(context_with({core.PODS: [pod]})).reconcile("default")
     writer.update.assert_any_call(pushed("app:1", pushed_days=30), subresource="status")
+
+
+def rollout_of(*images, namespace="default"):
+    digests = [
+        {"revision": "1", "image": each, "digest": "sha256:" + "a" * 64, "pushed": True} for each in images
+    ]
+    tree = {"metadata": {"name": "app", "namespace": namespace}, "status": {"imageDigests": digests}}
+    return msgspec.convert(tree, STAGED_ROLLOUTS.type)
+
+
+def test_new_revision_retains_its_push_without_waiting_for_the_hourly_check(monkeypatch):
+    monkeypatch.setattr(pushed_image_gc, "Controller", Mock())
+    context = context_with({})
+    watches = {
+        call.args[0].resource.type: call.args[1] for call in pushed_image_gc.build(context).watch.mock_calls
+    }
+    assert list(watches[STAGED_ROLLOUTS.type](rollout_of("deleted:1", "app:2"))) == ["default"]
+    assert list(watches[PUSHED_IMAGES.type](pushed("app:3", pushed_days=0))) == ["default"]
+
+
+@pytest.mark.parametrize(("namespace", "is_retained"), [("default", True), ("other", False)])
+async def test_retained_pushes_change_only_when_all_rollouts_are_known(monkeypatch, namespace, is_retained):
+    writer = record_writes(monkeypatch, pushed_image_gc)
+    context = context_with({STAGED_ROLLOUTS: [rollout_of("app:2", namespace=namespace)]})
+    collector = pushed_image_gc.PushedImageCollector(context)
+    collector.rollouts.quarantined = frozenset({Key("default", "unreadable")})
+    with pytest.raises(StatusError):
+        await collector.reconcile("default")
+    writer.update.assert_not_called()
+    collector.rollouts.quarantined = frozenset()
+    await collector.reconcile("default")
+    assert bool(writer.update.call_args.args[0].status.retained_digests) is is_retained

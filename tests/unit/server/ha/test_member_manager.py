@@ -141,3 +141,53 @@ async def test_healthy_server_needs_its_etcd_its_lease_and_its_api(cluster, monk
     health = Mock(is_ready=is_ready, clock_problem=lambda *_: "")
     monkeypatch.setattr(member_manager, "health_of", AsyncMock(return_value=health))
     assert [each["name"] for each in await roster.describe() if each["healthy"]] == healthy
+    assert "etcd" in (await roster.describe())[1]["problem"]
+
+
+async def test_members_of_an_external_etcd_are_never_changed(cluster):
+    roster, etcd = cluster(store="etcd://external")
+    await roster.remove("c")
+    await roster.admit(join_request(name="d", is_external=True))
+    assert changes_of(etcd) == ["forget", "remember"]
+
+
+async def test_removal_repeats_the_write_that_was_lost_with_the_etcd_leader(cluster):
+    roster, etcd = cluster()
+    etcd.forget.side_effect = [StoreUnavailable("leader changed"), None]
+    await roster.remove("c")
+    assert changes_of(etcd) == ["remove", "forget", "forget"]
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("seconds", "is_removed"), [(155, False), (165, True)])
+async def test_learner_is_removed_a_minute_after_its_last_response(cluster, seconds, is_removed):
+    roster, etcd = cluster(learners="c")
+    now = asyncio.get_running_loop().time
+    stops_at = now() + 100
+    etcd.probe.side_effect = lambda _client, member: member.name != "c" or now() < stops_at
+    await race(roster.run(), asyncio.sleep(seconds))
+    assert etcd.remove.called is is_removed
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("running", "responding", "leader", "targets"),
+    [("abc", "abc", "a", ["b"]), ("abc", "abc", "c", []), ("abc", "a", "a", []), ("ab", "ab", "a", [])],
+)
+async def test_etcd_leadership_leaves_the_leading_server_only_in_a_healthy_cluster(
+    cluster, running, responding, leader, targets
+):
+    roster, etcd = cluster(running=running)
+    etcd.probe.side_effect = lambda _client, member: member.name in responding
+    etcd.status.return_value = Mock(id=ord("a"), leader=ord(leader))
+    await race(roster.run(), asyncio.sleep(1.5))
+    assert [call.args[1].name for call in etcd.move_leader.call_args_list] == targets
+
+
+async def test_external_etcd_members_need_no_api_server_and_a_learner_is_no_voter(cluster, monkeypatch):
+    roster, etcd = cluster(store="etcd://external", learners="c")
+    etcd.probe.side_effect = lambda *_: Mock(error="")
+    health = Mock(is_ready=False, clock_problem=lambda *_: "")
+    monkeypatch.setattr(member_manager, "health_of", AsyncMock(return_value=health))
+    found = [(each["problem"], each["voter"]) for each in await roster.describe()]
+    assert found == [("", True), ("", True), ("", False)]

@@ -199,3 +199,8 @@ async def test_joining_server_sends_the_same_retry_secret_after_a_restart(tmp_pa
         with pytest.raises(MembershipError, match="interrupted"):
             await joining.join(options, None)
     assert attempts[0] == attempts[1] != attempts[2]
+
+
+async def test_repeated_request_does_not_take_the_use_of_another_server(server):
+    token = await server.new_token(uses=2)
+    assert [await server.join(token, name=name) for name in ("two", "two", "three")] == ["all keys"] * 3

@@ -8,7 +8,9 @@ import pytest
 
 from edgekube.apiserver.store.base import Record, StoreUnavailable
 from edgekube.apiserver.store.etcd.election import ServerIdentity, Term
+from edgekube.apiserver.store.peers import PeerConnection
 from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
 from edgekube.server.ha.shared_keys import SharedSecretsEncryption
 from edgekube.server.security.secrets_encryption import encode_configuration
 from edgekube.server.security.server_files import write_file
@@ -83,3 +85,33 @@ async def test_server_waits_for_its_writes_with_the_old_key_and_erases_the_undo_
     assert undo.exists()
     await set_keys(None, (7, {"new": bytes(32)}))
     assert not undo.exists()
+
+
+async def test_follower_forwards_a_rotation_to_the_leader(cluster):
+    leader = AsyncMock(spec=PeerConnection)
+    leader.call = AsyncMock(return_value=3)
+    cluster.store.leader.return_value = leader
+    assert await cluster.keys.rotate() == 3
+    assert cluster.steps == []
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("names", "is_rotated"), [(["old", "new"], True), (["old"], False)])
+async def test_only_an_interrupted_rotation_is_repeated_after_an_hour(cluster, names, is_rotated):
+    _, set_keys = cluster.keys.methods["set-keys"]
+    await set_keys(None, (7, dict.fromkeys(names, bytes(32))))
+    await race(cluster.keys.run(), asyncio.sleep(3601))
+    assert ("reencrypt" in cluster.steps) is is_rotated
+
+
+async def test_server_keeps_its_keys_without_a_leader_or_a_current_store(cluster):
+    _, set_keys = cluster.keys.methods["set-keys"]
+    request = (7, {"old": bytes(32), "new": bytes(32)})
+    cluster.store.revision.side_effect = [StoreUnavailable("no quorum"), 8, 8]
+    cluster.store.get.side_effect = [None, TOKEN]
+    for reason in ("no quorum", "became the leader"):
+        with pytest.raises(StoreUnavailable, match=reason):
+            await set_keys(None, request)
+        assert list(cluster.keys.keys) == ["old"]
+    await set_keys(None, request)
+    assert list(cluster.keys.keys) == ["old", "new"]

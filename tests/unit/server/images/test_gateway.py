@@ -4,6 +4,7 @@ import contextlib
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.base.request import Request
@@ -36,12 +37,15 @@ class Server:
         self.disk = Mock(total=10**6, free=10**6)
         self.operations = record_disk_operations(monkeypatch)
         self.forward = Mock(return_value=contextlib.nullcontext(Mock(status=200, headers={})))
+        self.deltas = Mock(list_deltas=AsyncMock(return_value={}))
+        self.raw = Mock(writer=Mock(output_size=0))
+        self.body = b'{"manifests": []}'
         self.gateway = gateway.RegistryGateway(
             Mock(request=self.forward),
             self.storage,
             images=ObjectCache([self.image.pushed()]),
             namespaces=ObjectCache(map(namespace_of, ("shop", "other", "full"))),
-            deltas=Mock(list_deltas=AsyncMock(return_value={})),
+            deltas=self.deltas,
             quota=quota_of(self.storage, shop="1Gi", full="1Ki"),
         )
         monkeypatch.setattr("shutil.disk_usage", lambda _path: self.disk)
@@ -58,9 +62,9 @@ class Server:
             user=user,
             query={"digest": self.image.digests["layer"]} | query,
             headers={"content-type": INDEX_TYPE},
-            body=b'{"manifests": []}',
+            body=self.body,
         )
-        return (await self.gateway.serve(Mock(writer=Mock(output_size=0)), request)).status
+        return (await self.gateway.serve(self.raw, request)).status
 
 
 @pytest.fixture
@@ -94,6 +98,7 @@ async def test_lost_part_is_not_served_and_starts_a_repair(server, part):
         ("DELETE", "blobs/{layer}", {}, 404),
         ("DELETE", "manifests/{index}", {}, 404),
         ("PUT", "manifests/latest", {}, 404),
+        ("GET", UPLOAD, {"user": NODE}, 404),
         ("PATCH", f"{UPLOAD}/../../other", {}, 404),
         ("PUT", UPLOAD, {"digest": "sha256:../../key"}, 400),
     ],
@@ -141,3 +146,51 @@ async def test_open_requests_of_a_user_are_limited(server):
         for _ in range(32):
             stack.enter_context(server.gateway._slots.hold(EDITOR))
         assert [await server.send("GET", "blobs/{layer}", user=user) for user in (EDITOR, NODE)] == [429, 200]
+
+
+async def test_invalid_manifest_does_not_reach_the_registry(server):
+    assert await server.send("PUT", "manifests/{index}") == 200
+    server.body = b"{"
+    assert await server.send("PUT", "manifests/{index}") == 400
+    server.forward.assert_called_once()
+
+
+async def test_upload_continues_through_the_gateway(server):
+    server.forward.return_value = contextlib.nullcontext(
+        Mock(status=202, headers={"Location": f"/v2/shop/{UPLOAD}"})
+    )
+    await server.send("POST", "blobs/uploads")
+    _, response = gateway.send_stream.call_args.args
+    assert response.headers["Location"] == registry_path("shop", "app:1", UPLOAD)
+
+
+async def test_disk_error_is_not_appended_to_a_started_response(server):
+    server.forward.side_effect = OSError("disk error")
+    assert await server.send("GET", "blobs/{layer}") == 500
+    server.raw.writer.output_size = 1
+    with pytest.raises(OSError, match="disk error"):
+        await server.send("GET", "blobs/{layer}")
+
+
+@pytest.mark.parametrize(
+    ("headers", "status", "content_range", "content"),
+    [
+        ({}, 200, None, b"delta"),
+        ({"Range": "bytes=2-"}, 206, "bytes 2-4/5", b"lta"),
+        ({"Range": "bytes=5-"}, 200, None, b"delta"),
+    ],
+)
+async def test_download_of_a_delta_resumes(server, tmp_path, headers, status, content_range, content):
+    (tmp_path / "delta").write_bytes(b"delta")
+    server.deltas.find.side_effect = [None, tmp_path / "delta"]
+    assert await server.send("GET", "deltas/{layer}/{config}", user=NODE) == 503
+    server.raw = make_mocked_request("GET", "/", headers=headers)
+    assert await server.send("GET", "deltas/{layer}/{config}", user=NODE) == status
+    _, sent = server.raw.writer.write_headers.call_args.args
+    assert (sent.get("Content-Range"), int(sent["Content-Length"])) == (content_range, len(content))
+    server.raw.writer.write.assert_called_once_with(content)
+
+
+async def test_request_for_an_index_accepts_its_media_type(server):
+    await server.send("GET", "manifests/{index}", user=NODE)
+    assert INDEX_TYPE in server.forward.call_args.kwargs["headers"]["Accept"]

@@ -100,3 +100,81 @@ async def test_image_that_stays_missing_is_fetched_from_the_backups(storage, tmp
     assert await reconciler.reconcile(key) > 0
     assert await reconciler.reconcile(key) is None
     copier.copy.assert_called_once_with(replication.BACKUPS, "shop", digest=pushed.spec.digest)
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "disk full"), ("disk full", "")])
+def test_start_and_end_of_an_error_are_recorded(before, after):
+    own = ImageCopy(server="a", error=after)
+    assert plan_copies([ImageCopy(server="a", error=before)], own, others=[]) == (own,)
+
+
+async def test_missing_image_is_a_problem_after_a_minute_and_until_it_is_deleted(
+    storage, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(replication, "time", clock := Mock(monotonic=lambda: 1000))
+    pushed = StoredImage(tmp_path / "lost").pushed()
+    key = Key("shop", pushed.metadata.name)
+    images = {key: pushed}
+    read_backup = AsyncMock(side_effect=ServiceUnavailable("no route"))
+    copier = replication.ImageCopier(None, storage, others=Mock(names=lambda: ["b"]), read_backup=read_backup)
+    writer = AsyncMock()
+    problems = Problems()
+    reconciler = replication.CopyReconciler(
+        images, writer, server="a", storage=storage, copier=copier, problems=problems
+    )
+    for _ in range(2):
+        await reconciler.reconcile(key)
+    assert not problems.current and not read_backup.called
+    clock.monotonic = lambda: 1060
+    await reconciler.reconcile(key)
+    assert [each.reason for each in problems.current] == ["PushedImageMissing"]
+    own, other = writer.update.call_args.args[0].status.copies
+    assert ("no route" in own.error, other.server) == (True, "b")
+    images.clear()
+    assert await reconciler.reconcile(key) is None
+    assert not problems.current
+
+
+async def test_single_server_records_its_own_copy(storage, tmp_path):
+    key = Key("shop", "app")
+    pushed = StoredImage(tmp_path).pushed()
+    copier = replication.ImageCopier(None, storage, others=None, read_backup=None)
+    writer = AsyncMock()
+    await replication.CopyReconciler(
+        {key: pushed}, writer, server="a", storage=storage, copier=copier, problems=Problems()
+    ).reconcile(key)
+    assert writer.update.call_args.args[0].status.copies == (
+        ImageCopy(server="a", digest=pushed.spec.digest),
+    )
+
+
+async def test_push_that_a_rollback_needs_is_fetched_until_the_server_has_it(storage, tmp_path):
+    key = Key("shop", "app")
+    earlier = StoredImage(tmp_path / "other", "earlier").digests["index"]
+    pushed = replace(StoredImage(tmp_path).pushed(), status=PushedImageStatus(retained_digests=(earlier,)))
+    copier = Mock(copy=AsyncMock(side_effect=OSError), servers=lambda: ["b"])
+    reconciler = replication.CopyReconciler(
+        {key: pushed}, AsyncMock(), server="a", storage=storage, copier=copier, problems=Problems()
+    )
+    assert await reconciler.reconcile(key) > 0
+    copier.copy = AsyncMock(side_effect=lambda *_, digest: StoredImage(tmp_path, "earlier"))
+    assert [await reconciler.reconcile(key) for _ in range(2)] == [None, None]
+    copier.copy.assert_called_once_with("b", "shop", digest=earlier)
+
+
+@pytest.mark.parametrize("refused", ["/blobs/uploads/", "/session", "/manifests/"])
+async def test_copy_fails_if_the_registry_refuses_any_step(storage, tmp_path, monkeypatch, refused):
+    def request(_method, path, **_options):
+        content = Mock(read=AsyncMock(return_value=b"refused"))
+        return contextlib.nullcontext(
+            Mock(ok=refused not in path, headers={"Location": "/session"}, content=content)
+        )
+
+    monkeypatch.setattr("shutil.disk_usage", Mock(return_value=Mock(total=1000, free=1000)))
+    record_disk_operations(monkeypatch)
+    image = StoredImage(tmp_path / "other")
+    parts = {image.digests[part]: file.read_bytes() for part, file in image.files.items()}
+    read = AsyncMock(side_effect=lambda chunk: parts[chunk.digest])
+    copier = replication.ImageCopier(Mock(request=request), storage, others=None, read_backup=read)
+    with pytest.raises(ServiceUnavailable, match="refused"):
+        await copier.copy(replication.BACKUPS, "shop", digest=image.digests["index"])

@@ -3,6 +3,8 @@
 import errno
 import os
 import time
+from contextlib import closing
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -37,6 +39,8 @@ def test_only_abandoned_uploads_are_deleted(tmp_path):
     for name in ("abandoned", "active"):
         (uploads / name).mkdir(parents=True)
         (uploads / name / "data").touch()
+    (uploads / "without-data").mkdir()
+    os.utime(uploads / "without-data", (0, time.time() - THREE_HOURS))
     os.utime(uploads / "abandoned/data", (0, time.time() - THREE_HOURS))
     ImageStorage(tmp_path).collect_garbage({})
     assert [each.name for each in uploads.iterdir()] == ["active"]
@@ -112,6 +116,7 @@ def test_manifest_is_verified_at_every_read(tmp_path):
     os.utime(blob, ns=(before.st_atime_ns, before.st_mtime_ns))
     with pytest.raises(MissingContent, match="damaged"):
         storage.read_json("a", digest)
+    assert not storage.has("a", digest)
 
 
 def test_push_replaces_an_unreadable_layer_but_a_temporary_error_deletes_nothing(tmp_path):
@@ -154,3 +159,44 @@ def test_number_of_protected_layers_is_limited(tmp_path, monkeypatch):
         storage.protect("a", digest)
     storage.collect_garbage({})
     assert [storage.has("a", digest) for digest in digests] == [False, True]
+
+
+async def test_each_loss_starts_only_one_repair(tmp_path):
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
+    with closing(ImageStorage(tmp_path)) as storage:
+        await storage.run(storage.has, "a", digest)
+        assert not storage.content_lost.is_set()
+        blob.write_bytes(b"damaged")
+        for is_new_loss in (True, False):
+            await storage.run(storage.has, "a", digest)
+            assert storage.content_lost.is_set() is is_new_loss
+            storage.content_lost.clear()
+
+
+def test_empty_chunks_of_an_upload_count_as_used_space(tmp_path):
+    states = tmp_path / "docker/registry/v2/repositories/a/_uploads/1/hashstates/sha256"
+    states.mkdir(parents=True)
+    storage = ImageStorage(tmp_path)
+    before = storage.used_bytes("a")
+    (states / "0").touch()
+    assert storage.used_bytes("a") >= before + 4096
+
+
+def test_disk_is_measured_before_the_first_push(tmp_path):
+    total, _ = ImageStorage(tmp_path / "absent").disk_bytes()
+    assert total > 0
+
+
+def test_manifest_that_was_uploaded_as_a_layer_does_not_complete_an_image(tmp_path):
+    image = StoredImage(tmp_path)
+    store_layer(tmp_path, "shop", image.files["manifest"].read_bytes())
+    storage = ImageStorage(tmp_path)
+    assert storage.is_complete("shop", image.digests["index"])
+    image.links["manifest"].unlink()
+    assert not storage.is_complete("shop", image.digests["index"])
+
+
+def test_reading_a_layer_leaves_no_file_open(tmp_path):
+    digest, blob, _ = store_layer(tmp_path, "a", b"layer")
+    assert ImageStorage(tmp_path).has("a", digest)
+    assert blob not in {each.resolve() for each in Path("/proc/self/fd").iterdir()}

@@ -7,6 +7,7 @@ import ssl
 from dataclasses import replace
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 from cryptography import x509
 
@@ -19,7 +20,8 @@ from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.app.config import broker_options
 from edgekube.server.broker.mosquitto import Broker
 from edgekube.server.security import ca_rotation, credentials, server_files
-from edgekube.server.snapshots.archive import read_key
+from edgekube.server.snapshots import restore
+from edgekube.server.snapshots.archive import read_key, seal_snapshot
 from edgekube.server.snapshots.folder import read_verified
 from edgekube.server.snapshots.recovery import keep_files_repaired, recover_files, restore_problem
 from tests.support.file_damage import DAMAGES, delete, empty, flip_bit
@@ -34,6 +36,13 @@ from tests.support.store.recovery import (
 from tests.support.tasks import running
 
 __all__ = ["paths"]
+
+
+def replace_files(paths, snapshot_name, files):
+    snapshot = paths.snapshots / snapshot_name
+    key = read_key(paths.backup_key)
+    content = msgspec.structs.replace(read_verified(snapshot, key), files=files)
+    snapshot.write_bytes(seal_snapshot(content, key))
 
 
 def irreplaceable_files(paths):
@@ -206,3 +215,52 @@ async def test_restoring_a_snapshot_from_before_a_ca_rotation_keeps_the_new_keys
     assert run(["backup", "restore", snapshot, f"--key-file={key}", f"--data-dir={paths.root}"]) == 0
     assert await secret_after_start(paths) == OLDER.encode()
     assert server_files.read_files(paths.root, rotation.new) == rotation.new
+
+
+def test_snapshots_change_their_key_with_the_server_and_a_foreign_one_keeps_its_cas(paths):
+    old_key = read_key(paths.backup_key)
+    foreign = {"tls/server-ca.crt": b"another cluster"}
+    replace_files(paths, OLDER, foreign)
+    empty(paths.snapshots / NEWER)
+    rotation = ca_rotation.new_rotation(paths.root, overlap_seconds=0, now=datetime.now(UTC))
+    new_key = bytes.fromhex(rotation.new["backup.key"].decode())
+    for phase, key in ((ca_rotation.Phase.TRUSTING, old_key), (ca_rotation.Phase.OVERLAP, new_key)):
+        ca_rotation.save(paths.root, replace(rotation, phase=phase))
+        recover_files(paths, Problems())
+        assert read_verified(paths.snapshots / OLDER, key).files == foreign
+
+
+def test_lost_key_is_reported_whether_or_not_the_snapshot_contains_it(paths):
+    lose_both_copies(paths.tls / "service-account.key")
+    problems = Problems()
+    recover_files(paths, problems)
+    assert [repair.reason for repair in problems.take_repairs()] == ["FileRepaired"]
+    lose_both_copies(paths.tls / "service-account.key")
+    replace_files(paths, NEWER, {"tls/server-ca.crt": paths.api_authority.read_bytes()})
+    problem = problem_at_start(paths)
+    assert "service-account.key" in problem.message
+    assert not problem.variant
+
+
+def test_empty_cluster_is_not_proposed_while_the_snapshots_only_lack_their_key(paths):
+    lose_both_copies(paths.encryption_config, paths.backup_key)
+    assert problem_at_start(paths).variant == "SnapshotKeyLost"
+    shutil.rmtree(paths.snapshots)
+    assert problem_at_start(paths).variant == "Empty"
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_remedy_forces_a_restore_only_if_that_is_required(tmp_path, force):
+    problem = restore_problem(ServerPaths(tmp_path), "the store is damaged", force=force)
+    assert ("--force" in shlex.split(problem.command)) is force
+
+
+async def test_interrupted_restore_is_completed_and_reported_once(paths, monkeypatch):
+    with monkeypatch.context() as patch, restore.decrypt_snapshot(paths, paths.snapshots / OLDER) as snapshot:
+        patch.setattr(restore, "complete_restore", lambda _paths: None)
+        restore.restore_snapshot(paths, snapshot, revoked=restore.Admitted())
+    for reasons in (["RestoreCompleted"], []):
+        problems = Problems()
+        recover_files(paths, problems)
+        assert [repair.reason for repair in problems.take_repairs()] == reasons
+    assert await secret_after_start(paths) == OLDER.encode()

@@ -16,6 +16,7 @@ from edgekube.cli.machine.server_directory import server_directory
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.config.paths import ServerPaths
+from edgekube.lib.filesystem.files import ERASING_SUFFIX
 from edgekube.server.snapshots import restore
 from edgekube.server.snapshots.archive import SnapshotContent, seal_snapshot
 
@@ -244,6 +245,8 @@ def test_folder_is_synced_before_and_after_the_journal_is_renamed(tmp_path, monk
     with restore.empty_snapshot(paths) as empty:
         restore.restore_snapshot(paths, empty, revoked=restore.Admitted())
     assert synced[:2] == [{tmp_path / "restore.planned"}, {tmp_path / "restore.started"}]
+    # Otherwise, a power cut could leave a half-erased journal under its valid name.
+    assert synced[2:] == [{tmp_path / f"restore.started{ERASING_SUFFIX}"}]
 
 
 def test_restore_removes_the_leftovers_of_an_earlier_one(tmp_path):

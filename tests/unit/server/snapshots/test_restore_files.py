@@ -2,6 +2,9 @@
 
 import pytest
 
+from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.resource import Key
+from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.apiserver.store.base import Record, StoreError
 from edgekube.apiserver.store.sqlite import backup
 from edgekube.apiserver.store.sqlite.database_file import locked
@@ -15,6 +18,7 @@ from edgekube.server.security.shared_revocations import merge_records
 from edgekube.server.snapshots import restore
 from edgekube.server.snapshots.archive import SnapshotContent, read_key, seal_snapshot
 from edgekube.server.snapshots.recovery import newest_intact, recover_files
+from edgekube.server.snapshots.succession import read_record
 from tests.support.join_objects import AUTHORITY
 
 OWN_KEY = bytes(32)
@@ -113,3 +117,39 @@ def test_server_with_any_trace_of_a_cluster_never_starts_with_new_keys(paths, tr
     (paths.root / trace).touch()
     with pytest.raises(ProblemError, match="missing or damaged"):
         recover_files(paths, Problems())
+
+
+def test_only_the_nodes_and_join_tokens_of_a_snapshot_count_as_admitted(state):
+    keys = (
+        path_of(NODES, Key("", "pi")),
+        path_of(SECRETS, Key("kube-system", "bootstrap-token-abcdef")),
+        path_of(SECRETS, Key("kube-system", "password")),
+    )
+    backup.write_new(state, [Record(key, b"{}", 2, 2) for key in keys], 2)
+    admitted = restore.admitted_by(restore.OpenedSnapshot(state))
+    assert admitted == restore.Admitted(["pi"], ["bootstrap-token-abcdef"])
+
+
+def test_snapshot_without_keys_creates_no_empty_key_files(paths, state):
+    restore.restore_snapshot(paths, restore.OpenedSnapshot(state), revoked=restore.Admitted())
+    assert not paths.encryption_config.exists()
+    assert not paths.backup_key.exists()
+
+
+def test_takeover_records_the_replaced_server_and_a_later_restore_keeps_that_record(paths, state):
+    snapshot = restore.OpenedSnapshot(state)
+    for succession in (b'{"predecessors": ["old"]}', b""):
+        restore.restore_snapshot(paths, snapshot, revoked=restore.Admitted(), succession=succession)
+        assert read_record(paths).predecessors == ("old",)
+
+
+def test_restore_holds_the_pushed_images_for_an_undo(paths, state):
+    paths.images.mkdir()
+    restore.restore_snapshot(paths, restore.OpenedSnapshot(state), revoked=restore.Admitted())
+    assert paths.held_images.exists()
+
+
+def test_restore_on_a_new_machine_never_reuses_the_revision_of_a_deleted_object(paths, state):
+    backup.write_new(state, [Record("/a/b", b"old", 2, 2)], 10**12)
+    restore.restore_snapshot(paths, restore.OpenedSnapshot(state), revoked=restore.Admitted())
+    assert backup.verify(paths.store) > 10**12

@@ -4,6 +4,7 @@ import json
 from unittest.mock import Mock
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import Request
@@ -20,7 +21,7 @@ from edgekube.apiserver.store.sqlite import backup
 from edgekube.config.paths import ServerPaths
 from edgekube.install.host_changes import manifests
 from edgekube.server.health.plan import plan_board
-from edgekube.server.snapshots.restore import Admitted, OpenedSnapshot, restore_snapshot
+from edgekube.server.snapshots.restore import KUBE_SYSTEM_KEY, Admitted, OpenedSnapshot, restore_snapshot
 from edgekube.server.snapshots.restored_records import mark_restored
 from tests.support.controllers.local_volumes import CLAIM, TIME, WRITTEN_OFF, node, persistent_volume, volume
 
@@ -169,3 +170,24 @@ def test_takeover_records_the_lost_store_and_the_node_that_the_owner_has_given_u
     restore_snapshot(paths, snapshot, revoked=Admitted(), succession=b"{}")
     found = by_resource(backup.read_all(paths.store).records)
     assert found["localvolumes"]["spec"]["review"] == {"isStoreLost": True, "formerServer": "b"}
+
+
+@pytest.mark.parametrize(("uid", "is_store_lost"), [("ours", False), ("theirs", True)])
+def test_replaced_store_of_another_cluster_is_no_evidence_about_a_volume(tmp_path, uid, is_store_lost):
+    paths = ServerPaths(tmp_path)
+    for file, cluster in ((tmp_path / "saved", "ours"), (paths.store, uid)):
+        identity = Record(KUBE_SYSTEM_KEY, msgspec.json.encode({"metadata": {"uid": cluster}}), 1, 1)
+        backup.write_new(file, [identity, *records([*BOUND, node("a"), volume()])], 1)
+    restore_snapshot(paths, OpenedSnapshot(tmp_path / "saved"), revoked=Admitted())
+    review = by_resource(backup.read_all(paths.store).records)["localvolumes"]["spec"]["review"]
+    assert review.get("isStoreLost", False) is is_store_lost
+
+
+@pytest.mark.parametrize(("succession", "former_server"), [(b"{}", "a"), (b"", None)])
+def test_only_a_takeover_names_the_former_server_in_a_review(tmp_path, succession, former_server):
+    paths = ServerPaths(tmp_path)
+    backup.write_new(tmp_path / "saved", records([*BOUND, node("a"), volume()]), 1)
+    snapshot = OpenedSnapshot(tmp_path / "saved", origin=Mock(node="a"))
+    restore_snapshot(paths, snapshot, revoked=Admitted(), succession=succession)
+    review = by_resource(backup.read_all(paths.store).records)["localvolumes"]["spec"]["review"]
+    assert review.get("formerServer") == former_server

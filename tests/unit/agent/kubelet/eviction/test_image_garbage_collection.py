@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.agent.kubelet.common.gate_names import GATE_IMAGE
 from edgekube.agent.kubelet.containers.garbage_collection import removable_containers
 from edgekube.agent.kubelet.eviction.image_garbage_collection import (
     ImageGc,
@@ -21,8 +22,9 @@ from edgekube.agent.kubelet.eviction.plan import Observation
 from edgekube.agent.kubelet.images.handovers import Handover
 from edgekube.agent.kubelet.images.manager import ImageUnavailable
 from edgekube.agent.kubelet.images.pull_records import PulledImages
+from edgekube.agent.kubelet.images.pushed import pinned_reference
 from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
-from edgekube.api.edge.pod_rollouts import encode
+from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectErrors
@@ -383,6 +385,7 @@ async def test_disk_pressure_removes_the_image_of_a_pull_that_ended_before_it_wa
         replace(image("interrupted"), is_pulled=True),
         image("loaded"),
         replace(image("preloaded"), is_pulled=True),
+        ImageInfo(id="tagged", names=("127.0.0.1:1/edgekube-pull:b", "loaded:latest"), is_pulled=True),
         ImageInfo(id="staged", names=("127.0.0.1:1/edgekube-pull:a",), is_pulled=True),
     ]
     images = AsyncMock(list=AsyncMock(return_value=stored))
@@ -600,3 +603,113 @@ async def test_image_gc_keeps_a_name_that_a_pod_starts_to_use_during_the_removal
     ).collect()
     assert [call.args[0] for call in images.untag.mock_calls] == tags[:-1]
     assert await pulled.may_use(tags[-1], "a", ())
+
+
+APP = "example.org/app:1"
+PIN = ImagePin(image=APP, digest="sha256:0")
+PUSH_PIN = ImagePin(image="app:1", digest="sha256:0", source="Push")
+PUSH = pinned_reference("default", PUSH_PIN)
+
+
+def pods_with(annotation, value):
+    return lambda: [build_pod("p", namespace="default", annotations={annotation: encode(value)})]
+
+
+async def collector_of(tmp_path, tags, **overrides):
+    """Return an ImageGc with a maximum age of 500 seconds, and a runtime with an image from the time 0."""
+    pulled = PulledImages(tmp_path / "pulled", lambda: 0.0)
+    for tag in tags:
+        await pulled.begin(tag)
+        await pulled.add(tag, "a", None, digests=[f"{tag}@sha256:0"])
+        pulled.end(tag)
+    images = AsyncMock()
+    images.list.return_value = [ImageInfo(id="a", names=tags, is_pulled=True)]
+    defaults = {
+        "settings": replace(SETTINGS, max_age=500.0),
+        "board": Mock(stats=lambda **_: USAGE),
+        "imported": Mock(ids={}),
+        "pushed": Mock(references=dict),
+        "handovers": (),
+        "containers": Mock(all=list),
+        "pods": list,
+        "clock": lambda: 1000,
+    }
+    return ImageGc(
+        images=images, pulled=pulled, events=Mock(), errors=ObjectErrors(), **defaults | overrides
+    ), images
+
+
+@cases(
+    "name, users",
+    {
+        "unused": (APP, {}),
+        "unused push": (PUSH, {}),
+        "pods are not loaded": (APP, {"pods": lambda: None}),
+        "undo": (APP, {"pods": pods_with(IMAGES_ANNOTATION, PodImages(spares=(PIN,)))}),
+        "next revision": (
+            APP,
+            {"pods": pods_with(UPDATE_ANNOTATION, PodUpdate(id="1", images=(), pins=(PIN,)))},
+        ),
+        "rollback to a push": (
+            PUSH,
+            {"pods": pods_with(IMAGES_ANNOTATION, PodImages(fallbacks=(PUSH_PIN,)))},
+        ),
+        "newest push": (PUSH, {"pushed": Mock(references=lambda: {PUSH: "default"})}),
+        "handover": (
+            APP,
+            {
+                "handovers": [
+                    Handover(namespace="default", revision="new", image_ids={APP: "a"}, fallback_ids=set())
+                ]
+            },
+        ),
+    },
+)
+async def test_image_gc_keeps_the_image_and_the_name_that_a_pod_may_need(tmp_path, monkeypatch, name, users):
+    monkeypatch.setattr(f"{ImageGc.__module__}.MAX_NAMES", 1)
+    collector, images = await collector_of(tmp_path, (name,), **users)
+    await collector.collect()
+    is_untagged = name in {call.args[0] for call in images.untag.mock_calls}
+    assert is_untagged == images.remove.called == (not users)
+
+
+async def test_maximum_age_of_an_image_counts_from_its_last_use(tmp_path):
+    pods = [build_pod("p", container={"image": APP})]
+    clock = Mock()
+    collector, images = await collector_of(tmp_path, (APP,), pods=lambda: pods, clock=clock)
+    for now, is_removed in ((1000, False), (1400, False), (1600, True)):
+        clock.return_value = now
+        await collector.collect()
+        assert images.remove.called is is_removed
+        pods.clear()
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_image_of_the_gate_is_removed_unless_its_pod_runs(tmp_path, is_running):
+    pods = [build_pod("gate", container={"image": GATE_IMAGE})] * is_running
+    collector, images = await collector_of(tmp_path, (), pods=lambda: pods)
+    images.list.return_value = [ImageInfo(id="gate", names=(GATE_IMAGE,))]
+    await collector.collect()
+    assert images.remove.called is not is_running
+
+
+async def test_disk_pressure_removes_partial_downloads_which_otherwise_stay(tmp_path):
+    collector, images = await collector_of(tmp_path, (APP,))
+    await collector.collect()
+    images.remove_partial_downloads.assert_not_called()
+    await collector.delete_unused()
+    images.remove_partial_downloads.assert_awaited_once()
+
+
+async def test_removed_image_is_kept_when_the_owner_loads_it_again(tmp_path):
+    clock = Mock(return_value=1000)
+    collector, images = await collector_of(tmp_path, (APP,), clock=clock)
+    await collector.collect()
+    images.remove.assert_called()
+    images.remove.reset_mock()
+    loaded = ImageInfo(id="a", names=(APP,))
+    for stored in ([], [loaded], [loaded]):
+        images.list.return_value = stored
+        clock.return_value += 1000
+        await collector.collect()
+    images.remove.assert_not_called()

@@ -18,6 +18,7 @@ from edgekube.api.edge.local_volumes import (
     LocalVolumeSpec,
     VolumeFencing,
     VolumePlacement,
+    VolumeReview,
     VolumeSource,
     placement_of,
 )
@@ -240,3 +241,65 @@ async def test_restart_of_the_agent_does_not_turn_promises_into_an_override(clus
     for boot in ("first", "second"):
         async with cluster.node("a", boot=boot) as primary:
             assert bool(primary.refusal()) == (boot == "second")
+
+
+async def test_override_does_not_suspend_a_new_handover(cluster):
+    async with cluster.node("a", handover="7") as primary:
+        await force_start("--yes")
+        assert primary.refusal() == ""
+        volume = primary.handle.volume
+        primary.update(replace(volume, spec=replace(volume.spec, handover="8")))
+        assert "is moving" in primary.refusal()
+
+
+async def test_diverged_data_is_reported_after_a_review_until_the_volume_leaves_the_node(cluster):
+    async with cluster.node("a") as primary:
+        (primary.handle.private_dir / "set-aside/notes").mkdir(parents=True)
+        await force_start("--yes")
+    cluster.has_server = True
+    async with cluster.node("a", review=VolumeReview()):
+        pass
+    async with cluster.node("a", **FAILOVER):
+        assert cluster.reasons == ["VolumeDiverged"]
+    assert cluster.reasons == []
+
+
+async def test_start_and_end_of_an_override_are_durable(cluster, monkeypatch):
+    async with cluster.node("a") as primary:
+        operations = record_disk_operations(monkeypatch)
+        await force_start("--yes")
+        assert "fsync pv.edgekube" in operations
+        operations.clear()
+        cluster.has_server = True
+        await primary.check()
+        assert "fsync pv.edgekube" in operations
+
+
+async def test_crash_just_after_the_promises_leaves_no_override(cluster):
+    async with cluster.node("a") as primary:
+        primary.handle.request_check = Mock()  # The worker would delete an override in its next check.
+        async with cluster.node("b", seconds=5), cluster.node("c", seconds=5):
+            assert primary.refusal() == ""
+    async with cluster.node("a", boot="second") as primary:
+        assert "has not reached the server" in primary.refusal()
+
+
+async def test_promise_stays_valid_after_its_standby_goes_offline(cluster):
+    async with cluster.node("a") as primary:
+        for name in "bc":
+            assert f"node {name} has not confirmed" in primary.refusal()
+            async with cluster.node(name):
+                pass
+        assert primary.refusal() == ""
+
+
+async def test_primary_waits_for_the_server_before_it_requests_promises(cluster):
+    async with cluster.node("b") as standby, cluster.node("a", seconds=1):
+        assert standby.handle.status.promise == ""
+        await asyncio.sleep(10)
+        assert standby.handle.status.promise == "first"
+
+
+async def test_volume_without_a_standby_needs_no_permission(cluster):
+    async with cluster.node("a", roles={"a": "Primary"}, fencing=VolumeFencing(lease_seconds=30)) as primary:
+        assert (primary.refusal(), cluster.reasons) == ("", [])

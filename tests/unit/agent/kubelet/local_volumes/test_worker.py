@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.agent.kubelet.local_volumes import archives
 from edgekube.agent.kubelet.local_volumes.base import VolumeFeatures, VolumeTask
 from edgekube.agent.kubelet.local_volumes.handle import NodeVolume
 from edgekube.agent.kubelet.local_volumes.manager import LocalVolumes
@@ -20,13 +21,17 @@ from edgekube.api.edge.local_volumes import (
     StandbyCopy,
     VolumeDiscard,
     VolumePlacement,
+    VolumeRetention,
+    VolumeReview,
     VolumeSource,
     VolumeTransition,
 )
+from edgekube.api.errors import ServiceUnavailable
+from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.fair_queue import FairQueue
-from tests.support.disk_operations import record_disk_operations
+from tests.support.disk_operations import record_disk_operations, simulate_free_space
 from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
@@ -55,12 +60,14 @@ class Node:
         self.file.touch()
         self.handle.disk.adopt(2)
         self.restore = AsyncMock(side_effect=lambda _handle, scratch: scratch)
+        self.measure_backup = AsyncMock(return_value=0)
         self.worker = VolumeWorker(
             self.handle,
             users=self.users,
             features=VolumeFeatures(
                 tasks=(VolumeTask(name="copy", role="Primary", run=self._copy),),
-                sources={"Backup": self.restore},
+                sources={"Backup": self.restore, "Standby": self.restore},
+                measure_backup=self.measure_backup,
             ),
             boot=Boot(id="boot", run_dir=folder, has_synchronized=lambda: True),
             conversion_retries=FairQueue(),
@@ -76,6 +83,20 @@ class Node:
 
     def changed(self, **spec):
         return replace(self.volume, spec=replace(self.volume.spec, **spec))
+
+
+def manager_of(node, folder, cache, **features):
+    return LocalVolumes(
+        Mock(node_name="a", run_dir=folder),
+        cache,
+        users=node.users,
+        features=VolumeFeatures(**features),
+        send=Mock(),
+        confirm_copy=Mock(),
+        is_in_sync=lambda: True,
+        eviction_bytes=lambda _size: 0,
+        boot_id="1",
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -224,17 +245,7 @@ async def test_container_may_use_only_the_directory_that_a_worker_has_checked(tm
     node = Node(tmp_path)
     cache = ObjectCache()
     directory = node.handle.directory
-    volumes = LocalVolumes(
-        Mock(node_name="a", run_dir=tmp_path),
-        cache,
-        users=node.users,
-        features=VolumeFeatures(),
-        send=Mock(),
-        confirm_copy=Mock(),
-        is_in_sync=lambda: True,
-        eviction_bytes=lambda _size: 0,
-        boot_id="1",
-    )
+    volumes = manager_of(node, tmp_path, cache)
     cache.set(node.volume)
     assert "not yet available" in volumes.refusal(node.volume, directory)
     async with running(volumes.run()):
@@ -319,7 +330,244 @@ async def test_volumes_of_one_restore_are_used_and_copied_only_together(tmp_path
         for node in (data, log):
             assert node.is_copying is is_usable
             assert node.worker.refusal()[:9] == ("" if is_usable else "only some")
+        assert data.handle.status.missed_backup == ""
         assert log.handle.status.missed_backup == ("" if is_usable else "ab12")
     data.handle.disk.set_aside(3, is_handed_over=True)
     state = data.handle.disk.inspect()
     assert state.origin.siblings == state.copy_origin.siblings == source.siblings
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+async def test_set_aside_image_or_link_is_measured_and_deleted(tmp_path, is_link):
+    node = Node(tmp_path)
+    path = node.handle.private_dir / "set-aside/1"
+    path.parent.mkdir()
+    if is_link:
+        path.symlink_to(node.handle.directory)
+    else:
+        path.write_bytes(b"x" * 5000)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert is_link or node.handle.status.set_aside_bytes >= 5000
+        node.worker.update(node.changed(discard=VolumeDiscard(epoch=2, locations=(f"a:{path}",))))
+        await asyncio.sleep(1)
+    assert (path.exists(), node.file.exists()) == (False, True)
+
+
+async def test_size_of_the_disk_is_reported_when_the_retention_begins(tmp_path):
+    node = Node(tmp_path, retention=VolumeRetention(since="2026-01-01T00:00:00Z"))
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.handle.status.disk_bytes
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+async def test_restore_continues_through_an_update_unless_that_withdraws_it(tmp_path, is_withdrawn):
+    def update(_volume):
+        node.worker.update(node.changed(source=None) if is_withdrawn else node.changed(copies=3))
+        node.users.fs_groups = lambda _volume: ()
+        return ()
+
+    node = Node(tmp_path, **RESTORE)
+    node.users.fs_groups = update  # This is the last call before the installation.
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    node.restore.assert_called_once()
+    assert node.file.exists() is is_withdrawn
+    assert not (node.handle.private_dir / "incoming").exists()
+
+
+async def test_failover_needs_neither_free_space_nor_a_new_image(tmp_path, monkeypatch):
+    simulate_free_space(monkeypatch).f_bavail = 1
+    node = Node(tmp_path, epoch=3, source=VolumeSource(type="Standby"), is_protected=True)
+    node.measure_backup.return_value = 10**9
+    node.handle.disk.new_scratch = Mock(wraps=node.handle.disk.new_scratch)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        assert node.worker.refusal() == ""
+    node.handle.disk.new_scratch.assert_called_once_with(is_protected=False)
+
+
+@pytest.mark.parametrize("state", ["new disk", "interrupted restore"])
+async def test_restore_needs_room_for_only_one_download(tmp_path, monkeypatch, state):
+    def statvfs(path):
+        path.stat()
+        disk.f_bavail = 400 if any(tmp_path.rglob("downloaded")) else 1000
+        return disk
+
+    def download(_handle, scratch):
+        (scratch / "downloaded").touch()
+        return scratch
+
+    disk = simulate_free_space(monkeypatch)
+    monkeypatch.setattr("os.statvfs", statvfs)
+    node = Node(tmp_path, **RESTORE)
+    node.measure_backup.return_value = 600 * 10**6
+    node.restore.side_effect = download
+    if state == "new disk":
+        node.handle.disk.delete()
+    else:
+        download(node.handle, node.handle.disk.new_scratch())
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert (node.handle.directory / "downloaded").exists()
+
+
+async def test_standby_with_a_failed_disk_does_not_report_the_volume_as_lost(tmp_path):
+    node = Node(tmp_path, "Standby")
+    node.handle.disk.inspect = Mock(side_effect=OSError("I/O error"))
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.handle.status.state == "Pending"
+    assert "I/O error" in node.handle.status.message
+
+
+@pytest.mark.parametrize(("role", "epoch"), [("Primary", 2), ("Standby", 1)])
+async def test_only_a_primary_reports_the_newer_epoch_of_data_that_is_gone(tmp_path, role, epoch):
+    node = Node(tmp_path, role, epoch=1)
+    shutil.rmtree(node.handle.directory)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    assert node.handle.status.epoch == epoch
+
+
+async def test_healthy_primary_reports_its_size_and_no_obstacle(tmp_path, monkeypatch):
+    simulate_free_space(monkeypatch)
+    node = Node(tmp_path)
+    node.file.write_bytes(b"x" * 5000)
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+    status = node.handle.status
+    assert status.used_bytes >= 5000
+    assert (status.needs_consent, status.lacks_room_for_image) == (False, False)
+
+
+async def test_check_keeps_the_problems_that_the_features_have_reported(tmp_path):
+    node = Node(tmp_path, "Standby")
+    async with running(node.worker.run()):
+        await asyncio.sleep(1)
+        node.handle.report(disk_image_error="bad block")
+        node.handle.report_copy(is_complete=False, message="full")
+        await asyncio.sleep(61)
+    assert (node.handle.status.disk_image_error, node.handle.status.message) == ("bad block", "full")
+
+
+async def test_copies_and_pods_resume_when_the_worker_runs_again(tmp_path):
+    node = Node(tmp_path)
+    for runs in (1, 2):
+        async with running(node.worker.run()):
+            await asyncio.sleep(61)
+            assert (node.is_copying, node.users.retry.call_count) == (True, runs)
+
+
+async def test_features_are_woken_when_the_pods_have_stopped_for_a_handover(tmp_path):
+    node = Node(tmp_path, handover="move")
+    with node.handle.changes() as changed:
+        async with running(node.worker.run()):
+            await asyncio.sleep(1)
+        assert changed.is_set()
+
+
+@pytest.mark.parametrize("is_protected", [False, True])
+async def test_eviction_waits_for_the_first_inspection_of_a_protected_volume(
+    tmp_path, monkeypatch, is_protected
+):
+    async def inspect(handle):
+        await asyncio.sleep(2)
+        return handle.disk.inspect()
+
+    monkeypatch.setattr(NodeVolume, "inspect", inspect)
+    node = Node(tmp_path, is_protected=is_protected)
+    volumes = manager_of(node, tmp_path, cache := ObjectCache())
+    assert not volumes.request_space()
+    cache.set(node.volume)
+    cache.set(replace(node.changed(placements=()), metadata=meta_v1.ObjectMeta(name="elsewhere")))
+    async with running(volumes.run()):
+        await asyncio.sleep(1)
+        assert volumes.request_space() is is_protected
+        await asyncio.sleep(2)
+        assert not volumes.request_space()
+
+
+async def test_only_the_primary_serves_archives(tmp_path, monkeypatch):
+    calls = AsyncMock()
+    calls.import_archive.side_effect = lambda _handle, scratch: scratch
+    for name in ("export_archive", "offer_archive", "import_archive"):
+        monkeypatch.setattr(archives, name, getattr(calls, name))
+    node = Node(tmp_path, epoch=3, source=VolumeSource(type="Import"))
+    volumes = manager_of(node, tmp_path, cache := ObjectCache())
+    cache.set(node.volume)
+    async with running(volumes.run()):
+        await asyncio.wait_for(volumes.check(node.volume), 1)
+        for uid in ("upload", ""):
+            await volumes.serve_archive(Mock(volume="pv", uid=uid), None)
+        for placements in ((replace(node.handle.placement, role="Standby"),), ()):
+            cache.set(node.changed(placements=placements))
+            await asyncio.sleep(1)
+            with pytest.raises(ServiceUnavailable, match="not on this node"):
+                await volumes.serve_archive(Mock(volume="pv", uid=""), None)
+    assert [each[0] for each in calls.mock_calls] == ["import_archive", "offer_archive", "export_archive"]
+
+
+async def test_check_ends_without_its_timeout_in_every_state_of_the_volume(tmp_path):
+    node = Node(tmp_path)
+    volumes = manager_of(node, tmp_path, cache := ObjectCache())
+    moved = node.changed(placements=(replace(node.handle.placement, node="b"),))
+    async with running(volumes.run()):
+        for volume in (node.volume, node.changed(handover="move"), moved, node.changed(placements=())):
+            async with running(volumes.check(volume)) as (check,):
+                cache.set(volume)
+                await asyncio.sleep(1)
+                assert check.result() is None
+            node.may_stop.clear()
+        cache.delete(Key("", "pv"))
+
+
+async def test_only_a_needed_feature_runs_and_it_is_woken_when_pods_change(tmp_path):
+    async def run(handle):
+        with handle.changes() as changed:
+            await changed.wait()
+            woken.set()
+            await asyncio.Event().wait()
+
+    woken = asyncio.Event()
+    needed = VolumeTask(name="copy", role="Primary", run=run)
+    unneeded = VolumeTask(name="backup", role="Primary", run=AsyncMock(), is_needed=lambda _volume: False)
+    node = Node(tmp_path)
+    volumes = manager_of(node, tmp_path, cache := ObjectCache(), tasks=(needed, unneeded))
+    cache.set(node.volume)
+    async with running(volumes.run()):
+        await asyncio.sleep(1)
+        volumes.pods_changed()
+        await asyncio.sleep(1)
+    assert (woken.is_set(), unneeded.run.called) == (True, False)
+
+
+async def test_conversion_is_finished_and_cleaned_up_only_as_the_spec_allows(tmp_path, monkeypatch):
+    async def finish():
+        conversion.is_prepared = False
+
+    conversion = Mock(is_prepared=False, run=asyncio.Event().wait, finish=AsyncMock(side_effect=finish))
+    monkeypatch.setattr(
+        "edgekube.agent.kubelet.local_volumes.disk_images.conversion.Conversion",
+        Mock(return_value=conversion),
+    )
+    node = Node(tmp_path, is_protected=True, allows_conversion=True)
+    node.users.pod_uids.return_value = frozenset()
+    volumes = manager_of(node, tmp_path, cache := ObjectCache(), images=Mock())
+    cache.set(node.volume)
+    async with running(volumes.run()):
+        await asyncio.sleep(1)
+        conversion.is_prepared = True
+        node.handle.disk.new_image.touch()
+        for change, keeps_image in (
+            ({"review": VolumeReview()}, True),
+            ({"allows_conversion": False}, False),
+        ):
+            cache.set(node.changed(**change))
+            await asyncio.sleep(1)
+            assert (conversion.finish.called, node.handle.disk.new_image.exists()) == (False, keeps_image)
+        conversion.forget_failure.assert_called()
+        cache.set(node.volume)
+        await asyncio.sleep(1)
+    conversion.finish.assert_awaited_once()

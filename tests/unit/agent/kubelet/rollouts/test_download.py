@@ -356,3 +356,12 @@ async def test_download_that_has_resumed_is_no_longer_reported_as_blocked(
     monkeypatch.setattr(FakeImages, "pull", pull_slowly)
     node.go_online()
     await node.reach("old", UPDATE_READY, "Downloading", seconds=seconds)
+
+
+async def test_long_pull_backoff_does_not_delay_the_report_of_a_blocked_download(node, monkeypatch):
+    await node.run_pod(POD)
+    # Earlier failures of the same image raise its backoff to five minutes.
+    monkeypatch.setattr("edgekube.lib.backoff.Backoff.next", lambda *_: 300.0)
+    node.go_offline()
+    node.put(announcing(POD, NEW))
+    await node.reach("old", UPDATE_READY, "DownloadBlocked", seconds=25)

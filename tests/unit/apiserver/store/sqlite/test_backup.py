@@ -6,6 +6,7 @@ import sqlite3
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -179,6 +180,7 @@ def test_rebuild_that_fails_before_its_rename_keeps_the_writes_from_the_log(tmp_
     monkeypatch.setattr(os, "fsync", fsync)
     with pytest.raises(StoreUnavailable, match="disk failure"):
         backup.rebuild(path)
+    assert not list(tmp_path.glob("*.restoring"))
     assert backup.read(path, "/a/b") == b"precious"
 
 
@@ -188,3 +190,28 @@ def test_restore_syncs_the_revision_file(tmp_path, monkeypatch):
     backup.write_new(tmp_path / "snapshot", [], 2)
     backup.bump(tmp_path / "snapshot", tmp_path / "state.db")
     assert f"fsync {RevisionFile(tmp_path / 'state.db').path.name}" in operations
+
+
+def test_setting_a_store_aside_can_be_repeated_and_leaves_only_the_kept_files(tmp_path):
+    path = tmp_path / "state.db"
+    # The file kept.new remains from an interrupted attempt.
+    for file in (path, RevisionFile(path).path, tmp_path / "state.db-wal", tmp_path / "kept.new"):
+        file.write_text(file.name)
+    for _ in range(2):
+        backup.set_aside(path, tmp_path / "kept")
+        found = {file.name: file.read_text() for file in tmp_path.iterdir()}
+        assert found == {"kept": "state.db", "kept-wal": "state.db-wal"}
+
+
+def test_failed_write_leaves_no_file_that_fills_the_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError("disk full")))
+    with pytest.raises(StoreUnavailable, match="disk full"):
+        backup.write_new(tmp_path / "state.db", [], 2)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_repeated_bump_replaces_the_store_of_its_earlier_attempt(tmp_path):
+    for value in (b"first", b"second"):
+        backup.write_new(tmp_path / "snapshot", [Record("/a/b", value, 2, 2)], 2)
+        backup.bump(tmp_path / "snapshot", tmp_path / "state.db")
+        assert backup.read(tmp_path / "state.db", "/a/b") == value

@@ -105,3 +105,14 @@ async def test_long_wait_is_reported_with_its_cause(
         await asyncio.sleep(30)
         assert [each.message for each in problems.current] == [expected]
     assert not problems.current
+
+
+@pytest.mark.looptime
+async def test_unrelated_change_of_the_volume_does_not_repeat_a_request(tmp_path):
+    async with Primary(tmp_path, Refused(503, "full")).running() as primary:
+        await primary.until_reported("first", "Failed", "full")
+        primary.update(copy_interval_seconds=60)
+        await asyncio.sleep(60)
+        assert len(primary.reports) == 1
+        primary.update(backup_request="second")
+        await primary.until_reported("second", "Failed", "full")

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -178,3 +179,36 @@ async def test_device_files_are_removed_from_restored_data(node, tmp_path, monke
     monkeypatch.setattr(sandbox, "walk_beneath", walk)
     node.runs = ["quiet"]
     assert [each.name for each in (await node.service.restore(node, tmp_path)).iterdir()] == ["file"]
+
+
+async def test_backup_waits_for_the_conversion_of_another_volume_of_the_pod(node, tmp_path):
+    log = Handle(tmp_path, "log")
+    node.siblings = lambda: [log]
+    log.is_converting = True
+    assert "into a disk image" in (await node.back_up("quiet")).message
+    log.is_converting = False
+    assert (await node.back_up("quiet")).state == "Succeeded"
+
+
+async def test_postponed_backup_continues_with_the_same_moment(node):
+    node.protect(node.images)
+    (node.directory / "early").touch()
+    assert (await node.back_up("spends the budget")).state == "Waiting"
+    (node.directory / "late").touch()
+    node.obstacle = ""
+    assert ((await node.back_up("quiet")).state, node.files_read) == ("Succeeded", {"early"})
+
+
+async def test_backup_is_dated_with_the_clock_of_the_server(node, monkeypatch):
+    monkeypatch.setattr(transfer, "time", Mock(wraps=time, monotonic=lambda: 60))
+    monkeypatch.setattr(REPOSITORY, "clock_offset", 3600)
+    assert (await node.back_up("quiet")).time == "1970-01-01T01:01:00Z"
+    assert "--time=1970-01-01 01:01:00" in node.commands[0]
+
+
+async def test_restic_may_write_to_restore_a_backup_but_not_to_measure_it(node, tmp_path):
+    node.runs = ["quiet"]
+    node.size_of = AsyncMock(return_value=5)
+    await node.service.measure(node)
+    await node.service.restore(node, tmp_path)
+    assert [call.kwargs["is_writable"] for call in node.open_restic.call_args_list] == [False, True]

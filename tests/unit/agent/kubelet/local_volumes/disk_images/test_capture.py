@@ -3,15 +3,18 @@
 import asyncio
 import contextlib
 import threading
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from edgekube.agent.kubelet.containers.freeze import FreezeError
+from edgekube.agent.kubelet.local_volumes.disk_images import capture
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError
 from edgekube.agent.kubelet.local_volumes.disk_images.capture import Snapshotter
 from tests.support.disk_operations import record_disk_operations
 from tests.support.kubelet.disk_images import FakeDiskImages
 from tests.support.kubelet.standby import Handle
+from tests.support.waiting import until
 
 
 class Node(FakeDiskImages):
@@ -70,3 +73,45 @@ async def test_only_a_single_snapshot_is_consistent_without_a_freeze(tmp_path, f
     assert not list(tmp_path.glob("images/*/snapshots/*"))
     await Snapshotter(node, node).capture(node.volumes[:1], "now")
     assert list(tmp_path.glob("images/*/snapshots/now"))
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("sync_seconds", "expected"), [([0, 0], 1), ([9, 2, 0, 0], 3), ([9] * 10, 4)])
+async def test_slow_disk_is_synced_again_to_keep_the_freeze_short(
+    tmp_path, monkeypatch, sync_seconds, expected
+):
+    durations = Mock(side_effect=sync_seconds)
+    monkeypatch.setattr(capture, "finish_in_thread", AsyncMock())
+    monkeypatch.setattr(asyncio, "to_thread", lambda *_call: asyncio.sleep(durations()))
+    node = Node(tmp_path)
+    await Snapshotter(node, node).capture(node.volumes[:1], "now")
+    assert durations.call_count == expected
+
+
+@pytest.mark.looptime
+async def test_snapshots_wait_for_a_slow_freeze(tmp_path, monkeypatch):
+    @contextlib.asynccontextmanager
+    async def frozen(cgroups, **options):
+        await asyncio.sleep(1)
+        async with node.frozen(cgroups, **options):
+            yield
+
+    monkeypatch.setattr(capture, "finish_in_thread", AsyncMock(side_effect=lambda work: work()))
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock())
+    node = Node(tmp_path)
+    await Snapshotter(node, Mock(frozen=frozen)).capture(node.volumes, "now")
+    assert len(list(tmp_path.glob("images/*/snapshots/now"))) == 2
+
+
+async def test_canceled_capture_thaws_the_pods_and_waits_for_its_thread(tmp_path):
+    node = Node(tmp_path)
+    done = threading.Event()
+    node.snapshot = Mock(side_effect=lambda *_paths: done.wait(60))
+    task = asyncio.create_task(Snapshotter(node, node).capture(node.volumes[:1], "now"))
+    await until(lambda: node.snapshot.called)
+    task.cancel()
+    await until(node.has_thawed.is_set)
+    has_returned_early = task.done()
+    done.set()
+    await asyncio.wait([task])
+    assert not has_returned_early

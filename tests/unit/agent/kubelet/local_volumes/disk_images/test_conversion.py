@@ -2,14 +2,16 @@
 
 import asyncio
 import shutil
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
 from edgekube.agent.kubelet.local_volumes import manager
+from edgekube.agent.kubelet.local_volumes.disk_images import conversion
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError
 from edgekube.agent.kubelet.local_volumes.standby import directories, space
+from edgekube.agent.kubelet.volumes.base import VolumeError
 from tests.support.disk_operations import record_disk_operations
 from tests.support.kubelet.kubelet_harness import make_pod
 from tests.support.kubelet.volume_node import start_with_data, volume_node
@@ -233,3 +235,56 @@ async def test_endless_retry_does_not_block_the_conversions_of_another_namespace
     assert len(retries) == 1
     await asyncio.sleep(200)
     assert len(set(retries)) == 2
+
+
+async def test_image_does_not_replace_a_volume_that_has_lost_its_data_during_the_final_pass(node):
+    await protect(node, 0)
+    handle = node.handles["Primary"]
+    await asyncio.sleep(15)
+    assert node.passes[-1] == (True, False)
+    handle.verify = AsyncMock(side_effect=VolumeError("the data is missing"))
+    await asyncio.sleep(30)
+    assert "the data is missing" in node.report["diskImageError"]
+    assert not list(node.private.glob("*image"))
+
+
+async def test_pod_stops_once_per_consent_even_if_the_failure_cannot_be_recorded(node):
+    node.fails = "final"
+    await protect(node, 0)
+    node.handles["Primary"].disk.failed_conversion = node.private / "missing/file"
+    await asyncio.sleep(100)
+    assert (len(node.passes), bool(node.running())) == (2, True)
+    node.fails = ""
+    await node.assign(isProtected=True)
+    await node.assign(isProtected=True, allowsConversion=True)
+    await asyncio.sleep(60)
+    assert node.report["hasSnapshots"]
+
+
+@pytest.mark.parametrize("kind", ["link", "mount point"])
+async def test_directory_on_another_disk_is_not_converted(node, monkeypatch, tmp_path, kind):
+    await start_with_data(node)
+    if kind == "link":
+        node.directory.symlink_to(node.directory.rename(tmp_path / "elsewhere"))
+    else:
+        monkeypatch.setattr(conversion, "is_mounted", lambda path: path == node.directory)
+    await node.assign(isProtected=True, allowsConversion=True)
+    assert "is a link or a mount point" in node.report["diskImageError"]
+    assert (bool(node.running()), node.passes) == (True, [])
+
+
+async def test_image_that_waits_for_its_final_pass_is_deleted_when_the_pods_need_its_space(node):
+    node.put_pod(restartPolicy="Never")
+    await protect(node, 0)
+    assert (node.private / "new-image").exists()
+    failure = AsyncMock(side_effect=space.DiskFull("too full"))
+    node.handles["Primary"].space.unless_short = failure
+    await asyncio.sleep(15)
+    assert (node.report["diskImageError"], failure.call_count) == ("too full", 1)
+    assert not (node.private / "new-image").exists()
+
+
+async def test_conversion_does_not_wait_for_an_unprotected_volume_of_the_pod(node):
+    await protect_two_volumes(node, is_protected=False)
+    await asyncio.sleep(60)
+    assert list(node.disk.glob("*/image")) == [node.private / "image"]

@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.agent.kubelet.local_volumes.standby import rsync
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
+    Begin,
     Commit,
     CopyError,
     Exited,
@@ -144,3 +145,10 @@ async def test_directory_that_a_failed_copy_has_written_to_is_compared_completel
         await primary.copy((QUIET, 23), newest="second", base="first")
     await primary.copy((QUIET, 0), newest="second", base="first")
     assert primary.compared_files() == [2]
+
+
+@pytest.mark.parametrize(("handover", "sent"), [("", [Begin, Pass]), ("move", [Begin, Pass, Commit])])
+async def test_directory_without_pods_is_committed_only_during_the_handover(primary, handover, sent):
+    primary.handle.update(handover=handover)
+    await primary.copy((QUIET, 0))
+    assert [type(each) for each in primary.channel.sent[1:]] == sent

@@ -1,6 +1,7 @@
 """Tests which copies a standby accepts as complete. The primary and rsync are simulated."""
 
 import asyncio
+import socket
 import threading
 from unittest.mock import AsyncMock, Mock
 
@@ -17,7 +18,9 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Exited,
     Hello,
     Pass,
+    RequestPromise,
     Snapshot,
+    Stored,
 )
 from edgekube.agent.kubelet.local_volumes.standby.store import CopyStore
 from edgekube.api.edge.local_volumes import LocalVolumeStatus, RestoredSibling
@@ -238,3 +241,53 @@ async def test_primary_cannot_block_the_volumes_of_other_pods_or_require_a_futur
         ScriptedChannel(Begin(Origin(epoch=99, siblings=(log, foreign))), PASS, Commit())
     )
     assert standby.store.newest().origin == Origin(epoch=2, siblings=(replace(log, epoch=2),))
+
+
+async def test_copy_stops_counting_when_it_becomes_unreadable(standby, monkeypatch):
+    await standby.receive(PASS, Commit())
+    assert standby.handle.is_complete
+    monkeypatch.setattr(CopyStore, "newest", Mock(side_effect=OSError))
+    await standby.volume.report()
+    assert standby.handle.is_complete is False
+
+
+async def test_problem_is_not_reported_again_after_a_successful_copy(standby):
+    await standby.receive(Commit())
+    assert "incomplete" in standby.handle.message
+    await standby.receive(PASS, Commit())
+    await standby.receive()
+    assert standby.handle.message == ""
+
+
+async def test_each_step_of_a_move_is_confirmed_and_its_directory_can_be_promoted(standby):
+    await standby.volume._serve(channel := ScriptedChannel(Begin(), PASS, Commit()))
+    assert [type(each) for each in channel.sent] == [Stored] * 4, "Hello, Begin, Pass and Commit"
+    assert receiver.Intake(standby.handle, None).promote() == standby.store.path_of(standby.store.newest())
+
+
+async def test_promise_is_refused_if_the_role_ends_while_it_is_written(standby):
+    listener = receiver.Receiver(standby.peers, None)
+    listener._volumes["data"] = standby.volume
+    standby.handle.request_check = listener._volumes.clear
+    channel = ScriptedChannel(RequestPromise("data", 2, "boot", ("standby",)))
+    channel.close = Mock()
+    await listener._dispatch(channel)
+    assert "has just changed" in channel.sent[0].message
+    channel.close.assert_called()
+
+
+def test_volume_without_a_primary_accepts_no_key(standby):
+    assert standby.volume.primary_key() == "primary"
+    standby.handle.update(placements=standby.handle.volume.spec.placements[1:])
+    assert standby.volume.primary_key() == ""
+
+
+@pytest.mark.looptime
+async def test_occupied_port_is_reported_and_tried_again_on_a_node_without_ipv6(standby, monkeypatch):
+    monkeypatch.setattr(receiver, "finish_in_thread", AsyncMock(side_effect=lambda work: work()))
+    monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
+    monkeypatch.setattr(socket, "create_server", listen := Mock(side_effect=[OSError("in use")] * 5))
+    async with running(receiver.Receiver(Mock(port=1234), None).run(standby.handle)):
+        await asyncio.sleep(15)
+    assert standby.handle.message == "cannot listen on TCP port 1234: in use"
+    assert [call.kwargs["family"] for call in listen.call_args_list] == [socket.AF_INET] * 2

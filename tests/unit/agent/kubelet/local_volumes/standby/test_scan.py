@@ -1,5 +1,6 @@
 """Test how both nodes determine the files whose contents rsync must compare."""
 
+import os
 import shutil
 from unittest.mock import Mock
 
@@ -68,3 +69,29 @@ def test_primary_cannot_change_a_file_of_the_standby_through_a_link(tmp_path):
     assert (tmp_path / "host").stat() == before
     with pytest.raises(CopyError, match="malformed"):
         scan.invalidate(file.parent, Pass(b"", 0, holes=b"x"))
+
+
+def test_list_of_sparse_files_stays_within_the_limit_of_the_protocol(tmp_path, monkeypatch):
+    monkeypatch.setattr(scan, "MAX_SPARSE_FILES", 2)
+    for name in "abc":
+        with (tmp_path / name).open("w") as file:
+            file.truncate(2 << 20)
+    assert len(scan.scan(tmp_path, None)[1].holes) == 2 * 16
+
+
+def test_file_that_has_gained_a_large_hole_is_created_again_to_keep_it_sparse(tmp_path):
+    for folder in ("volume", "copy"):
+        (tmp_path / folder).mkdir()
+        for name in ("sparse", "dense"):
+            (tmp_path / folder / name).touch()
+    os.truncate(tmp_path / "volume/sparse", 2 << 20)
+    (tmp_path / "volume/dense").write_bytes(os.urandom(1 << 20))
+    scan.invalidate(tmp_path / "copy", scan.scan(tmp_path / "volume", None)[1])
+    assert [each.name for each in (tmp_path / "copy").iterdir()] == ["dense"]
+
+
+def test_hard_link_needs_no_further_space(tmp_path):
+    (tmp_path / "file").write_bytes(os.urandom(8192))
+    before = scan.scan(tmp_path, None)[1].size_bytes
+    (tmp_path / "link").hardlink_to(tmp_path / "file")
+    assert scan.scan(tmp_path, None)[1].size_bytes == before

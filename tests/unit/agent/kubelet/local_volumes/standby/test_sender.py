@@ -10,7 +10,9 @@ from edgekube.agent.kubelet.local_volumes.disk import VolumeDisk
 from edgekube.agent.kubelet.local_volumes.disk_images.base import DiskImageError, snapshots_in
 from edgekube.agent.kubelet.local_volumes.origin import Origin
 from edgekube.agent.kubelet.local_volumes.plan import missed_restores, new_origin
+from edgekube.agent.kubelet.local_volumes.standby import intake, space
 from edgekube.agent.kubelet.local_volumes.standby.intake import Intake
+from edgekube.agent.kubelet.local_volumes.standby.promise_requests import PromiseRequests
 from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     Channel,
     CopyError,
@@ -18,6 +20,7 @@ from edgekube.agent.kubelet.local_volumes.standby.protocol import (
     FullCopyInterrupted,
 )
 from edgekube.agent.kubelet.local_volumes.standby.schedule import CopyScheduler
+from edgekube.agent.kubelet.local_volumes.standby.store import Copy, CopyStore
 from edgekube.agent.kubelet.volumes.base import VolumeError
 from edgekube.api.edge.local_volumes import (
     LocalVolumeSpec,
@@ -245,3 +248,115 @@ async def test_only_the_final_copy_of_a_move_is_urgent_on_both_nodes(pair, hando
     await pair.sender.copy()
     for end in (pair.images.send, pair.images.receive):
         assert end.call_args.kwargs["is_urgent"] == bool(handover)
+
+
+async def test_change_of_only_one_volume_of_a_pod_is_copied(pair, log):
+    siblings = [pair.new_sender(handle=log[0])]
+    await pair.sender.copy(siblings)
+    write(log[0], "two")
+    assert not (await pair.sender.copy(siblings)).was_unchanged
+    assert promoted(pair, log[1]) == "two"
+
+
+async def test_copy_of_an_earlier_epoch_is_renewed_although_the_data_is_unchanged(pair):
+    await pair.sender.copy()
+    copy = pair.store.newest()
+    pair.store.commit(replace(copy, epoch=copy.epoch - 1))
+    assert not (await pair.sender.copy()).was_unchanged
+    assert (pair.store.newest().epoch, pair.sender.is_copy_missing) == (copy.epoch, False)
+
+
+async def test_promotion_needs_a_copy_and_makes_it_writable(pair):
+    with pytest.raises(CopyError, match="no complete standby copy"):
+        promoted(pair)
+    await pair.sender.copy()
+    pair.images.snapshot = Mock(wraps=pair.images.snapshot)
+    assert promoted(pair) == "one"
+    assert pair.images.snapshot.call_args.kwargs == {"is_writable": True}
+
+
+async def test_former_primary_keeps_its_data_when_it_is_promoted_again(pair):
+    image = pair.store.new_location()
+    (pair.images.create(image) / "data/file").write_text("handed over")
+    pair.store.commit(Copy(id="", epoch=1, location=image.name))
+    assert promoted(pair) == "handed over"
+
+
+async def test_image_that_has_lost_its_snapshot_is_replaced(pair):
+    await pair.sender.copy()
+    pair.images.delete(pair.newest)
+    assert not Intake(pair.standby, pair.images).is_complete()
+    await pair.sender.copy()
+    assert promoted(pair) == "one"
+
+
+@pytest.mark.parametrize("is_working", [False, True])
+async def test_only_a_failed_mount_of_the_copy_is_replaced(pair, monkeypatch, is_working):
+    await pair.sender.copy()
+    monkeypatch.setattr(intake, "unmount_images", unmount := Mock())
+    assert Intake(pair.standby, Mock(wraps=pair.images, is_working=lambda _image: is_working)).is_complete()
+    assert unmount.called != is_working
+
+
+async def test_new_copy_frees_the_space_of_the_previous_one_and_of_an_abandoned_move(pair):
+    await pair.sender.copy()
+    pair.store.partial.mkdir()
+    write(pair.primary, "two")
+    await pair.sender.copy()
+    assert (list(pair.newest.parent.iterdir()), pair.store.partial.exists()) == ([pair.newest], False)
+
+
+async def test_stream_that_fills_the_disk_is_stopped_and_its_space_is_freed(pair, monkeypatch):
+    async def receive(snapshot, stream, **_options):
+        snapshot.mkdir()
+        pair.disk.f_bavail = 99
+        async for _ in stream:
+            pass
+        raise DiskImageError("the stream was not stopped")
+
+    await pair.sender.copy()
+    monkeypatch.setattr(space, "MAX_UNSYNCED_BYTES", 1)
+    pair.images.receive = receive
+    pair.images.trim = Mock()
+    write(pair.primary, "two")
+    with pytest.raises(CopyError, match="too full"):
+        await pair.sender.copy()
+    assert list(pair.newest.parent.iterdir()) == [pair.newest]
+    pair.images.trim.assert_called_once_with(pair.newest.parents[1])
+
+
+async def test_changes_are_copied_although_a_second_full_copy_would_not_fit(pair):
+    await pair.sender.copy()
+    pair.images.used_bytes = lambda _root: 10**9
+    write(pair.primary, "two")
+    await pair.sender.copy()
+    assert promoted(pair) == "two"
+
+
+async def test_standby_accepts_changes_again_after_it_has_requested_a_full_copy(pair):
+    pair.images.receive = AsyncMock(wraps=pair.images.receive, side_effect=DiskImageError("rejected"))
+    for _ in range(3):
+        with pytest.raises(CopyError, match="rejected"):
+            await pair.sender.copy()
+    pair.images.receive.side_effect = None
+    await pair.sender.copy()
+    write(pair.primary, "two")
+    await pair.sender.copy()
+    assert was_incremental(pair)
+
+
+async def test_promise_is_refused_after_the_standby_role_has_ended(pair):
+    primary = Handle(pair.folder / "primary", "log")
+    requests = PromiseRequests(pair.peers("primary"))
+    async with pair.receiving(Handle(pair.folder / "standby", "log")):
+        await requests.send(primary.volume, "standby", boot_id="first")
+    with pytest.raises(CopyError, match="does not accept this volume"):
+        await requests.send(primary.volume, "standby", boot_id="second")
+
+
+async def test_former_primary_offers_the_snapshot_that_it_has_sent_to_the_new_one(pair):
+    await pair.sender.copy()
+    former = Handle(pair.folder / "primary", primary="standby")
+    store = CopyStore(former.private_dir)
+    store.commit(Copy(id="", epoch=1, location=former.image.rename(store.new_location()).name))
+    assert Intake(former, pair.images).offer().id == pair.newest.name

@@ -46,3 +46,26 @@ def test_copy_stops_counting_before_its_files_are_deleted(tmp_path, operations):
     store.discard()
     assert operations[-2].startswith("rename first ")
     assert (operations[-1], store.newest()) == ("fsync copies", None)
+
+
+def test_copy_survives_a_damaged_record_which_a_reader_does_not_rewrite(tmp_path):
+    store = CopyStore(tmp_path)
+    store.commit(copy := new_copy(store, "first"))
+    record = tmp_path / "identity/copy"
+    record.write_text("damaged")
+    assert store.newest() == copy
+    assert record.read_bytes() == b"damaged", "a repair could overwrite the record that another thread saves"
+
+
+def test_deleted_copies_are_unmounted_so_that_their_space_is_freed(tmp_path, monkeypatch):
+    unmounted = []
+    monkeypatch.setattr("edgekube.agent.kubelet.local_volumes.standby.store.unmount_images", unmounted.append)
+    store = CopyStore(tmp_path)
+    for name in ("first", "second"):
+        store.commit(new_copy(store, name))
+    store.settle()
+    assert unmounted == [store.folder / "first"]
+    for step in (store.discard, store.settle, store.discard):
+        unmounted.clear()
+        step()
+        assert (unmounted, store.folder.exists()) == ([store.folder], False)
