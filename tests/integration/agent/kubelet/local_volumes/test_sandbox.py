@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.agent.kubelet.local_volumes.sandbox import open_sandbox
+from edgekube.agent.kubelet.local_volumes.sandbox import MEMORY_BYTES, open_sandbox
 
 pytestmark = pytest.mark.root
 
@@ -54,3 +54,11 @@ def test_listener_is_the_only_reachable_port(tmp_path):
     ):
         assert not run_inside(sandbox, f": < /dev/tcp/127.0.0.1/{sandbox.listener.getsockname()[1]}")
         assert "refused" in run_inside(sandbox, f": < /dev/tcp/127.0.0.2/{host.getsockname()[1]}")
+
+
+def test_written_files_cannot_run_or_fill_the_memory(tmp_path):
+    with contextlib.closing(open_sandbox(tmp_path, is_writable=True)) as sandbox:
+        assert not run_inside(sandbox, "cp /usr/bin/true / && cp /usr/bin/true /data && /usr/bin/true")
+        for copy in ("/true", "/data/true"):
+            assert "Permission denied" in run_inside(sandbox, copy)
+        assert "No space left" in run_inside(sandbox, f"fallocate --length {2 * MEMORY_BYTES} /large")
