@@ -4,7 +4,8 @@ import ast
 import hashlib
 import importlib.util
 import re
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import libcst
@@ -33,11 +34,13 @@ class Mutant:
     function: str
     before: str
     after: str
+    repetition: int = 0
+    """The number of identical changes earlier in the function. One may be harmless while another is not."""
 
     @property
     def fingerprint(self) -> str:
         """A short hash that identifies the change in its module, even after its lines have moved."""
-        text = "".join(f"{self.function}:{self.before}:{self.after}".split())
+        text = "".join(f"{self.function}:{self.before}:{self.after}{self.repetition or ''}".split())
         return hashlib.sha256(text.encode()).hexdigest()[:6]
 
     def diff(self, note: str) -> str:
@@ -112,6 +115,7 @@ class Mutator(ast.NodeTransformer):
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
         self._forced: dict[ast.AST, set[bool]] = {}
         self._in_condition: set[ast.AST] = set()
+        self._seen: Counter[str] = Counter()
 
     def visit(self, node):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -195,7 +199,9 @@ class Mutator(ast.NodeTransformer):
         lines = self._lines[node.lineno - 1 : node.end_lineno]
         after = lines[0][: node.col_offset].decode() + source + lines[-1][node.end_col_offset :].decode()
         before = b"\n".join(lines).decode()
-        self._switches.mutants.append(Mutant(self._path, node.lineno, self._function.name, before, after))
+        mutant = Mutant(self._path, node.lineno, self._function.name, before, after)
+        self._switches.mutants.append(replace(mutant, repetition=self._seen[mutant.fingerprint]))
+        self._seen[mutant.fingerprint] += 1
         return len(self._switches.mutants) - 1
 
 
