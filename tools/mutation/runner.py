@@ -81,10 +81,12 @@ class Runner:
             # A test may also fail because it cannot be repeated, or because a fork has lost its threads.
             if failed not in self._passes_in_fork:
                 self._passes_in_fork[failed] = not self._first_failure([failed], None)
-            if self._passes_in_fork[failed]:
+            if not self._passes_in_fork[failed]:
+                print(f"Ignoring {failed.item.nodeid}, which fails in a forked process without a mutant.")
+            # On a busy machine, any test may exceed its time limit once.
+            elif self._first_failure([failed], number):
                 killers.add(failed)
                 return True
-            print(f"Ignoring {failed.item.nodeid}, which fails in a forked process without a mutant.")
             tests = tests[tests.index(failed) + 1 :]
         return False
 

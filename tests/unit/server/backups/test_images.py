@@ -75,6 +75,16 @@ async def test_damage_is_repaired_from_the_server_or_reported(disk, local):
     assert first in await disk.repositories.maintain_server(ONLY_THE_LAST, local)
 
 
+async def test_no_image_is_pruned_while_the_backups_of_the_server_are_damaged(disk, local, monkeypatch):
+    await disk.repositories.images.store("0" * 64, local, max_bytes=10**9)
+    local.needed.return_value = {}
+    monkeypatch.setattr(disk.repositories.server, "maintain", AsyncMock(side_effect=["a record is lost", ""]))
+    await disk.repositories.maintain_server(ONLY_THE_LAST, local)
+    assert await disk.names(CHUNKS)
+    await disk.repositories.maintain_server(ONLY_THE_LAST, local)
+    assert not await disk.names(CHUNKS)
+
+
 @pytest.mark.looptime
 async def test_images_stay_within_their_share_of_the_limit_until_there_is_room(
     disk, local, image, monkeypatch

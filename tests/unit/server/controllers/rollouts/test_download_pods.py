@@ -47,6 +47,7 @@ async def held_pods(writer, existing=(), *, moves=("ab",)):
         "downloaded": (announced("b", **OWN), "", False, False),
         "no response": (announced("b", "", **OWN), "a", False, False),
         "failed": (announced("b", "DownloadFailed", **OWN), "a", False, False),
+        "rejected by the node": (announced("b", "", status={"phase": "Failed"}, **OWN), "", False, False),
         "no request": (pod("b", **OWN), "a", True, True),
         "another update": (announced("b", update_id="older-0", **OWN), "a", True, True),
         "another pod": (announced("b", **download_for("a2")), "a", True, True),
