@@ -35,6 +35,14 @@ NEEDS_TCP_INFO = (
     "::test_disconnecting_unauthenticated_clients_with_large_headers_does_not_interrupt_a_slow_upload"
 )
 """qemu-user returns only the first four bytes of that socket option."""
+NEED_SOCK_DIAG = (
+    (
+        "tests/unit/agent/app/test_websocket_forwarder.py"
+        "::test_user_with_many_connections_and_addresses_displaces_only_its_own"
+    ),
+    "tests/unit/agent/app/test_websocket_forwarder.py::test_only_the_user_of_the_agent_sends_the_current_proof",
+)
+"""qemu-user refuses to open a socket of that netlink family."""
 SECONDS_PER_TEST = 1800
 RUN_PYTEST = """
 import ctypes, pytest, yarl
@@ -85,7 +93,8 @@ def python(tmp_path_factory):
 @pytest.mark.parametrize("part", PARTS)
 def test_unit_tests_pass_on_armhf(python, checkout, part, monkeypatch, tmp_path):
     monkeypatch.setenv("EMULATION_SLOWDOWN", "15")
-    options = ["-q", f"--timeout={SECONDS_PER_TEST}", f"--deselect={NEEDS_TCP_INFO}"]
+    options = ["-q", f"--timeout={SECONDS_PER_TEST}"]
+    options += (f"--deselect={each}" for each in (NEEDS_TCP_INFO, *NEED_SOCK_DIAG))
     # Some tests leave files with dates after 2038, which a later 32-bit pytest would fail to clean up.
     options.append(f"--basetemp={tmp_path}")
     options += (f"--ignore={each}" for each in HOST_ONLY)
