@@ -100,7 +100,8 @@ def _new_pod(node: str) -> core_v1.Pod:
         "name": "gate",
         "image": GATE_IMAGE,
         "imagePullPolicy": "Never",
-        "command": ["/usr/bin/true"],
+        # `timeout 0` only starts a child process. On cgroup v2, a single process runs under any PID limit.
+        "command": ["/usr/bin/timeout", "0", "/usr/bin/true"],
         "securityContext": {"runAsUser": NOBODY, "runAsGroup": NOBODY, "allowPrivilegeEscalation": False},
         "volumeMounts": [
             {"name": "usr", "mountPath": "/usr", "readOnly": True},

@@ -206,6 +206,11 @@ async def _tail(process: FakeProcess, words: Sequence[str], _channel: int) -> in
     return 0
 
 
+async def _timeout(process: FakeProcess, words: Sequence[str], channel: int) -> int:
+    """Simulate `timeout 0 COMMAND`, which runs the command without a time limit."""
+    return await BUILTINS[Path(words[1]).name](process, words[2:], channel)
+
+
 NOWHERE = Path("/nonexistent/in-image")
 
 
@@ -236,4 +241,5 @@ BUILTINS: Mapping[str, Builtin] = {
     "stty": _stty,
     "trap": _trap,
     "tail": _tail,
+    "timeout": _timeout,
 }
