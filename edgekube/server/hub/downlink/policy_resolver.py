@@ -190,8 +190,8 @@ class NetworkPolicyResolver:
     # --- Pods and namespaces
 
     def _namespace_changed(self, old: core_v1.Namespace | None, new: core_v1.Namespace | None) -> None:
-        before = old.metadata.labels if old is not None else {}
-        after = new.metadata.labels if new is not None else {}
+        before = old.metadata.labels if old is not None else None
+        after = new.metadata.labels if new is not None else None
         namespace = new or old
         if namespace is None or before == after:
             return

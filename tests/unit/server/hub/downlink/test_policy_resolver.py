@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from edgekube.api.kinds import core_v1 as core
@@ -289,6 +289,15 @@ def expected(informers, node):
 
 
 @given(st.lists(STEP, min_size=1, max_size=25))
+@example(
+    # A Namespace without labels arrives after its pod.
+    [
+        ("pod", "x", "p", ({}, "n1", "", False)),
+        ("pod", "y", "p", ({}, "n2", "10.0.0.1", True)),
+        ("policy", "x", "p", ({}, [{"namespaceSelector": {}}], True)),
+        ("namespace", "y", "", {}),
+    ]
+)
 def test_incremental_network_policy_resolution_matches_full_recomputation(steps):
     # The informers do not run. The test fills their caches directly.
     informers = Informers(Client(None))
