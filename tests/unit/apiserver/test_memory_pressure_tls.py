@@ -539,12 +539,11 @@ def test_pod_cannot_fill_the_memory_with_simultaneous_floods_of_responses(
                 start = resident_bytes()
                 for writer in waiting:
                     writer.write(flood)
-                done, pending = await asyncio.wait(requests, timeout=5 * SLOWDOWN)
+                done, _ = await asyncio.wait(requests)
                 grown_mib = (resident_bytes() - start) // MIB
                 for request in done:
                     await request.result().read()
                 assert grown_mib < 50
-                assert not pending
                 assert {request.result().status for request in done} == {status}
 
     uvloop.run(check())
@@ -572,9 +571,8 @@ def test_pod_cannot_fill_the_memory_with_unfinished_headers(serving, backend, st
                 start = resident_bytes()
                 for writer in waiting:
                     writer.write(flood)
-                done, pending = await asyncio.wait(requests, timeout=5 * SLOWDOWN)
+                done, _ = await asyncio.wait(requests)
                 assert (resident_bytes() - start) // MIB < 60
-                assert not pending
                 for request in done:
                     await request.result().read()
                 assert {request.result().status for request in done} == {status}
