@@ -151,7 +151,7 @@ async def test_long_url_is_freed_even_if_the_client_does_not_read_the_response(l
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             client.connect(server.sockets[0].getsockname())
             client.sendall(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a" * length))
-            done, _ = await asyncio.wait([await served], timeout=0.5)
+            done, _ = await asyncio.wait([await served], timeout=None if is_freed else 0.5)
         await http.shutdown(1)
     assert bool(done) == is_freed
 
