@@ -32,8 +32,11 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A change is stuck if it is applied, and the attempt to undo it has failed."""
     pod: str = ""
     """The UID of the pod that made the last attempt. Only another pod tries again."""
-    interrupted_pod: str = ""
-    """The pod that may try a second time after a power cut. The change itself may reset the board."""
+    was_interrupted: bool = False
+    """Whether another power cut fails the attempt, because the change itself may reset the board.
+
+    An attempt lasts until it fails or is complete, even if its pod is postponed or evicted.
+    """
     reason: str = ""
     replaced: Replaced = Replaced()
     is_reversible: bool = False
@@ -115,7 +118,7 @@ def with_start(journal: Journal, step: Apply | Reboot | Undo, *, pod: str, boot_
     entry = Entry(
         state="started",
         pod=pod,
-        interrupted_pod=earlier.interrupted_pod if earlier else "",
+        was_interrupted=earlier is not None and earlier.was_interrupted,
         is_reversible=step.change.kind != UPDATES,
         unfinished_boot=boot_id if isinstance(step, Apply) and step.change.kind == UPDATES else "",
         keys=tuple(step.change.settings),
@@ -147,12 +150,12 @@ def with_result(journal: Journal, request: Request, *, status: UpgradeStatus | N
 
 
 def _with_interruption(journal: Journal, change_id: str, *, failure: str) -> Journal:
-    """Record a failure that is no evidence against a change, so that its pod tries once more."""
+    """Record a failure that is no evidence against a change, so that the machine tries once more."""
     before = journal.entries[change_id]
     journal = with_outcome(journal, change_id, failure=failure)
-    if before.state not in {"started", "undoing"} or before.interrupted_pod == before.pod:
+    if before.state not in {"started", "undoing"} or before.was_interrupted:
         return journal
-    entry = replace(journal.entries[change_id], pod="", interrupted_pod=before.pod)
+    entry = replace(journal.entries[change_id], pod="", was_interrupted=True)
     return journal.with_entry(change_id, entry)
 
 
@@ -168,6 +171,8 @@ def _without_restorable(journal: Journal, request: Request) -> Journal:
 def with_outcome(journal: Journal, change_id: str, *, failure: str) -> Journal:
     """Return the journal after an attempt to apply or undo a change. `failure` is "" after a success."""
     entry = journal.entries[change_id]
+    if failure or not entry.unfinished_boot:
+        entry = replace(entry, was_interrupted=False)
     if entry.state == "undoing":
         stuck = replace(entry, state="stuck", reason=f"A withdrawn change could not be undone. {failure}")
         return journal.with_entry(change_id, stuck if failure else None)

@@ -95,6 +95,39 @@ def test_power_cut_fails_a_step_only_the_second_time(is_undo, has_status):
     assert isinstance(plan(known, wanted, pod="next"), Fail)
 
 
+def after_step(known, step, *, pod, is_cut):
+    """Return the journal after a step for `UPDATES` or `PACKAGE` that succeeds unless the power is cut."""
+    run_id = f"undo-{step.change_id}" if isinstance(step, Undo) else step.change.id
+    result = None if is_cut else status(run_id, "succeeded")
+    return with_result(with_start(known, step, pod=pod, boot_id="first"), request(), status=result)
+
+
+@pytest.mark.parametrize("is_undo", [False, True])
+def test_new_pod_gets_another_retry_only_after_a_failure(is_undo):
+    """The server replaces a pod that was postponed or evicted. The change may reset the board each time."""
+    known, wanted = (journal(package="applied"), request()) if is_undo else (journal(), request(PACKAGE))
+    step = plan(known, wanted, pod="first")
+    has_failed = []
+    for pod in ("first", "second", "third", "fourth"):
+        known = after_step(known, step, pod=pod, is_cut=True)
+        has_failed.append(isinstance(plan(known, wanted, pod=pod), Fail))
+    assert has_failed == [False, True, False, True]
+
+
+def test_postponed_reboot_shares_its_retry_with_the_installation():
+    known = after_step(journal(), Apply(UPDATES, is_new=True), pod="first", is_cut=True)
+    known = after_step(known, Apply(UPDATES, is_new=True), pod="first", is_cut=False)
+    known = after_step(known, Reboot(UPDATES, is_needed=True), pod="second", is_cut=True)
+    assert isinstance(plan(known, replace(request(UPDATES), may_reboot=True), pod="second"), Fail)
+
+
+def test_undo_has_its_own_retry():
+    known = after_step(journal(), Apply(PACKAGE, is_new=True), pod="first", is_cut=True)
+    known = after_step(known, Apply(PACKAGE, is_new=True), pod="first", is_cut=False)
+    known = after_step(known, Undo("package"), pod="second", is_cut=True)
+    assert plan(known, request(), pod="second") == Undo("package")
+
+
 def test_earlier_changes_are_checked_again_after_a_rollback_at_boot():
     wanted = request(PACKAGE, SETTING)
     known = journal(package="applied", setting="applied")
