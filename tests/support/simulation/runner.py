@@ -258,7 +258,8 @@ async def _repair(world, app):
         if app.policy and app.policy.canary and world.nodes[app.policy.canary].is_removed:
             spec = manifests.policy_spec(replace(app.policy, canary=""))
             await client.patch(ROLLOUT_POLICIES, app.key, {"spec": spec})
-        if _is_done(world, app) and evidence.is_release_good(app) and not lacks_nodes:
+        needs_release = lacks_nodes or _has_override_without_node(world, app)
+        if _is_done(world, app) and evidence.is_release_good(app) and not needs_release:
             await app.publish()
             return
         pods = world.server.pods(app.name)
@@ -274,6 +275,12 @@ async def _repair(world, app):
             for pod in pods:
                 with suppress(NotFound):
                     await client.delete(core.PODS, key_of(pod))
+
+
+def _has_override_without_node(world, app):
+    """Return whether the owner has removed all nodes of an override, which is then rightly reported."""
+    names = [node.name for node in world.nodes.values() if not node.is_removed]
+    return bool(app.release.overrides.keys() - {*names, *map(manifests.site_of, names)})
 
 
 async def _eventually(oracle, condition, *, hold):
