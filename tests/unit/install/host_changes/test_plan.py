@@ -121,6 +121,13 @@ def test_postponed_reboot_shares_its_retry_with_the_installation():
     assert isinstance(plan(known, replace(request(UPDATES), may_reboot=True), pod="second"), Fail)
 
 
+def test_next_attempt_after_failed_updates_has_its_own_retry():
+    known, step = journal(), Apply(UPDATES, is_new=True)
+    for pod in ("first", "first", "second"):
+        known = after_step(known, step, pod=pod, is_cut=True)
+    assert plan(known, replace(request(UPDATES), may_reboot=True), pod="second") == step
+
+
 def test_undo_has_its_own_retry():
     known = after_step(journal(), Apply(PACKAGE, is_new=True), pod="first", is_cut=True)
     known = after_step(known, Apply(PACKAGE, is_new=True), pod="first", is_cut=False)
