@@ -1,8 +1,10 @@
 """Builds a rollout from the revision "old" to the revision "new" in any state, without a cluster."""
 
 import msgspec
+from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
+from edgekube.api.edge.host_changes import ANNOTATION, Change, Request
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, MaintenanceWindow, PodUpdate, Replacement, encode
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -126,6 +128,21 @@ def in_place(name, reason, *, answered_id="new-0"):
         spec={"containers": [{"name": "main", "image": "app:new"}]},
         annotations={pod_rollouts.IN_PLACE_ANNOTATION: update},
         conditions=answer(pod_rollouts.SWITCHED, reason, answered_id),
+    )
+
+
+def carrier(plain, *, exit_code=None):
+    """Turn a pod into a carrier of security updates."""
+    request = Request(changes=(Change(id="1", kind="updates"),))
+    annotations = {**plain.metadata.annotations, ANNOTATION: request.encode()}
+    (container,) = plain.status.container_statuses
+    if exit_code is not None:
+        end = core_v1.ContainerState(terminated=core_v1.ContainerStateTerminated(exit_code=exit_code))
+        container = replace(container, ready=False, last_state=end)
+    return replace(
+        plain,
+        metadata=replace(plain.metadata, namespace="kube-system", annotations=annotations),
+        status=replace(plain.status, container_statuses=(container,)),
     )
 
 

@@ -597,10 +597,13 @@ def _decisions(status: StagedRolloutStatus) -> object:
         status.replacements.values()
     )
     going_back = {node.name for node in status.nodes if node.reason == NOT_DOWNLOADED.reason}
+    # The same plan deletes the postponed pod, which is the only evidence.
+    postponed = {node.name for node in status.nodes if node.was_postponed}
     return (
         replace(status, message="", waves=(), nodes=()),
         finished,
         recreating,
         going_back,
+        postponed,
         _failed_nodes(status),
     )

@@ -26,6 +26,7 @@ from tests.support.rollout_states import (
     WINDOW,
     actions,
     announced,
+    carrier,
     observe,
     owner,
     pod,
@@ -162,21 +163,6 @@ def test_node_catches_up_after_a_rollback_unless_another_has_failed_to(trials, e
     result = plan(dataclasses.replace(state, rollout=rollout))
     assert actions(result).get("c") == expected
     assert result.status.reason == ("CatchUpFailed" if trials else "Aborted")
-
-
-def carrier(plain, *, exit_code=None):
-    """Turn a pod into a carrier of security updates."""
-    request = Request(changes=(Change(id="1", kind="updates"),))
-    annotations = {**plain.metadata.annotations, ANNOTATION: request.encode()}
-    (container,) = plain.status.container_statuses
-    if exit_code is not None:
-        end = core_v1.ContainerState(terminated=core_v1.ContainerStateTerminated(exit_code=exit_code))
-        container = replace(container, ready=False, last_state=end)
-    return replace(
-        plain,
-        metadata=replace(plain.metadata, namespace="kube-system", annotations=annotations),
-        status=replace(plain.status, container_statuses=(container,)),
-    )
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,17 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.server.controllers.rollouts import reconciler
 from tests.support.controllers.offline_context import offline_context, record_writes
-from tests.support.rollout_states import NO_TRIALS, announced, node, observe, owner, pod, successor, workload
+from tests.support.rollout_states import (
+    NO_TRIALS,
+    announced,
+    carrier,
+    node,
+    observe,
+    owner,
+    pod,
+    successor,
+    workload,
+)
 from tests.support.tables import cases
 
 PODS = [pod("a"), pod("b"), pod("c")]
@@ -76,6 +86,8 @@ async def test_no_pod_changes_unless_the_status_was_stored(rollout):
         "failed node": ([announced("a", "DownloadFailed"), pod("b")], 2),
         "finished wave": ([pod("a", "new"), pod("b", "new")], 2),
         "pod to recreate": ([pod("a", waiting="ErrImagePull"), pod("b")], 2),
+        "running host change": ([*PODS[:2], carrier(successor("a", "Trial"))], 1),
+        "postponed host change": ([*PODS[:2], carrier(successor("a", "Trial"), exit_code=75)], 2),
     },
 )
 async def test_only_progress_is_stored_with_a_delay(rollout, pods, writes):
