@@ -583,6 +583,8 @@ def rollout_advances_or_is_reported(world, app):
         and app.window_closed[1] < now()
         and all(node.last_fault(*delays) < now() for node in world.hosts(app))
         and not is_reported
+        # An app that its owner has scaled to zero has no pod to start.
+        and app.replicas
         and len(app.working()) == evidence.desired_count(world, app)
     )
     limit = app.policy.soak + evidence.RECONNECT_SECONDS + REPORT_SECONDS
