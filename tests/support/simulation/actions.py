@@ -338,6 +338,7 @@ async def restored_afterward(world, *, is_store_lost=False):
         saved = [(app, app.release, app.replicas, app.stable, app.is_aborted) for app in world.apps.values()]
         storages = {app: app.storage for app in world.apps.values()}
         opens_at = {app.name: app.window_closed[1] for app in world.apps.values()}
+        unbound = [claim for app in world.apps.values() for claim in app.ledger.claims if not claim.volume]
     yield
     async with world.owner("has restored the snapshot"):
         with on_nodes(world, world.nodes, "server"), on_nodes(world, world.nodes, "restore"):
@@ -355,6 +356,10 @@ async def restored_afterward(world, *, is_store_lost=False):
                 app.is_aborted = is_aborted
                 app.paused_at = math.inf
                 app.window_closed = (math.inf, max(app.window_closed[1], opens_at[app.name]))
+            for claim in unbound:
+                if not claim.kept:
+                    # A fault has destroyed all of the data, and the owner now discards its only record.
+                    claim.rows.clear()
             # Half of the restores are on a new card, which lacks the replaced store.
             previous = (await server.store.list("")).records if int(now()) % 2 and not is_store_lost else ()
             marked = mark_restored(snapshot.records, previous=previous)
