@@ -225,10 +225,12 @@ def primary_boots_without_the_server(world, app):
 
 
 def _has_missed_a_standby(node, claim):
-    """Return whether a standby was added without a primary's knowledge, so it cannot confirm its role."""
+    """Return whether a primary cannot confirm its role, because it has missed a new or removed standby."""
     known = claim.volume and node.link.cache.local_volumes.get(key_of(claim.volume))
     return bool(known) and any(
-        each.role == "Standby" and not placement_of(known, each.node) for each in claim.volume.spec.placements
+        each.role == "Standby" and not placement_of(other, each.node)
+        for volume, other in ((claim.volume, known), (known, claim.volume))
+        for each in volume.spec.placements
     )
 
 
