@@ -139,6 +139,10 @@ async def release_twice(world, step):
     await helm_rollback(world, step)
     await asyncio.sleep(step.seconds)
     async with world.owner(f"releases {release.version} again"):
+        if release.version.image.behavior.effect is Effect.MISSING:
+            # If the owner has pushed the tag since, it names that image instead.
+            images = {each.version.image for each in app.releases if each.image_name == release.image_name}
+            require(images == {release.version.image})
         await app.upgrade(release)
 
 
