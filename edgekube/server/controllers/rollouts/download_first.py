@@ -94,6 +94,16 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     return planned
 
 
+def next_recreations(workload: Workload, planned: Plan) -> list[Step]:
+    """Return the recreations of the pods that the workload's controller may delete next."""
+    if isinstance(workload.owner, apps_v1.StatefulSet):
+        steps = planned.recreations[: workload.max_unavailable]
+        return [step for step in steps if step.replica.pod.metadata.uid not in planned.held]
+    # One held pod stops a whole Deployment. After a surge, some replacements already have their nodes.
+    unbound = sum(not replica.pod.spec.node_name for replica in replicas_of(workload))
+    return [] if planned.held else planned.recreations[max(0, -workload.missing - unbound) :]
+
+
 def _is_present(pod: core_v1.Pod, nodes: Mapping[str, core_v1.Node]) -> bool:
     """Return whether a pod is known to run or to be stuck, and is neither offline nor starting after a boot.
 

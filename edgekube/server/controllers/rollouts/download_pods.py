@@ -1,8 +1,8 @@
 """Makes another node download an update's images if the new pod cannot stay on the old pod's node.
 
 A node receives a request and its pull Secrets only for one of its pods. The request therefore goes on a
-*download pod*, whose containers never start. A workload has at most one on each node. One old pod owns it,
-and all old pods whose replacements would go to that node wait for it.
+*download pod*, whose containers never start. Each moving pod owns one, because the scheduler sends one
+new pod to a node for each download. Every reconcile checks again where the new pods would run.
 """
 
 import dataclasses
@@ -20,6 +20,8 @@ from edgekube.server.controllers.context import ControllerContext
 from edgekube.server.controllers.controller_refs import controller_reference, is_controlled_by
 from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active
+from edgekube.server.controllers.rollouts.fit import nowhere
+from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.pod_writer import StepWriter
 from edgekube.server.controllers.rollouts.steps import Step
 from edgekube.server.controllers.rollouts.workload import Workload
@@ -69,28 +71,46 @@ class DownloadPods:
             self._pods, lambda pod: [key for kind, key in _workload_of(pod) if kind == self._kind]
         )
 
-    async def sync(self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter) -> set[str]:
-        """Return the UIDs of the old pods that must wait for another node.
+    async def sync(
+        self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter, placements: PlacementChecks
+    ) -> dict[str, str]:
+        """Return the old pods that must wait for another node.
 
         Args:
             steps: The intended recreations of working pods.
+
+        Returns:
+            By UID, the reason why no node can run a pod's replacement, or "" if a node is downloading.
         """
+        # The pod of a DaemonSet never moves, and the plan decides about the pods of offline nodes.
+        steps = [
+            step for step in steps if workload.daemon_nodes is None and self._is_online(step.replica.node)
+        ]
         downloads = await self._delete_obsolete(workload, steps)
-        by_node = {pod.spec.node_name: pod for pod in downloads.values()}
-        held = set()
-        for step in steps:
-            uid = step.replica.pod.metadata.uid
-            download = downloads.get(uid)
-            if download is None:
-                node = workload.fit_of(step.replica, step.goal.revision).node
-                if node == step.replica.node or not self._is_online(node):
-                    continue
-                download = by_node.get(node) or await self._start(workload, step, node=node, writer=writer)
-                if download is None:
-                    continue
-                by_node[node] = download
-            if not _is_over(download):
-                held.add(uid)
+        admitted = await _previews(steps, writer)
+        steps = [step for step in steps if step.goal.revision in admitted]
+        if not steps:
+            return {}
+        fits = await placements.check_together(workload, steps, admitted=admitted, downloads=downloads)
+        held = {}
+        for step, fit in zip(steps, fits, strict=True):
+            old = step.replica.pod
+            node = fit.next_node(old)
+            download = downloads.get(old.metadata.uid)
+            if download is not None and download.spec.node_name != node:
+                await self._writer.delete(download)
+                download = None
+            if not node:
+                held[old.metadata.uid] = fit.message
+            elif not self._is_online(node):
+                held[old.metadata.uid] = nowhere(old, f"would run on node {node}, which is offline").message
+            elif (
+                node != old.spec.node_name
+                or not workload.fit_of(step.replica, step.goal.revision).may_download
+            ):
+                download = download or await self._start(workload, step, node=node, writer=writer)
+                if download is not None and not _is_over(download):
+                    held[old.metadata.uid] = ""
         return held
 
     async def _delete_obsolete(self, workload: Workload, steps: Sequence[Step]) -> dict[str, core_v1.Pod]:
@@ -136,6 +156,18 @@ class DownloadPods:
     def _is_online(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))
         return node is not None and is_node_ready(node)
+
+
+async def _previews(steps: Sequence[Step], writer: StepWriter) -> dict[str, core_v1.Pod]:
+    """Return a new pod of each revision that admission accepts. The other steps fail when they are taken."""
+    admitted = {}
+    for revision, step in {step.goal.revision: step for step in steps}.items():
+        try:
+            admitted[revision] = await writer.preview(step.replica, step.goal)
+        except StatusError as error:
+            if not is_rejection(error):
+                raise
+    return admitted
 
 
 def _is_over(download: core_v1.Pod) -> bool:

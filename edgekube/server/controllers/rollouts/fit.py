@@ -4,6 +4,7 @@ The functions in this module do no I/O.
 """
 
 import dataclasses
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -16,6 +17,26 @@ from edgekube.server.scheduler.placement import CLOSING_FILTERS, Placement, tole
 
 _SPREAD = ("PodTopologySpread",)
 """Exchanging two pods on one node changes no skew, so this filter prevents no overlap or rollback."""
+
+
+def find_fits(
+    pairs: Sequence[tuple[core_v1.Pod, core_v1.Pod]], placement: Placement, *, ending: Sequence[core_v1.Pod]
+) -> list[Fit]:
+    """Decide where several new pods may run, so that no two of them get the same room.
+
+    Args:
+        pairs: Each old pod and its next version, in the order of their replacement.
+        placement: The scheduler's view.
+        ending: The pods that terminate before any new pod starts.
+    """
+    fits = []
+    placement = placement.without(ending)
+    for old, new in pairs:
+        fit = _apply_filters(old, new, placement=placement, is_going_back=False)
+        if node := fit.next_node(old):
+            placement = placement.without([old]).with_pod(new, node)
+        fits.append(fit)
+    return fits
 
 
 def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_going_back: bool) -> Fit:
@@ -33,6 +54,10 @@ def find_fit(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_goi
             f"names the scheduler {new.spec.scheduler_name}, which has placed no running pod. "
             "If the name is correct, first start any pod with that scheduler",
         )
+    return _apply_filters(old, new, placement=placement, is_going_back=is_going_back)
+
+
+def _apply_filters(old: core_v1.Pod, new: core_v1.Pod, *, placement: Placement, is_going_back: bool) -> Fit:
     node = old.spec.node_name
     # Ephemeral volumes are provisioned only after their pod exists.
     probe = replace(

@@ -6,7 +6,7 @@ step is skipped and the next plan uses that result.
 """
 
 import dataclasses
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -16,9 +16,9 @@ from edgekube.client.control.informer import Informer
 from edgekube.server.controllers.deployment.rollout import is_recreate
 from edgekube.server.controllers.devices.expected_claims import with_device_claims
 from edgekube.server.controllers.pods import is_active
-from edgekube.server.controllers.rollouts.fit import find_fit, nowhere
+from edgekube.server.controllers.rollouts.fit import find_fit, find_fits, nowhere
 from edgekube.server.controllers.rollouts.steps import Action, Step, cannot_start
-from edgekube.server.controllers.rollouts.workload import Fit, Workload, policy_name
+from edgekube.server.controllers.rollouts.workload import Fit, Workload, policy_name, preferring_node
 from edgekube.server.scheduler.devices.selectors import precompile_selectors
 from edgekube.server.scheduler.placement import Placement
 
@@ -118,6 +118,39 @@ class PlacementChecks:
         self._checks[old.metadata.uid, step.goal.revision] = _Check(step, fit, now)
         self._must_plan_again |= fit != workload.fit_of(step.replica, step.goal.revision)
         return fit
+
+    async def check_together(
+        self,
+        workload: Workload,
+        steps: Sequence[Step],
+        *,
+        admitted: Mapping[str, core_v1.Pod],
+        downloads: Mapping[str, core_v1.Pod],
+    ) -> list[Fit]:
+        """Find where the new pod of each step would run now, beside the new pods of the steps before it.
+
+        The results are not remembered, because any node may change during a download.
+
+        Args:
+            admitted: A new pod of each revision, as admission would store it.
+            downloads: The download pods, by the UID of their old pod. Their nodes are preferred.
+        """
+        pairs = []
+        claims = {}
+        for _, replica, goal in steps:
+            old = replica.pod
+            new = _with_own_volumes(workload, admitted[goal.revision], old=old)
+            new = replace(new, metadata=replace(new.metadata, uid=f"after-{old.metadata.uid}"))
+            if download := downloads.get(old.metadata.uid):
+                new = preferring_node(new, download.spec.node_name)
+            new, own_claims = with_device_claims(new, await self._placement(), templates=self._templates)
+            claims.update(own_claims)
+            pairs.append((old, new))
+        await precompile_selectors(claims.values())
+        ending = list(downloads.values())
+        if isinstance(workload.owner, apps_v1.Deployment) and not policy_name(workload.owner):
+            ending += [pod for pod in workload.pods if workload.revision_of(pod) != workload.revision]
+        return find_fits(pairs, (await self._placement()).with_claims(claims), ending=ending)
 
     def allows(self, workload: Workload, step: Step, *, fit: Fit) -> bool:
         """Return whether a step that has just been checked may be applied."""

@@ -83,7 +83,7 @@ STATUS_INTERVAL_SECONDS = 3.0
 """The shortest time between two status writes that only report progress, which limits flash writes."""
 REJECTION_RETRY_SECONDS = 15.0
 NODE_CHECK_SECONDS = 30.0
-"""The interval at which the node of a download pod is checked, because it may go offline."""
+"""The interval at which the next node of a waiting pod is checked, because it may go offline or fill up."""
 MIN_REQUEUE_SECONDS = 0.5
 """The shortest requeue delay. Each pod has its own deadlines, and each reconcile reads all pods."""
 
@@ -296,7 +296,6 @@ class RolloutReconciler:
             workload, missing_config=lambda _revision, _node: missing, pushes_of=lambda _revision: pushes
         )
         planned = download_first.plan(workload, nodes)
-        self._report(key_of(owner), planned.obstacles)
         writer = StepWriter(
             self._client,
             self._pods,
@@ -319,9 +318,15 @@ class RolloutReconciler:
                 if (images := pod_images_of(pod)).fallbacks:
                     await writer.set_images(pod, replace(images, fallbacks=()))
             await self._writer.delete(rollout)
-        waiting = await self._download_pods.sync(workload, planned.recreations, writer=writer)
+        waiting = await self._download_pods.sync(
+            workload,
+            download_first.next_recreations(workload, planned),
+            writer=writer,
+            placements=memory.placements,
+        )
+        self._report(key_of(owner), [*planned.obstacles, *filter(None, waiting.values())])
         return Directions(
-            held=frozenset(planned.held | waiting),
+            held=frozenset(planned.held.union(waiting)),
             requeue_after=_requeue_after(retry, NODE_CHECK_SECONDS if waiting else None),
         )
 
@@ -395,16 +400,19 @@ class RolloutReconciler:
             and observed.is_ready(step.replica.pod)
             and not step.goal.is_recovery
         ]
-        waiting = await self._download_pods.sync(workload, recreations, writer=writer)
+        waiting = await self._download_pods.sync(
+            workload, recreations, writer=writer, placements=memory.placements
+        )
         delayed, backoff_delay = self._delayed_repeats(owner, planned.steps, memory=memory)
-        skipped = waiting | delayed
+        skipped = delayed.union(waiting)
         # A recreated pod has no trial, so it still looks ready if it has disconnected its node.
         risky = {step.replica.pod.metadata.uid for step in recreations if step.goal.is_untested} - skipped
         witness_delay = memory.witness_pings.require(planned.witnesses if risky else (), now)
         if not planned.witnesses <= memory.witness_pings.responded():
             skipped |= risky
         steps = [step for step in planned.steps if step.replica.pod.metadata.uid not in skipped]
-        retry = await self._apply(workload, steps, writer=writer, memory=memory)
+        held = [step for step in recreations if step.replica.pod.metadata.uid in waiting]
+        retry = await self._apply(workload, steps, writer=writer, memory=memory, held=held)
         images = RevisionImages(workload, status)
         for pod, pinned in islice(images.changes(), MAX_STEPS):
             await writer.set_images(pod, pinned)
@@ -414,7 +422,13 @@ class RolloutReconciler:
             revisions=planned.revisions,
             stranded_claims=stranded_claims(status, workload, lost=planned.lost),
             requeue_after=_requeue_after(
-                planned.requeue_after, ping_delay, witness_delay, status_delay, retry, backoff_delay
+                planned.requeue_after,
+                ping_delay,
+                witness_delay,
+                status_delay,
+                retry,
+                backoff_delay,
+                NODE_CHECK_SECONDS if waiting else None,
             ),
         )
 
@@ -498,11 +512,18 @@ class RolloutReconciler:
             self._events.normal(owner, "RolloutProgressing", f"Rolling out revision {status.revision}")
 
     async def _apply(
-        self, workload: Workload, steps: Sequence[Step], *, writer: StepWriter, memory: _Memory
+        self,
+        workload: Workload,
+        steps: Sequence[Step],
+        *,
+        writer: StepWriter,
+        memory: _Memory,
+        held: Sequence[Step] = (),
     ) -> float | None:
         """Apply steps, and return the seconds until they must be planned again.
 
         A rejection does not raise an error, because the workload's controller must keep its pods running.
+        The steps in `held` are only checked, so that the next plan knows if they have become impossible.
         """
         now = self._tick()
         may_retry = now >= memory.retry_at
@@ -513,7 +534,7 @@ class RolloutReconciler:
         work: list[Callable[..., Awaitable[object]]] = [
             partial(self._take, workload, step) for step in endings + starts
         ]
-        work += [partial(self._check, workload, step) for step in placements.due(now) if may_retry]
+        work += [partial(self._check, workload, step) for step in (*placements.due(now), *held) if may_retry]
         for perform in work[:MAX_STEPS]:
             try:
                 await perform(writer=writer, placements=placements)

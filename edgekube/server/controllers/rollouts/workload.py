@@ -66,6 +66,10 @@ class Fit:
         """Whether the old pod must be kept."""
         return self.destination in {Destination.CLOSED, Destination.NOWHERE}
 
+    def next_node(self, old: core_v1.Pod) -> str:
+        """Return the node on which the replacement of a deleted pod would run, or "" if there is none."""
+        return self.node or ("" if self.is_refused else old.spec.node_name)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:

@@ -4,7 +4,7 @@ import pytest
 
 from edgekube.api.edge.budgets import PARSERS
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION, PodUpdate, encode
-from edgekube.server.controllers.rollouts.download_first import plan
+from edgekube.server.controllers.rollouts.download_first import next_recreations, plan
 from edgekube.server.controllers.rollouts.pod_writer import pod_update
 from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from tests.support.rollout_states import (
@@ -255,3 +255,19 @@ def test_crashing_pod_without_a_registry_is_reported_if_its_images_are_missing()
 def test_pod_is_held_before_its_node_responds_to_a_download_that_always_pulls():
     update = encode(PodUpdate(id="new-0", images=("app:new",), always_pull=("app:new",)))
     assert plan(workload([pod("a", annotations={UPDATE_ANNOTATION: update})]), NODES).held == {"a"}
+
+
+@cases(
+    "kind, pods, state, expected",
+    {
+        "downloaded": ("Deployment", [announced("b")], {}, "ba"),
+        "one pod is held": ("Deployment", [pod("b")], {}, ""),
+        "surge has a node": ("Deployment", [pod("b", "new")], {"missing": -1}, ""),
+        "surge has no node": ("Deployment", [pod("b", "new", spec={"nodeName": ""})], {"missing": -1}, "a"),
+        "highest ordinal": ("StatefulSet", [announced("b")], {"max_unavailable": 1}, "b"),
+        "highest ordinal is held": ("StatefulSet", [pod("b")], {"max_unavailable": 1}, ""),
+    },
+)
+def test_only_the_pods_that_are_deleted_next_need_a_next_node(kind, pods, state, expected):
+    app = workload([announced("a"), *pods], owner=owner(kind), **{"max_unavailable": 2} | state)
+    assert [step.replica.node for step in next_recreations(app, plan(app, BOTH_ONLINE))] == list(expected)

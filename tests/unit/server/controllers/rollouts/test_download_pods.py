@@ -8,17 +8,24 @@ from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.server.controllers.controller_refs import controller_reference
 from edgekube.server.controllers.rollouts import download_pods
+from edgekube.server.controllers.rollouts.placement import PlacementChecks
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
-from edgekube.server.controllers.rollouts.workload import Destination, Fit, replicas_of
+from edgekube.server.controllers.rollouts.workload import Fit, replicas_of
 from tests.support.controllers.offline_context import offline_context, record_writes
 from tests.support.rollout_states import TIME, announced, node, pod, workload
 from tests.support.tables import cases
+
+POOL = {"pool": "new"}
+LARGE = {"name": "main", "resources": {"requests": {"memory": "600Mi"}}}
+"""A node has room for only one such container."""
 
 
 @pytest.fixture
 def writer(monkeypatch):
     writer = record_writes(monkeypatch, download_pods)
-    writer.preview.return_value = pod("a", "new")
+    writer.preview.return_value = pod(
+        "a", "new", spec={"nodeName": "", "nodeSelector": POOL, "containers": [LARGE]}
+    )
     return writer
 
 
@@ -32,13 +39,15 @@ def download_for(name):
 OWN = download_for("a")
 
 
-async def held_pods(writer, existing=(), *, moves=("ab",)):
-    """Return the pods that must wait. Each move consists of the names of a pod and of its next node."""
-    context = offline_context({NODES: [*map(node, "abde"), node("c", ready=False)], PODS: existing})
-    fits = {(name, "new"): Fit(destination=Destination.ELSEWHERE, node=target) for name, target in moves}
-    app = workload([pod(name) for name, _ in moves], fits=fits)
+async def held_pods(writer, existing=(), *, names="a", pool="b", **fields):
+    """Return the pods that must wait if their replacements fit on the nodes in `pool`. Node c is offline."""
+    nodes = [node(name, ready=name != "c", labels=POOL if name in pool else {}) for name in "abcde"]
+    context = offline_context({NODES: nodes, PODS: existing})
+    app = workload([pod(name) for name in names], **fields)
     steps = [Step(Action.RECREATE, each, Goal(revision="new", id="new-0")) for each in replicas_of(app)]
-    return await download_pods.DownloadPods(context, "Deployment").sync(app, steps, writer=writer)
+    placements = PlacementChecks(context.options.placement, {})
+    subject = download_pods.DownloadPods(context, "Deployment")
+    return set(await subject.sync(app, steps, writer=writer, placements=placements))
 
 
 @cases(
@@ -61,20 +70,22 @@ async def test_pod_waits_for_its_own_download_on_an_online_node(writer, existing
 
 
 @cases(
-    "moves, existing, held, created",
+    "state, existing, held, created",
     {
-        "same node": (("ab", "db"), [], "ad", "b"),
-        "same node, which downloads": (("ab", "db"), [announced("b", "", **OWN)], "ad", ""),
-        "same node, which has downloaded": (("ab", "db"), [announced("b", **OWN)], "", ""),
-        "two nodes": (("ab", "de"), [], "ad", "be"),
-        "two nodes, of which one has downloaded": (("ab", "de"), [announced("b", **OWN)], "d", "e"),
-        "second pod stays": (("ab", "dd"), [], "a", "b"),
-        "second node is offline": (("ab", "dc"), [], "a", "b"),
-        "choice of the node has changed": (("ae",), [announced("b", **OWN)], "", ""),
+        "two nodes": ({"names": "ad", "pool": "be"}, [], "ad", "be"),
+        "one of two has downloaded": ({"names": "ad", "pool": "be"}, [announced("b", **OWN)], "d", "e"),
+        "room for only one": ({"names": "ad"}, [announced("b", **download_for("d"))], "a", ""),
+        "second pod stays": ({"names": "ad", "pool": "bd"}, [], "a", "b"),
+        "next node is offline": ({"pool": "c"}, [], "a", ""),
+        "own node is offline": ({"names": "c"}, [], "", ""),
+        "node no longer fits": ({"pool": "e"}, [announced("b", **OWN)], "a", "e"),
+        "another node fits too": ({"pool": "be"}, [announced("b", **OWN)], "", ""),
+        "own node fits again": ({"pool": "a", "fits": {("a", "new"): Fit(may_download=False)}}, [], "a", "a"),
+        "DaemonSet": ({"daemon_nodes": frozenset("a")}, [], "", ""),
     },
 )
-async def test_every_moving_pod_waits_for_its_next_node(writer, moves, existing, held, created):
-    assert await held_pods(writer, existing, moves=moves) == set(held)
+async def test_every_moving_pod_waits_for_its_next_node(writer, state, existing, held, created):
+    assert await held_pods(writer, existing, **state) == set(held)
     assert sorted(call.args[0].spec.node_name for call in writer.create.call_args_list) == list(created)
 
 
@@ -87,6 +98,13 @@ async def test_download_pod_attracts_the_replacement_and_gets_no_token(writer):
 
 async def test_full_quota_releases_the_pod_but_an_outage_of_the_api_does_not(writer):
     writer.create.side_effect = [ServiceUnavailable("no store"), Forbidden("exceeded quota")]
+    with pytest.raises(ServiceUnavailable):
+        await held_pods(writer)
+    assert not await held_pods(writer)
+
+
+async def test_rejected_preview_is_left_to_the_step_that_reports_it(writer):
+    writer.preview.side_effect = [ServiceUnavailable("no store"), Forbidden("denied")]
     with pytest.raises(ServiceUnavailable):
         await held_pods(writer)
     assert not await held_pods(writer)

@@ -410,15 +410,25 @@ async def test_updated_node_is_pinged_only_just_before_the_next_recreation(
     assert {name for call in require.mock_calls for name in call.args[0]} == pinged
 
 
-@pytest.mark.parametrize(("waiting", "delay"), [({"a"}, 30), (set(), None)])
+@pytest.mark.parametrize(("waiting", "delay"), [({"a": ""}, 30), ({}, None)])
 async def test_wait_for_a_download_on_another_node_is_checked_again(rollout, monkeypatch, waiting, delay):
     monkeypatch.setattr(reconciler.DownloadPods, "sync", AsyncMock(return_value=waiting))
     assert (await rollout.reconcile([announced("a")], owner=owner(policy=""))).requeue_after == delay
 
 
+async def test_pod_whose_last_node_is_gone_after_the_download_is_kept_and_reported(rollout):
+    fields = {"owner": owner(policy=""), "new_spec": {"nodeSelector": {"pool": "new"}}}
+    assert (await rollout.reconcile([announced("a")], **fields)).held == {"a"}
+    (problem,) = rollout.problems.values()
+    assert "cannot be scheduled" in problem.message
+    rollout.informers.of(core.NODES).set(node("a", labels={"pool": "new"}))
+    assert not (await rollout.reconcile([announced("a")], **fields)).held
+    assert not rollout.problems
+
+
 @pytest.mark.parametrize(("stable", "waits"), [("old", True), ("new", False)], ids=["update", "undo"])
 async def test_rollback_does_not_wait_for_a_download_on_another_node(rollout, monkeypatch, stable, waits):
-    monkeypatch.setattr(reconciler.DownloadPods, "sync", sync := AsyncMock(return_value=set()))
+    monkeypatch.setattr(reconciler.DownloadPods, "sync", sync := AsyncMock(return_value={}))
     await rollout.reconcile([pod("a", stable)], revision="old", revisions={stable: 1, "old": 2})
     directions = await rollout.reconcile([announced("a")], **NO_TRIALS)
     assert directions.rollout.status.replacements == {"a": "a"}

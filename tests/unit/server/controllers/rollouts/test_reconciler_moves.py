@@ -1,0 +1,137 @@
+"""Tests updates that move an app from the node pi000 to pi001 or pi002, which cannot download at first."""
+
+import asyncio
+
+import pytest
+
+from edgekube.api.edge.pod_rollouts import only_downloads
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.resource import Key
+from tests.support.rollouts import GOOD, OLD, Fleet, until
+from tests.support.simulated_cluster import template
+from tests.support.simulated_cluster_fixtures import api_config, cluster
+
+__all__ = ["api_config", "cluster"]
+pytestmark = pytest.mark.looptime
+
+RECREATE = {"strategy": {"type": "Recreate"}}
+SURGE = {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}}
+HOST_PORT = {"ports": [{"containerPort": 80, "hostPort": 8080}]}
+TARGETS = {"pi001", "pi002"}
+workloads = pytest.mark.parametrize(
+    ("kind", "spec"),
+    [
+        ("Deployment", RECREATE),
+        ("StatefulSet", {"policy": "careful"}),
+        pytest.param("Deployment", SURGE, marks=pytest.mark.extended),
+        pytest.param("Deployment", {"policy": "careful"}, marks=pytest.mark.extended),
+        pytest.param("StatefulSet", {}, marks=pytest.mark.extended),
+    ],
+)
+
+
+async def start(cluster, kind, *, policy="", replicas=1, **spec):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(3)
+    await fleet.create_policy(soakSeconds=5)
+    for name in TARGETS:
+        await cluster.client.patch(NODES, Key("", name), {"metadata": {"labels": {"pool": "new"}}})
+        block(fleet, name)
+    pod = template("app", image=OLD, nodeSelector={"kubernetes.io/hostname": "pi000"})
+    await cluster.create(
+        fleet.resource,
+        "app",
+        metadata={"annotations": {POLICY_ANNOTATION: policy} if policy else {}},
+        spec={"selector": {"matchLabels": {"app": "app"}}, "template": pod, "replicas": replicas, **spec},
+    )
+    await until(lambda: running(fleet) == [OLD] * replicas)
+    await asyncio.sleep(5)
+    return fleet
+
+
+async def move(fleet, pool="new", **container):
+    selector = {"kubernetes.io/hostname": None, "pool": pool}
+    await fleet.change(
+        {"nodeSelector": selector, "containers": [{"name": "main", "image": GOOD, **container}]}
+    )
+    await asyncio.sleep(5)
+
+
+def block(fleet, name):
+    fleet.boards[name].machine.pull_errors["shop"] = "no such host"
+    fleet.boards[name].machine.unreachable.add("shop")
+
+
+def unblock(fleet, name):
+    fleet.boards[name].machine.pull_errors.clear()
+    fleet.boards[name].machine.unreachable.clear()
+
+
+async def cordon(cluster, name):
+    await cluster.client.patch(NODES, Key("", name), {"spec": {"unschedulable": True}})
+
+
+def running(fleet):
+    return [image for images in fleet.images().values() for image in images.split("+") if image]
+
+
+def downloading(cluster):
+    pods = filter(only_downloads, cluster.pods())
+    return {pod.spec.node_name for pod in pods if not pod.metadata.deletion_timestamp}
+
+
+async def assert_waits_for(fleet, name, *, replicas=1):
+    """Check that the old pods keep running until one more node can download, and are replaced then."""
+    await asyncio.sleep(40)
+    assert running(fleet) == [OLD] * replicas
+    assert name in downloading(fleet.cluster)
+    unblock(fleet, name)
+    await until(lambda: running(fleet) == [GOOD] * replicas, 200)
+
+
+@workloads
+async def test_another_node_downloads_if_the_first_goes_offline(cluster, kind, spec):
+    fleet = await start(cluster, kind, **spec)
+    await move(fleet)
+    (first,) = downloading(cluster)
+    await fleet.disconnect([first])
+    await assert_waits_for(fleet, *TARGETS - {first})
+
+
+@workloads
+async def test_download_on_a_cordoned_node_releases_no_pod(cluster, kind, spec):
+    fleet = await start(cluster, kind, **spec)
+    await move(fleet)
+    (first,) = downloading(cluster)
+    await cordon(cluster, first)
+    unblock(fleet, first)
+    await assert_waits_for(fleet, *TARGETS - {first})
+
+
+async def test_pod_waits_if_its_own_node_is_cordoned_during_the_download(cluster):
+    fleet = await start(cluster, "Deployment", **RECREATE)
+    block(fleet, "pi000")
+    await move(fleet, pool=None)
+    await cordon(cluster, "pi000")
+    await cordon(cluster, "pi001")
+    unblock(fleet, "pi000")
+    await assert_waits_for(fleet, "pi002")
+
+
+@pytest.mark.parametrize("container", [HOST_PORT, pytest.param({}, marks=pytest.mark.extended)])
+async def test_each_replica_waits_for_its_own_next_node(cluster, container):
+    fleet = await start(cluster, "Deployment", replicas=2, **RECREATE)
+    unblock(fleet, "pi002")
+    await move(fleet, **container)
+    await assert_waits_for(fleet, "pi001", replicas=2)
+
+
+async def test_staged_rollout_is_blocked_when_the_last_next_node_is_cordoned(cluster):
+    fleet = await start(cluster, "Deployment", policy="careful")
+    await move(fleet)
+    for name in TARGETS:
+        await cordon(cluster, name)
+    assert "cannot be scheduled" in (await fleet.reach("Blocked", 30)).message
+    await cluster.client.patch(NODES, Key("", "pi001"), {"spec": {"unschedulable": None}})
+    await assert_waits_for(fleet, "pi001")
