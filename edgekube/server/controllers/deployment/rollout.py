@@ -60,7 +60,10 @@ def scale_up_new(deployment: apps_v1.Deployment, size_now: int, total: int) -> i
     target = desired_replicas(deployment)
     if size_now >= target or is_recreate(deployment):
         return target
-    room = target + max_surge(deployment) - total
+    # If all old pods may stop at once, a surge keeps none of them running. It would only push the new pods
+    # away from the nodes that have downloaded their images. Kubernetes surges in that case too.
+    surge = max_surge(deployment) if max_unavailable(deployment) < target else 0
+    room = target + surge - total
     return size_now + max(0, min(room, target - size_now))
 
 

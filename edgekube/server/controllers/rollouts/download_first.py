@@ -48,7 +48,8 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
     """Decide which outdated pods must wait for a download, and cancel what an earlier rollout has left."""
     replicas = replicas_of(workload)
     online = [each for each in replicas if each.node in nodes and is_node_ready(nodes[each.node])]
-    has_survivors = len(online) > workload.max_unavailable
+    # The pods that scaling down is about to remove do not survive.
+    has_survivors = min(len(online), len(replicas) + workload.missing) > workload.max_unavailable
     goal = Goal(
         revision=workload.revision,
         id=_download_id(workload),
@@ -96,12 +97,17 @@ def plan(workload: Workload, nodes: Mapping[str, core_v1.Node]) -> Plan:
 
 def next_recreations(workload: Workload, planned: Plan) -> list[Step]:
     """Return the recreations of the pods that the workload's controller may delete next."""
+    replicas = replicas_of(workload)
+    desired = len(replicas) + workload.missing
+    bound = [replica for replica in replicas if replica.pod.spec.node_name]
     if isinstance(workload.owner, apps_v1.StatefulSet):
-        steps = planned.recreations[: workload.max_unavailable]
-        return [step for step in steps if step.replica.pod.metadata.uid not in planned.held]
-    # One held pod stops a whole Deployment. After a surge, some replacements already have their nodes.
-    unbound = sum(not replica.pod.spec.node_name for replica in replicas_of(workload))
-    return [] if planned.held else planned.recreations[max(0, -workload.missing - unbound) :]
+        # The best node for a pod depends on where the previous replacement has gone.
+        count = workload.max_unavailable - (desired - len(bound))
+    else:
+        # One held pod stops a whole Deployment. After a surge, some replacements already have their nodes.
+        count = 0 if planned.held else desired - sum(each.revision == workload.revision for each in bound)
+    steps = planned.recreations[: max(0, count)]
+    return [step for step in steps if step.replica.pod.metadata.uid not in planned.held]
 
 
 def _is_present(pod: core_v1.Pod, nodes: Mapping[str, core_v1.Node]) -> bool:

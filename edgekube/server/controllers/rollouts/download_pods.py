@@ -96,6 +96,7 @@ class DownloadPods:
         for step, fit in zip(steps, fits, strict=True):
             old = step.replica.pod
             node = fit.next_node(old)
+            alone = workload.fit_of(step.replica, step.goal.revision)
             download = downloads.get(old.metadata.uid)
             if download is not None and download.spec.node_name != node:
                 await self._writer.delete(download)
@@ -104,13 +105,13 @@ class DownloadPods:
                 held[old.metadata.uid] = fit.message
             elif not self._is_online(node):
                 held[old.metadata.uid] = nowhere(old, f"would run on node {node}, which is offline").message
-            elif (
-                node != old.spec.node_name
-                or not workload.fit_of(step.replica, step.goal.revision).may_download
-            ):
+            elif node != old.spec.node_name or not alone.may_download:
                 download = download or await self._start(workload, step, node=node, writer=writer)
                 if download is not None and not _is_over(download):
                     held[old.metadata.uid] = ""
+            if held and alone.node:
+                # This pod's node was chosen as if the pods before it had already moved.
+                held.setdefault(old.metadata.uid, "")
         return held
 
     async def _delete_obsolete(self, workload: Workload, steps: Sequence[Step]) -> dict[str, core_v1.Pod]:

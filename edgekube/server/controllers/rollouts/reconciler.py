@@ -267,13 +267,12 @@ class RolloutReconciler:
             workload, rollout.status.withdrawn_revisions if rollout else (), offline=offline
         )
         if policy_name(workload.owner):
-            self._report(key_of(workload.owner), ())
             directions = await self._stage(workload, nodes, memory=memory)
             return dataclasses.replace(directions, offline_nodes=frozenset(offline))
         return await self._download_first(workload, nodes, memory=memory)
 
     def _report(self, key: Key, obstacles: Sequence[str]) -> None:
-        """Raise or clear the problem of a workload that has no StagedRollout in which to show it."""
+        """Raise or clear a workload's problem that no StagedRollout shows."""
         subject = Subject(self._kind, *key)
         if obstacles:
             self._problems[subject] = Problem(
@@ -403,6 +402,7 @@ class RolloutReconciler:
         waiting = await self._download_pods.sync(
             workload, recreations, writer=writer, placements=memory.placements
         )
+        self._report(key_of(owner), list(filter(None, waiting.values())))
         delayed, backoff_delay = self._delayed_repeats(owner, planned.steps, memory=memory)
         skipped = delayed.union(waiting)
         # A recreated pod has no trial, so it still looks ready if it has disconnected its node.

@@ -108,3 +108,11 @@ async def test_rejected_preview_is_left_to_the_step_that_reports_it(writer):
     with pytest.raises(ServiceUnavailable):
         await held_pods(writer)
     assert not await held_pods(writer)
+
+
+@pytest.mark.parametrize(("alone", "held"), [(Fit(), "d"), (Fit(node="e"), "ad")], ids=["stays", "moves"])
+async def test_pod_that_can_stay_only_after_a_held_pod_has_left_waits_too(writer, alone, held):
+    downloading = announced("b", "", **download_for("d"))
+    assert await held_pods(writer, [downloading], names="ad", pool="ab", fits={("a", "new"): alone}) == set(
+        held
+    )

@@ -23,6 +23,7 @@ from tests.support.simulated_cluster_fixtures import api_config, cluster
 __all__ = ["api_config", "cluster"]
 pytestmark = pytest.mark.looptime
 RECREATE = {"strategy": {"type": "Recreate"}}
+SURGE = {"strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}}
 STOP_FIRST = {"strategy": {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}}
 
 
@@ -59,13 +60,20 @@ async def start_dns_server(cluster, kind, spec, *, policy=""):
 
 @pytest.mark.parametrize(
     ("kind", "spec"),
-    [("Deployment", RECREATE), ("Deployment", STOP_FIRST), ("DaemonSet", {}), ("StatefulSet", {})],
+    [
+        ("Deployment", RECREATE),
+        ("Deployment", STOP_FIRST),
+        ("Deployment", SURGE),
+        ("DaemonSet", {}),
+        ("StatefulSet", {}),
+    ],
 )
 async def test_new_pod_needs_no_registry_after_the_old_one_has_stopped(cluster, kind, spec):
     fleet = await start_dns_server(cluster, kind, spec)
     await fleet.update(image=GOOD, imagePullPolicy="Always")
     await until(lambda: GOOD in fleet.images().values(), 30)
     assert fleet.boards["pi000"].machine.pulls == [OLD, GOOD]
+    assert fleet.pulled(GOOD) == {"pi000"}
 
 
 @pytest.mark.parametrize("policy", ["", "careful"])

@@ -8,7 +8,7 @@ from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
-from tests.support.rollouts import GOOD, OLD, Fleet, until
+from tests.support.rollouts import APP, GOOD, OLD, Fleet, until
 from tests.support.simulated_cluster import template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
@@ -135,3 +135,19 @@ async def test_staged_rollout_is_blocked_when_the_last_next_node_is_cordoned(clu
     assert "cannot be scheduled" in (await fleet.reach("Blocked", 30)).message
     await cluster.client.patch(NODES, Key("", "pi001"), {"spec": {"unschedulable": None}})
     await assert_waits_for(fleet, "pi001")
+
+
+async def test_remaining_pod_still_waits_after_the_deployment_is_scaled_down(cluster):
+    fleet = await start(cluster, "Deployment", replicas=2, **RECREATE)
+    await cordon(cluster, "pi002")
+    await move(fleet)
+    await cluster.client.patch(fleet.resource, APP, {"spec": {"replicas": 1}})
+    await assert_waits_for(fleet, "pi001")
+
+
+async def test_stateful_set_is_spread_over_its_next_nodes(cluster):
+    fleet = await start(cluster, "StatefulSet", replicas=2)
+    for name in TARGETS:
+        unblock(fleet, name)
+    await move(fleet)
+    await until(lambda: fleet.images() == {"pi000": "", "pi001": GOOD, "pi002": GOOD}, 60)

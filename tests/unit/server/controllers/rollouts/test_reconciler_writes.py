@@ -416,6 +416,13 @@ async def test_wait_for_a_download_on_another_node_is_checked_again(rollout, mon
     assert (await rollout.reconcile([announced("a")], owner=owner(policy=""))).requeue_after == delay
 
 
+async def test_staged_rollout_reports_why_a_pod_has_no_next_node(rollout, monkeypatch):
+    monkeypatch.setattr(reconciler.DownloadPods, "sync", AsyncMock(side_effect=[{"a": "offline"}, {"a": ""}]))
+    for expected in (["offline"], []):
+        await rollout.reconcile(PODS)
+        assert [problem.message for problem in rollout.problems.values()] == expected
+
+
 async def test_pod_whose_last_node_is_gone_after_the_download_is_kept_and_reported(rollout):
     fields = {"owner": owner(policy=""), "new_spec": {"nodeSelector": {"pool": "new"}}}
     assert (await rollout.reconcile([announced("a")], **fields)).held == {"a"}
