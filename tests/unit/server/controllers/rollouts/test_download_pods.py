@@ -61,6 +61,8 @@ async def held_pods(writer, existing=(), *, names="a", pool="b", **fields):
         "another update": (announced("b", update_id="older-0", **OWN), "a", True, True),
         "another pod": (announced("b", **download_for("a2")), "a", True, True),
         "offline": (announced("c", **OWN), "a", True, True),
+        "node no longer fits": (announced("e", **OWN), "a", True, True),
+        "node was removed": (announced("f", **OWN), "a", True, True),
         "terminating": (announced("b", deletionTimestamp=TIME, **OWN), "a", False, True),
     },
 )
@@ -77,6 +79,7 @@ async def test_pod_waits_for_its_own_download_on_an_online_node(writer, existing
         "room for only one": ({"names": "ad"}, [announced("b", **download_for("d"))], "a", ""),
         "second pod stays": ({"names": "ad", "pool": "bd"}, [], "a", "b"),
         "next node is offline": ({"pool": "c"}, [], "a", ""),
+        "downloading node is offline": ({"pool": "ce"}, [announced("c", "", **OWN)], "a", "e"),
         "own node is offline": ({"names": "c"}, [], "", ""),
         "node no longer fits": ({"pool": "e"}, [announced("b", **OWN)], "a", "e"),
         "another node fits too": ({"pool": "be"}, [announced("b", **OWN)], "", ""),

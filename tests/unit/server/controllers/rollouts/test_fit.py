@@ -134,6 +134,8 @@ async def test_next_version_gets_the_device_that_the_old_pod_releases(holder, ex
     step = Step(Action.RECREATE, replicas_of(described)[0], Goal(revision="new", id="new-0"))
     found = await checks.check(described, step, admitted=described.new_pod("new", ""), now=0)
     assert found.destination.name == expected
+    admitted = {"new": described.new_pod("new", "")}
+    assert await checks.check_together(described, [step], admitted=admitted, downloads={}) == [found]
 
 
 def memory(amount):

@@ -316,3 +316,24 @@ async def test_successful_check_is_not_repeated():
 async def test_stateful_set_can_drop_a_claim_that_no_longer_exists():
     _, fit = await checked(workload([pod("a", spec=VOLUME)], owner=owner("StatefulSet")))
     assert not fit.is_refused
+
+
+@cases(
+    "kind, policy, revision, is_refused",
+    {
+        "stops at the same time": ("Deployment", "", "old", False),
+        "is updated": ("Deployment", "", "new", True),
+        "has a policy": ("Deployment", "careful", "old", True),
+        "has another ordinal": ("StatefulSet", "", "old", True),
+    },
+)
+async def test_last_check_counts_a_neighbor_that_keeps_running(kind, policy, revision, is_refused):
+    large = {"containers": [{"name": "main", "resources": {"requests": {"memory": "600Mi"}}}]}
+    app = workload(
+        [pod("a"), pod("a2", revision, spec=large)], new_spec=large, owner=owner(kind, policy=policy)
+    )
+    checks, _ = await checked(app)
+    (fit,) = await checks.check_together(
+        app, [recreation(app)], admitted={"new": app.new_pod("new")}, downloads={}
+    )
+    assert fit.is_refused == is_refused

@@ -419,7 +419,7 @@ async def test_wait_for_a_download_on_another_node_is_checked_again(rollout, mon
 async def test_staged_rollout_reports_why_a_pod_has_no_next_node(rollout, monkeypatch):
     monkeypatch.setattr(reconciler.DownloadPods, "sync", AsyncMock(side_effect=[{"a": "offline"}, {"a": ""}]))
     for expected in (["offline"], []):
-        await rollout.reconcile(PODS)
+        assert (await rollout.reconcile(PODS)).requeue_after == 30
         assert [problem.message for problem in rollout.problems.values()] == expected
 
 
