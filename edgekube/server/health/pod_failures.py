@@ -10,7 +10,14 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from edgekube.api.edge.failure_causes import CAUSE
-from edgekube.api.edge.pod_rollouts import COMMITTED, SWITCHED, TRIAL, is_replaced_by, replacement_of
+from edgekube.api.edge.pod_rollouts import (
+    COMMITTED,
+    SWITCHED,
+    TRIAL,
+    is_replaced_by,
+    only_downloads,
+    replacement_of,
+)
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1
@@ -35,11 +42,11 @@ def restated(problem: Problem, reason: str, message: str, **values: str) -> Prob
 def workload_of(pod: core_v1.Pod) -> Subject:
     """Return the workload of a pod, such as its Deployment rather than its ReplicaSet.
 
-    A pod without a controller is a workload of the kind Pod.
+    A pod without a controller is a workload of the kind Pod. So is a download pod, whose owner still works.
     """
     meta = pod.metadata
     owner = next((each for each in meta.owner_references if each.controller and each.kind != "Node"), None)
-    if owner is None or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
+    if owner is None or only_downloads(pod) or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
         return Subject("Pod", meta.namespace, meta.name)
     suffix = "-" + meta.labels.get("pod-template-hash", "")
     if owner.kind == "ReplicaSet" and owner.name.endswith(suffix):

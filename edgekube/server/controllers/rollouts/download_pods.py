@@ -26,6 +26,9 @@ from edgekube.server.controllers.rollouts.pod_writer import StepWriter
 from edgekube.server.controllers.rollouts.steps import Step
 from edgekube.server.controllers.rollouts.workload import Workload
 
+RETRY_SECONDS = 300.0
+"""The age at which a rejected or evicted download pod is replaced. Until then, its message is a problem."""
+
 
 def download_pod(workload: Workload, old: core_v1.Pod, *, new: core_v1.Pod, node: str) -> core_v1.Pod:
     """Build the download pod for the replacement of `old` by `new`. It needs no volume, port or device."""
@@ -64,6 +67,7 @@ class DownloadPods:
         self._by_workload = context.informers.index(core.PODS, _workload_of)
         self._writer = ObjectWriter(context.client, self._pods)
         self._events = context.events.recorder("rollout-controller")
+        self._times = context.recorded_times()
 
     def watch(self, controller: Controller[Key]) -> None:
         """Make a workload's controller reconcile when its download pod changes."""
@@ -107,7 +111,11 @@ class DownloadPods:
                 held[old.metadata.uid] = nowhere(old, f"would run on node {node}, which is offline").message
             elif node != old.spec.node_name or not alone.may_download:
                 download = download or await self._start(workload, step, node=node, writer=writer)
-                if download is not None and not _is_over(download):
+                if download is not None and not is_active(download):
+                    reason = f"cannot be downloaded on node {node}: {download.status.message.rstrip('.')}"
+                    held[old.metadata.uid] = nowhere(old, reason).message
+                    await self._delete_for_retry(download)
+                elif download is not None and not _has_images(download):
                     held[old.metadata.uid] = ""
             if held and alone.node:
                 # This pod's node was chosen as if the pods before it had already moved.
@@ -132,6 +140,11 @@ class DownloadPods:
             else:
                 downloads[step.replica.pod.metadata.uid] = pod
         return downloads
+
+    async def _delete_for_retry(self, download: core_v1.Pod) -> None:
+        """Delete an ended download pod if it is old enough, so that the next reconcile starts another."""
+        if self._times.now() - self._times.parse(download.metadata.creation_timestamp) >= RETRY_SECONDS:
+            await self._writer.delete(download)
 
     async def _start(
         self, workload: Workload, step: Step, *, node: str, writer: StepWriter
@@ -171,10 +184,9 @@ async def _previews(steps: Sequence[Step], writer: StepWriter) -> dict[str, core
     return admitted
 
 
-def _is_over(download: core_v1.Pod) -> bool:
-    """Return whether a node has the images, or has rejected or evicted the download pod."""
+def _has_images(download: core_v1.Pod) -> bool:
     condition = pod_rollouts.update_condition(download)
-    return not is_active(download) or (condition is not None and condition.status == "True")
+    return condition is not None and condition.status == "True"
 
 
 def _workload_of(pod: core_v1.Pod) -> Iterable[tuple[str, Key]]:

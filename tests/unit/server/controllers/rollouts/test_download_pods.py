@@ -6,6 +6,7 @@ from msgspec import to_builtins
 from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.lib.clock import parse_time
 from edgekube.server.controllers.controller_refs import controller_reference
 from edgekube.server.controllers.rollouts import download_pods
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
@@ -39,15 +40,19 @@ def download_for(name):
 OWN = download_for("a")
 
 
-async def held_pods(writer, existing=(), *, names="a", pool="b", **fields):
-    """Return the pods that must wait if their replacements fit on the nodes in `pool`. Node c is offline."""
+async def held_pods(writer, existing=(), **state):
+    return set(await reasons_to_wait(writer, existing, **state))
+
+
+async def reasons_to_wait(writer, existing, *, names="a", pool="b", age=0, **fields):
+    """Return why pods must wait if their replacements fit on the nodes in `pool`. Node c is offline."""
     nodes = [node(name, ready=name != "c", labels=POOL if name in pool else {}) for name in "abcde"]
-    context = offline_context({NODES: nodes, PODS: existing})
+    context = offline_context({NODES: nodes, PODS: existing}, clock=lambda: parse_time(TIME) + age)
     app = workload([pod(name) for name in names], **fields)
     steps = [Step(Action.RECREATE, each, Goal(revision="new", id="new-0")) for each in replicas_of(app)]
     placements = PlacementChecks(context.options.placement, {})
     subject = download_pods.DownloadPods(context, "Deployment")
-    return set(await subject.sync(app, steps, writer=writer, placements=placements))
+    return await subject.sync(app, steps, writer=writer, placements=placements)
 
 
 @cases(
@@ -56,7 +61,6 @@ async def held_pods(writer, existing=(), *, names="a", pool="b", **fields):
         "downloaded": (announced("b", **OWN), "", False, False),
         "no response": (announced("b", "", **OWN), "a", False, False),
         "failed": (announced("b", "DownloadFailed", **OWN), "a", False, False),
-        "rejected by the node": (announced("b", "", status={"phase": "Failed"}, **OWN), "", False, False),
         "no request": (pod("b", **OWN), "a", True, True),
         "another update": (announced("b", update_id="older-0", **OWN), "a", True, True),
         "another pod": (announced("b", **download_for("a2")), "a", True, True),
@@ -97,6 +101,19 @@ async def test_download_pod_attracts_the_replacement_and_gets_no_token(writer):
     request = writer.request_download.call_args
     assert request.kwargs["goal"].keeps_node
     assert request.args[0].spec.automount_service_account_token is False
+
+
+@pytest.mark.parametrize("response", ["", "Downloaded"], ids=["rejected", "evicted"])
+@pytest.mark.parametrize(("age", "is_repeated"), [(299, False), (300, True)])
+async def test_pod_is_kept_and_the_download_is_repeated_if_the_node_ends_it(
+    writer, response, age, is_repeated
+):
+    status = {"phase": "Failed", "message": "The node is shutting down."}
+    ended = announced("b", response, status=status, creationTimestamp=TIME, **OWN)
+    assert await reasons_to_wait(writer, [ended], age=age) == {
+        "a": "Pod a is kept. Its next version cannot be downloaded on node b: The node is shutting down."
+    }
+    assert writer.delete.called == is_repeated
 
 
 async def test_full_quota_releases_the_pod_but_an_outage_of_the_api_does_not(writer):
