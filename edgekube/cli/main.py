@@ -112,7 +112,7 @@ def _with_hints(error: Exception, words: Sequence[str]) -> str:
     from edgekube.cli.status.connection import reason_of  # noqa: PLC0415 - only for errors
     from edgekube.lib.problems.catalog import INDEX, section_of  # noqa: PLC0415 - only for errors
 
-    message = format_error(error)
+    message = "\n".join((format_error(error), *getattr(error, "__notes__", ())))
     reason = reason_of(error) if os.path.exists(LOCAL_DATA) else ""  # noqa: PTH110 - avoids importing pathlib
     if reason == "ConnectionRefused" and LOCAL_SERVER in message:
         message += "\nIs the cluster on this machine stopped? Start it: sudo edgekube up"

@@ -302,15 +302,14 @@ def _state(session: Session, secret: Any) -> tuple[str, str]:
 def _wait(session: Session, secret: Any, *, seconds: float) -> str:
     if not seconds:
         return "saved"
+    saved = "The settings are saved, and the server keeps trying. To check, run: edgekube mqtt list"
     with Progress("Waiting for the server's MQTT connection"):
-        for _ in poll(seconds, interval=0.25):
-            reason, message = _state(session, secret)
-            if reason == "Connected":
-                return message
-    raise UsageError(
-        f"the server is not connected to the MQTT broker: {message}\n"
-        "The settings are saved, and the server keeps trying. To check, run: edgekube mqtt list"
-    )
+        for attempt in poll(seconds, interval=0.25, note=saved):
+            with attempt:
+                reason, message = _state(session, secret)
+                if reason == "Connected":
+                    return message
+    raise UsageError(f"the server is not connected to the MQTT broker: {message}\n{saved}")
 
 
 def run_ca(session: Session, _options: argparse.Namespace) -> None:

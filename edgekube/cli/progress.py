@@ -1,4 +1,6 @@
-"""Show on standard error that a long operation is still running, and how far it has come.
+"""Wait for a long operation, and show on standard error how far it has come.
+
+Every wait for the API server uses `poll`, so that it continues while the server restarts.
 
 A terminal gets one line that is redrawn and finally erased. A pipe or a log file gets a new line at long
 intervals. A short operation prints nothing, and standard output is never affected.
@@ -8,25 +10,83 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Self
+from typing import Self, TypeVar
 
 from edgekube.cli.terminal import escape_controls
+from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.lib.formats.duration import format_age
 
 TERMINAL_INTERVAL_SECONDS = 0.5
 LOG_INTERVAL_SECONDS = 10.0
 ERASE_LINE = "\r\x1b[K"
+T = TypeVar("T")
 
 
-def poll(seconds: float, *, interval: float) -> Iterator[None]:
-    """Yield at once, and then after each `interval` until `seconds` have passed."""
+class Attempt:
+    """A context manager for one round of `poll`. An outage of the server ends its block without an error.
+
+    Attributes:
+        outage: The error that has ended the block, or None.
+    """
+
+    def __init__(self, tolerated: tuple[type[Exception], ...]) -> None:
+        self._tolerated = tolerated
+        self.outage: Exception | None = None
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, self._tolerated):
+            self.outage = error
+        return self.outage is not None
+
+
+def poll(
+    seconds: float,
+    *,
+    interval: float,
+    note: str = "",
+    announce: bool = False,
+    tolerated: tuple[type[Exception], ...] = OUTAGE_ERRORS,
+) -> Iterator[Attempt]:
+    """Yield an attempt at once, and then after each `interval` until `seconds` have passed.
+
+    Send the requests inside `with attempt:`. If the last attempt has failed, the loop raises its error. The
+    code after the loop therefore runs only if the server has shown that the awaited event did not happen.
+
+    Args:
+        note: The text to print after that error, such as "The settings are saved."
+        announce: Whether to print a line when an outage begins. Use it if the wait has no `Progress`.
+        tolerated: The errors that count as an outage.
+    """
     deadline = time.monotonic() + seconds
-    yield
-    while time.monotonic() < deadline:
+    was_down = False
+    while True:
+        attempt = Attempt(tolerated)
+        yield attempt
+        if time.monotonic() >= deadline:
+            break
+        if announce and attempt.outage and not was_down:
+            print("Waiting for the server, which is unavailable.", file=sys.stderr, flush=True)
+        was_down = attempt.outage is not None
         time.sleep(interval)
-        yield
+    if attempt.outage is not None:
+        if note:
+            attempt.outage.add_note(note)
+        raise attempt.outage
+
+
+def retry_during_outage(
+    function: Callable[[], T], seconds: float, *, interval: float, note: str = "", announce: bool = False
+) -> T:
+    """Return the result of the first call that no outage interrupts. The other arguments are for `poll`."""
+    for attempt in poll(seconds, interval=interval, note=note, announce=announce):
+        with attempt:
+            return function()
+    raise AssertionError("poll raises the error of its last attempt")
 
 
 class Progress:

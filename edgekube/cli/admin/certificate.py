@@ -1,9 +1,7 @@
 """Implement `edgekube admin certificate`, which lists and rotates the certificates and CAs of a cluster."""
 
 import argparse
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -14,6 +12,7 @@ from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.machine.server_directory import add_server_directory, server_directory
 from edgekube.cli.output import add_output, print_data, print_table
 from edgekube.cli.parsing import UsageError, add_duration, describe
+from edgekube.cli.progress import poll
 from edgekube.cli.session import Session, open_server_session
 from edgekube.config.paths import CERTIFICATES_PATH, ServerPaths
 from edgekube.lib.clock import parse_datetime, parse_time, utcnow
@@ -270,11 +269,10 @@ def _wait(
     options: argparse.Namespace, rotation: str, *, phases: Sequence[str], advice: str = FOLLOW_ADVICE
 ) -> dict[str, Any]:
     """Print the servers' progress until all are in one of `phases`, and return the last status."""
-    deadline = time.monotonic() + options.timeout
     shown = ""
-    while time.monotonic() < deadline:
-        time.sleep(POLL_SECONDS)
-        with suppress(EdgekubeError):  # The server may be restarting.
+    # A restarting server also replaces the kubeconfig, so the old credentials may be refused.
+    for attempt in poll(options.timeout, interval=POLL_SECONDS, note=advice, tolerated=(EdgekubeError,)):
+        with attempt:
             status = _status(options)
             servers = status["servers"]
             if shown != (shown := _phases(servers)):

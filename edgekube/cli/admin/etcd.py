@@ -129,13 +129,10 @@ def _members(options: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
-    for _ in poll(options.timeout, interval=POLL_SECONDS):
-        try:
+    # A server that is still joining does not have a kubeconfig yet.
+    for attempt in poll(options.timeout, interval=POLL_SECONDS, tolerated=(EdgekubeError,)):
+        with attempt:
             members = _members(options)
-        except EdgekubeError as error:
-            # A server that is still joining does not have a kubeconfig yet.
-            problems = [str(error)]
-        else:
             problems = [
                 f"{each['address']}: {each['problem'] or 'a learner'}"
                 for each in members

@@ -5,7 +5,6 @@ import getpass
 import re
 import secrets
 import sys
-from contextlib import suppress
 
 from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE
 from edgekube.cli.alert.silence import read_silences
@@ -14,7 +13,6 @@ from edgekube.cli.output import add_output, print_data, print_records
 from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
-from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.server.alerts.settings import NAME_PREFIX, Destination, parse_destination
 
 SECRETS = f"/api/v1/namespaces/{CLUSTER_NAMESPACE}/secrets"
@@ -198,8 +196,8 @@ def _test(session: Session, name: str) -> int:
 def _wait_for_test(session: Session, name: str) -> str:
     """Return the error of the requested test, or "" if it has succeeded."""
     with Progress(f"Waiting for the server to test {name}"):
-        for _ in poll(TEST_SECONDS, interval=POLL_SECONDS):
-            with suppress(*OUTAGE_ERRORS):
+        for attempt in poll(TEST_SECONDS, interval=POLL_SECONDS):
+            with attempt:
                 destination = parse_destination(name, session.get(_path(name))["data"])
                 if destination.status.test == destination.test:
                     return destination.status.error or ""

@@ -28,7 +28,6 @@ from edgekube.cli.volume.requests import (
     list_claims,
     list_volumes,
 )
-from edgekube.client.errors import OUTAGE_ERRORS
 
 
 def restore_deleted(session: Session, options: argparse.Namespace) -> bool:
@@ -158,15 +157,13 @@ def _wait_for_data(session: Session, name: str, *, timeout_seconds: float) -> st
         return ""
     hint = "The pods wait for the data. To see its state, run: edgekube volume list"
     with Progress(f"Waiting for the data of {name}"):
-        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            try:
+        for attempt in poll(timeout_seconds or math.inf, interval=POLL_SECONDS, note=hint):
+            with attempt:
                 volume = next((each for each in list_volumes(session) if each.metadata.name == name), None)
-            except OUTAGE_ERRORS:
-                continue
-            if volume is None or volume.spec.retention or (primary := primary_of(volume)) is None:
-                continue
-            if (report := report_of(volume, primary.node)) and report.state == "Ready":
-                return ""
-            if report and report.message:
-                return f"{primary.node} reports: {report.message}. {hint}"
+                if volume is None or volume.spec.retention or (primary := primary_of(volume)) is None:
+                    continue
+                if (report := report_of(volume, primary.node)) and report.state == "Ready":
+                    return ""
+                if report and report.message:
+                    return f"{primary.node} reports: {report.message}. {hint}"
     return f"timed out. {hint}"

@@ -221,13 +221,14 @@ def _back_up_volumes(session: Session, volumes: list[LocalVolume], *, timeout_se
         session.patch(LOCAL_VOLUMES.path("", name), patch)
     failures = []
     waiting: list[str] = []
-    with Progress("Backing up") as progress:
-        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            try:
+    # An outage at the end of the wait is returned with the other failures.
+    with Progress("Backing up") as progress, suppress(*OUTAGE_ERRORS):
+        for attempt in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
+            with attempt:
                 current = [each for each in list_volumes(session) if each.metadata.name in pending]
-            except OUTAGE_ERRORS as error:
-                waiting = [str(error)]
-                progress.update(str(error))
+            if attempt.outage:
+                waiting = [str(attempt.outage)]
+                progress.update(str(attempt.outage))
                 continue
             deleted = pending - {each.metadata.name for each in current}
             failures += [f"{name}: the volume was deleted" for name in deleted]

@@ -3,7 +3,6 @@
 # ruff: noqa: PLC0415 - the server's modules need Linux
 
 import argparse
-from contextlib import suppress
 
 from edgekube.api.edge.backups import KEY_PATH
 from edgekube.cli.admin.certificate import run_rotate_ca
@@ -84,8 +83,9 @@ def _replace(paths: ServerPaths, options: argparse.Namespace) -> None:
         session.client.request("DELETE", KEY_PATH)
     run_rotate_ca(options)
     with Progress("Copying the backups"):
-        for _ in poll(TIMEOUT_SECONDS, interval=2.0):
-            with suppress(EdgekubeError), open_backup_session(options) as session:
+        note = "The key was replaced, and the server copies the backups by itself."
+        for attempt in poll(TIMEOUT_SECONDS, interval=2.0, note=note, tolerated=(EdgekubeError,)):
+            with attempt, open_backup_session(options) as session:
                 configuration = read_configuration(session)
                 if not (configuration.revoked_key and configuration.destination.url):
                     break

@@ -27,6 +27,7 @@ from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
 from edgekube.cli.volume import requests
 from edgekube.cli.volume.requests import POLL_SECONDS, VolumeError, claim_of
+from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.lib.clock import parse_datetime, parse_time
 
 WARNING = "The pods of these claims will stop, and the backups will replace their data and standby copies."
@@ -291,4 +292,6 @@ def _restore(
             print(f"{claim_of(volume)}: restored", flush=True)
         except VolumeError as error:
             failures.append(str(error))
+        except OUTAGE_ERRORS as error:
+            failures.append(f"{claim_of(volume)}: {error}. The restore continues")
     return failures

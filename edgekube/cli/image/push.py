@@ -1,21 +1,27 @@
 """Implement `edgekube image push`, which uploads a container image to the cluster's servers."""
 
 import argparse
+import math
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.agent.kubelet.images.reference import invalid_reference_reason
 from edgekube.api.errors import Forbidden
 from edgekube.cli.names import require_namespace
 from edgekube.cli.parsing import UsageError, add_duration, add_namespace, deadline_after, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, retry_during_outage
 from edgekube.cli.session import METADATA_LIST, Session
 from edgekube.cli.terminal import escape_controls, warn
+
+if TYPE_CHECKING:
+    from edgekube.client.image_push import PushResult
 
 ARCHIVE_NAME = re.compile(r"\.(tar(\.\w+)?|tgz|tbz|tzst)$")
 ENGINES = ("docker", "podman")
@@ -71,7 +77,7 @@ def add_push(parser: argparse.ArgumentParser) -> None:
 
 def run_push(session: Session, options: argparse.Namespace) -> None:
     """Push an image, and wait until a majority of the servers stores it."""
-    from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
+    from edgekube.client.image_push import push_layout  # noqa: PLC0415 - slow to import
     from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
 
     image = options.image
@@ -109,12 +115,26 @@ def run_push(session: Session, options: argparse.Namespace) -> None:
             flush=True,
         )
         with Progress("Waiting for the servers to store the image"):
-            wait_for_copies(session.client, result.pushed, deadline=deadline_after(options.timeout))
+            note = f"{image} was pushed. To check its copies, run: edgekube image list"
+            wait_until_stored(session, result, seconds=options.timeout, note=note)
     print(
         escape_controls(
             f"Pushed {image} ({', '.join(layout.platforms)}) to the namespace {session.namespace}."
         )
     )
+
+
+def wait_until_stored(session: Session, result: "PushResult", *, seconds: float, note: str) -> None:
+    """Wait until a majority of the servers stores a push.
+
+    Args:
+        seconds: The time limit, or 0 for none.
+        note: The text to print if the server is unavailable at the end of that time.
+    """
+    from edgekube.client.image_push import POLL_SECONDS, wait_for_copies  # noqa: PLC0415 - slow to import
+
+    wait = partial(wait_for_copies, session.client, result.pushed, deadline=deadline_after(seconds))
+    retry_during_outage(wait, seconds or math.inf, interval=POLL_SECONDS, note=note)
 
 
 def _name_in(archive: Path) -> str:

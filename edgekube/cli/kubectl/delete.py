@@ -5,13 +5,14 @@ The flags and messages follow `pkg/cmd/delete/delete.go` of kubectl.
 
 import argparse
 import math
-import time
+from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from edgekube.api.errors import Forbidden, MethodNotAllowed, NotFound, StatusError
 from edgekube.cli.kubectl.manifests import add_file_options, locate, read_manifests
-from edgekube.cli.parsing import NotSupported, UsageError, add_duration, deadline_after, describe, duration
+from edgekube.cli.parsing import NotSupported, UsageError, add_duration, describe, duration
+from edgekube.cli.progress import poll
 from edgekube.cli.session import ResourceRef, Session, open_session
 from edgekube.cli.terminal import warn
 from edgekube.client.discovery import UnknownResource
@@ -223,13 +224,15 @@ def _delete(session: Session, target: Target, *, body: dict[str, Any]) -> str:
 
 def _wait_until_gone(session: Session, uids: dict[Target, str], *, seconds: float) -> None:
     """Wait until each object is deleted. An object that was recreated with a new UID counts as deleted."""
-    deadline = deadline_after(seconds)
-    for target, uid in uids.items():
-        while _exists(session, target, uid=uid):
-            if time.monotonic() > deadline:
-                name = f"{target.ref.resource.plural}/{target.ref.name}"
-                raise UsageError(f"timed out waiting for the condition on {name}")
-            time.sleep(POLL_SECONDS)
+    remaining = deque(uids)
+    for attempt in poll(seconds or math.inf, interval=POLL_SECONDS, announce=True):
+        with attempt:
+            while remaining and not _exists(session, remaining[0], uid=uids[remaining[0]]):
+                remaining.popleft()
+            if not remaining:
+                return
+    ref = remaining[0].ref
+    raise UsageError(f"timed out waiting for the condition on {ref.resource.plural}/{ref.name}")
 
 
 def _exists(session: Session, target: Target, *, uid: str) -> bool:

@@ -4,8 +4,8 @@ The Ansible playbooks use them on a server. The rules and messages follow `pkg/d
 """
 
 import argparse
+import math
 import sys
-import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -20,9 +20,11 @@ from edgekube.api.errors import (
 from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.cli.names import node_name
-from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
+from edgekube.cli.parsing import UsageError, add_duration, describe
+from edgekube.cli.progress import poll
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
+from edgekube.client.errors import Unreachable
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
@@ -126,8 +128,8 @@ def run(session: Session, options: argparse.Namespace) -> None:
     for node in options.node:
         try:
             pods = _pods_to_evict(session, node, options=options)
-            _evict_all(session, node, pods=pods, deadline=deadline_after(options.timeout))
-        except (UsageError, StatusError) as error:
+            _evict_all(session, node, pods=pods, seconds=options.timeout or math.inf)
+        except (UsageError, StatusError, Unreachable) as error:
             errors.append(UsageError(f'unable to drain node "{node}", which stays cordoned:\n{error}'))
         else:
             print(f"node/{node} drained", flush=True)
@@ -199,28 +201,27 @@ def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) 
     return [pod for verdict, pods in groups.items() if verdict.evict for pod in pods]
 
 
-def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], deadline: float) -> None:
-    """Evict pods as their disruption budgets allow, and wait for them until the deadline."""
+def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], seconds: float) -> None:
+    """Evict pods as their disruption budgets allow, and wait up to `seconds` until they are gone."""
     refusals: dict[str, str] = {}
     for pod in pods:
         print(f"evicting pod {_name(pod)}", flush=True)
-    while pods:
-        if refusals and time.monotonic() > deadline:
-            remaining = "".join(
-                f"\n  {name}: {refusals.get(name) or 'terminating'}" for name in map(_name, pods)
-            )
-            raise UsageError(f"the timeout expired before these pods were gone:{remaining}")
-        for pod in pods:
-            refusal = "" if pod["metadata"].get("deletionTimestamp") else _evict(session, pod)
-            if refusal and refusal != refusals.get(_name(pod)):
-                print(f"error when evicting pod {_name(pod)} (will retry): {refusal}", file=sys.stderr)
-            refusals[_name(pod)] = refusal
-        time.sleep(POLL_SECONDS)
-        present = {pod["metadata"]["uid"]: pod for pod in _pods_on(session, node)}
-        for meta in (pod["metadata"] for pod in pods):
-            if meta["uid"] not in present:
-                print(f"pod/{meta['name']} evicted", flush=True)
-        pods = [present[uid] for pod in pods if (uid := pod["metadata"]["uid"]) in present]
+    for attempt in poll(seconds, interval=POLL_SECONDS, announce=True):
+        with attempt:
+            for pod in pods:
+                refusal = "" if pod["metadata"].get("deletionTimestamp") else _evict(session, pod)
+                if refusal and refusal != refusals.get(_name(pod)):
+                    print(f"error when evicting pod {_name(pod)} (will retry): {refusal}", file=sys.stderr)
+                refusals[_name(pod)] = refusal
+            present = {pod["metadata"]["uid"]: pod for pod in _pods_on(session, node)}
+            for meta in (pod["metadata"] for pod in pods):
+                if meta["uid"] not in present:
+                    print(f"pod/{meta['name']} evicted", flush=True)
+            pods = [present[uid] for pod in pods if (uid := pod["metadata"]["uid"]) in present]
+            if not pods:
+                return
+    remaining = "".join(f"\n  {name}: {refusals[name] or 'terminating'}" for name in map(_name, pods))
+    raise UsageError(f"the timeout expired before these pods were gone:{remaining}")
 
 
 def _evict(session: Session, pod: Pod) -> str:

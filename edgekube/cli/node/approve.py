@@ -1,8 +1,6 @@
 """Implement `edgekube node approve` and `deny`, which decide whether waiting boards join the cluster."""
 
 import argparse
-import time
-from contextlib import suppress
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
@@ -20,7 +18,6 @@ from edgekube.cli.parsing import UsageError, add_duration, argument_type, descri
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.token import authority_hash
-from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.config.values import node_name
 
 SIGNING_TIMEOUT_SECONDS = 15.0
@@ -132,20 +129,19 @@ def _find(session: Session, word: str, options: argparse.Namespace) -> Applicati
 
     Wait up to `--wait` for the request to appear.
     """
-    deadline = time.monotonic() + options.wait
     # A PIN can be supplied after an approval that had no PIN or a wrong one.
     allowed = {"Approved"} if options.pin else set()
     # Treat anything that looks like a code as a code. An attacker could use it as a name before the real
     # board appears in the list.
     code = options.code or (word if is_code(word) else "")
-    while True:
-        waiting = [each for each in list_applications(session) if each.conditions.keys() <= allowed]
-        try:
-            return select_application(_with_code(waiting, code) if code else waiting, word)
-        except NotWaiting:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(1)
+    for attempt in poll(options.wait, interval=1):
+        with attempt:
+            waiting = [each for each in list_applications(session) if each.conditions.keys() <= allowed]
+            try:
+                return select_application(_with_code(waiting, code) if code else waiting, word)
+            except NotWaiting as error:
+                absence = error
+    raise absence
 
 
 def _with_code(waiting: list[Application], code: str) -> list[Application]:
@@ -239,8 +235,10 @@ def _key_of_node(session: Session, name: str) -> str:
 
 
 def _wait_until_signed(session: Session, path: str, *, name: str) -> None:
-    for _ in poll(SIGNING_TIMEOUT_SECONDS, interval=POLL_SECONDS):
-        with suppress(*OUTAGE_ERRORS):
+    for attempt in poll(
+        SIGNING_TIMEOUT_SECONDS, interval=POLL_SECONDS, note=f"The approval of {name} is recorded."
+    ):
+        with attempt:
             application = Application(session.get(path))
             if "Failed" in application.conditions:
                 raise UsageError(f"{application.name} cannot join: {application.conditions['Failed']}")

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import ANNOTATION, IMAGE_PREFIX, NAME, NAMESPACE, UPDATES, Change, Request
 from edgekube.api.errors import AlreadyExists, Invalid
+from edgekube.cli.image.push import wait_until_stored
 from edgekube.cli.names import Name, node_name, select
-from edgekube.cli.parsing import UsageError, add_duration, deadline_after
+from edgekube.cli.parsing import UsageError, add_duration
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.rollout import workloads
 from edgekube.cli.session import Session
-from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.install.host_changes import manifests
 
 CARRIER = Name("daemonset", NAMESPACE, NAME)
@@ -154,8 +154,8 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
     condition = "Ready" if must_be_ready else "PodScheduled"
     lacking: list[str] = []
     with Progress("Preparing the nodes"):
-        for _ in poll(START_SECONDS, interval=workloads.POLL_SECONDS):
-            with suppress(*OUTAGE_ERRORS):
+        for attempt in poll(START_SECONDS, interval=workloads.POLL_SECONDS, note="Nothing was changed."):
+            with attempt:
                 pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
                 prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
                 online = {
@@ -179,7 +179,7 @@ def _has_condition(item: Mapping[str, Any], name: str) -> bool:
 
 def _push(session: Session, tag: str, *, packages: Mapping[str, Path]) -> str:
     """Push an image for the carrier, and return its name."""
-    from edgekube.client.image_push import push_layout, wait_for_copies  # noqa: PLC0415 - slow to import
+    from edgekube.client.image_push import push_layout  # noqa: PLC0415 - slow to import
     from edgekube.lib.oci.image_layout import build_layout  # noqa: PLC0415
 
     image = IMAGE_PREFIX + tag
@@ -187,7 +187,7 @@ def _push(session: Session, tag: str, *, packages: Mapping[str, Path]) -> str:
         archives = manifests.write_images(Path(name), image, packages=packages)
         layout = build_layout(archives, Path(name), image=image)
         result = push_layout(session.client, layout, namespace=NAMESPACE, image=image)
-        wait_for_copies(session.client, result.pushed, deadline=deadline_after(COPY_SECONDS))
+        wait_until_stored(session, result, seconds=COPY_SECONDS, note="Nothing was changed.")
     return image
 
 

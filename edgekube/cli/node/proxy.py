@@ -8,16 +8,17 @@ import argparse
 import contextlib
 import sys
 import threading
-import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from edgekube.api.edge import node_ssh
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.names import node_name, select
 from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
+from edgekube.cli.progress import retry_during_outage
 from edgekube.cli.session import Session
-from edgekube.client.errors import OUTAGE_ERRORS, Unreachable
+from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.config.values import port_number
 from edgekube.lib.errors import EdgekubeError
@@ -89,20 +90,14 @@ def run(session: Session, options: argparse.Namespace) -> None:
 
 
 def _open_stream(session: Session, name: str, *, port: int, wait: float) -> CommandStream:
-    deadline = time.monotonic() + wait
-    while True:
-        try:
-            return CommandStream(
-                session.client, f"/api/v1/nodes/{name}/{node_ssh.SUBRESOURCE}", {"port": str(port)}
-            )
-        except NotFound:
-            with contextlib.suppress(Forbidden):
-                select("node", name, session.names("/api/v1/nodes"))
-            raise
-        except OUTAGE_ERRORS:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(RETRY_SECONDS)
+    path = f"/api/v1/nodes/{name}/{node_ssh.SUBRESOURCE}"
+    connect = partial(CommandStream, session.client, path, {"port": str(port)})
+    try:
+        return retry_during_outage(connect, wait, interval=RETRY_SECONDS)
+    except NotFound:
+        with contextlib.suppress(Forbidden):
+            select("node", name, session.names("/api/v1/nodes"))
+        raise
 
 
 def _write_known_hosts(file: Path, keys: list[str], *, node: str) -> None:

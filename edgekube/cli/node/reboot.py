@@ -2,14 +2,12 @@
 
 import argparse
 import time
-from contextlib import suppress
 
 from edgekube.api.edge import board_annotations
 from edgekube.cli.names import get_object, node_name
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
-from edgekube.client.errors import OUTAGE_ERRORS
 
 NODES = "/api/v1/nodes"
 POLL_SECONDS = 1.0
@@ -61,8 +59,10 @@ def run(session: Session, options: argparse.Namespace) -> None:
 
 def _wait(session: Session, path: str, *, request: dict[str, str], seconds: float) -> str:
     """Return "" when the node has rebooted, or else the reason why it has not."""
-    for _ in poll(seconds, interval=POLL_SECONDS):
-        with suppress(*OUTAGE_ERRORS):  # The node may also be the server.
+    for attempt in poll(
+        seconds, interval=POLL_SECONDS, note="The request remains, so the node may still reboot."
+    ):
+        with attempt:  # The node may also be the server.
             node = session.get(path)
             if node["status"]["nodeInfo"]["bootID"] != request[board_annotations.REBOOT_ANNOTATION]:
                 return ""

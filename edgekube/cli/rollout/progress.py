@@ -5,6 +5,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
@@ -15,11 +16,11 @@ from edgekube.api.types.apps_v1 import DaemonSet
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
+from edgekube.cli.progress import retry_during_outage
 from edgekube.cli.rollout import workloads
 from edgekube.cli.rollout.revisions import history_rows
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
-from edgekube.client.errors import OUTAGE_ERRORS
 
 MAX_NAMES_PER_ROW = 3
 FAILED_PHASES = ("RolledBack", "Failed")
@@ -131,8 +132,13 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
             print(escape_controls(message), file=sys.stderr if options.output else sys.stdout, flush=True)
             printed = message
         time.sleep(workloads.POLL_SECONDS)
-        outage_end = deadline if options.timeout else time.monotonic() + MAX_OUTAGE_SECONDS
-        target = _read_despite_outage(session, target.name, deadline=outage_end)
+        outage_seconds = deadline - time.monotonic() if options.timeout else MAX_OUTAGE_SECONDS
+        target = retry_during_outage(
+            partial(workloads.read, session, target.name),
+            outage_seconds,
+            interval=workloads.POLL_SECONDS,
+            announce=True,
+        )
         phase, message = state_of(target)
     details = msgspec.to_builtins(target.rollout.status) if target.rollout else {}
     if not print_data(options, {**details, "phase": phase, "message": message}):
@@ -146,21 +152,6 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
             )
         raise UsageError("timed out while waiting for the rollout, which continues")
     return int(phase in FAILED_PHASES)
-
-
-def _read_despite_outage(session: Session, name: Name, *, deadline: float) -> workloads.Target:
-    """Read a rollout, and retry until the monotonic time `deadline` while the server is unavailable."""
-    has_warned = False
-    while True:
-        try:
-            return workloads.read(session, name)
-        except OUTAGE_ERRORS:
-            if time.monotonic() >= deadline:
-                raise
-        if not has_warned:
-            print("Waiting for the server, which is unavailable.", file=sys.stderr, flush=True)
-            has_warned = True
-        time.sleep(workloads.POLL_SECONDS)
 
 
 def run_history(session: Session, options: argparse.Namespace) -> None:

@@ -14,7 +14,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS, StagedRollo
 from edgekube.api.types import apps_v1
 from edgekube.cli.names import Name, not_found, parse_name
 from edgekube.cli.parsing import NotSupported, UsageError
-from edgekube.cli.progress import poll
+from edgekube.cli.progress import poll, retry_during_outage
 from edgekube.cli.session import METADATA_LIST, Session
 from edgekube.lib.formats.integers import parse_unsigned
 
@@ -88,21 +88,36 @@ def find(session: Session, words: Sequence[str]) -> Target:
 
 
 def read(session: Session, name: Name) -> Target:
-    """Return a workload and its rollout, after their status describes the latest changes to both."""
-    for _ in poll(MAX_CONTROLLER_DELAY_SECONDS, interval=POLL_SECONDS):
-        workload: Workload = msgspec.convert(session.get(path_of(name)), TYPES[name.kind])
-        generation = workload.metadata.generation or 0
-        if workload.metadata.annotations.get(POLICY_ANNOTATION):
-            selector = f"metadata.name={rollout_name(name.kind, name.name)}"
-            for rollout in list_rollouts(session, name.namespace, fieldSelector=selector):
-                has_seen_spec = rollout.status.observed_generation == rollout.metadata.generation
-                # A change that has an obstacle does not become a revision.
-                required = generation - 1 if rollout.status.config_obstacle else generation
-                if has_seen_spec and rollout.status.workload_generation >= required:
-                    return Target(name, workload, rollout)
-        elif workload.status is not None and workload.status.observed_generation == generation:
-            return Target(name, workload, None)
-    raise NotSupported(f"the server has not processed the latest change of {name}. Check its events")
+    """Return a workload and its rollout, after their status describes the latest changes to both.
+
+    An outage fails the first request at once. A later one starts the wait again when the server is back.
+    """
+
+    def wait() -> Target:
+        for _ in poll(MAX_CONTROLLER_DELAY_SECONDS, interval=POLL_SECONDS):
+            if target := _read_if_processed(session, name):
+                return target
+        raise NotSupported(f"the server has not processed the latest change of {name}. Check its events")
+
+    return _read_if_processed(session, name) or retry_during_outage(
+        wait, MAX_CONTROLLER_DELAY_SECONDS, interval=POLL_SECONDS
+    )
+
+
+def _read_if_processed(session: Session, name: Name) -> Target | None:
+    workload: Workload = msgspec.convert(session.get(path_of(name)), TYPES[name.kind])
+    generation = workload.metadata.generation or 0
+    if workload.metadata.annotations.get(POLICY_ANNOTATION):
+        selector = f"metadata.name={rollout_name(name.kind, name.name)}"
+        for rollout in list_rollouts(session, name.namespace, fieldSelector=selector):
+            has_seen_spec = rollout.status.observed_generation == rollout.metadata.generation
+            # A change that has an obstacle does not become a revision.
+            required = generation - 1 if rollout.status.config_obstacle else generation
+            if has_seen_spec and rollout.status.workload_generation >= required:
+                return Target(name, workload, rollout)
+    elif workload.status is not None and workload.status.observed_generation == generation:
+        return Target(name, workload, None)
+    return None
 
 
 def list_rollouts(session: Session, namespace: str, **query: str) -> list[StagedRollout]:

@@ -40,7 +40,6 @@ from edgekube.cli.volume.requests import (
     wait_for_result,
     with_siblings,
 )
-from edgekube.client.errors import OUTAGE_ERRORS
 
 T = TypeVar("T", bound=Object)
 CLAIM_DELETION_SECONDS = 600.0
@@ -186,9 +185,10 @@ def _create_again(session: Session, claim: Claim) -> None:
         if any(key == key_of(claim) for key, _ in pod_claims(pod)):
             with suppress(NotFound):
                 session.client.request("DELETE", PODS.path(*key_of(pod)))
+    note = f"The claim {key_of(claim)} is being deleted. When it is gone, create it again."
     with Progress("Waiting for the pods to stop"):
-        for _ in poll(CLAIM_DELETION_SECONDS, interval=POLL_SECONDS):
-            with suppress(*OUTAGE_ERRORS):
+        for attempt in poll(CLAIM_DELETION_SECONDS, interval=POLL_SECONDS, note=note):
+            with attempt:
                 claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=meta.namespace)
                 if all(each.metadata.uid != meta.uid for each in claims):
                     break

@@ -4,7 +4,6 @@ import argparse
 import math
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.volume_settings import (
@@ -30,7 +29,6 @@ from edgekube.cli.volume.requests import (
     volume_of,
     with_siblings,
 )
-from edgekube.client.errors import OUTAGE_ERRORS
 
 OBSTACLE_SECONDS = 20.0
 """The time for which an obstacle must last before the command gives up. Nodes retry a failed copy."""
@@ -145,11 +143,14 @@ def _wait_for_copies(
     session: Session, volumes: Sequence[LocalVolume], *, count: int, timeout_seconds: float
 ) -> list[VolumeSummary]:
     names = {each.metadata.name for each in volumes}
+    hint = (
+        "The settings are saved, and the server keeps trying. To see the progress, run: edgekube volume list"
+    )
     obstacle = ""
     clear_at = time.monotonic()
     with Progress("Waiting for the first copy") as progress:
-        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            with suppress(*OUTAGE_ERRORS):
+        for attempt in poll(timeout_seconds or math.inf, interval=POLL_SECONDS, note=hint):
+            with attempt:
                 listed = list_summaries(session, volumes[0].spec.claim_namespace)
                 summaries = [each for each in listed if each.volume in names]
                 obstacle = next(filter(None, (copy_obstacle(each, count) for each in summaries)), "")
@@ -157,12 +158,9 @@ def _wait_for_copies(
                     obstacle = "a claim no longer exists."
                 if not obstacle and all(len(each.copies) >= count for each in summaries):
                     return summaries
-            progress.update(obstacle)
-            if not obstacle:
+            progress.update(str(attempt.outage or obstacle))
+            if attempt.outage or not obstacle:
                 clear_at = time.monotonic()
             elif time.monotonic() - clear_at >= OBSTACLE_SECONDS:
                 break
-    raise VolumeError(
-        f"{obstacle or 'the first copy is not complete yet.'} The settings are saved, and the server keeps "
-        "trying. To see the progress, run: edgekube volume list"
-    )
+    raise VolumeError(f"{obstacle or 'the first copy is not complete yet.'} {hint}")

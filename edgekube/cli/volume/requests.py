@@ -25,7 +25,6 @@ from edgekube.cli.names import node_name, not_found, parse_name, select
 from edgekube.cli.parsing import UsageError, add_duration
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
-from edgekube.client.errors import OUTAGE_ERRORS
 from edgekube.lib.errors import EdgekubeError
 
 POLL_SECONDS = 0.5
@@ -166,8 +165,8 @@ def provision(session: Session, claim: Claim, *, node: str | None, preferred: st
     path = f"/api/v1/namespaces/{claim.namespace}/persistentvolumeclaims/{claim.name}"
     patch = {"metadata": {"annotations": {SELECTED_NODE: select("node", node or usable[0], usable)}}}
     session.patch(path, patch)
-    for _ in poll(PROVISION_SECONDS, interval=POLL_SECONDS):
-        with suppress(NotFound, *OUTAGE_ERRORS):
+    for attempt in poll(PROVISION_SECONDS, interval=POLL_SECONDS):
+        with attempt, suppress(NotFound):
             name = session.get(path)["spec"].get("volumeName")
             # A failed action returns to the previous data, so the empty directory must exist.
             if name and not (volume := _read(session, name)).spec.source:
@@ -246,26 +245,22 @@ def wait_for_result(
         VolumeError: The request has failed, was withdrawn, or has not ended in time.
     """
     claim = claim_of(volume)
+    hint = "The action continues. To see its progress, run: edgekube volume list"
     with Progress(f"Waiting for {claim}") as progress:
-        for _ in poll(timeout_seconds or math.inf, interval=POLL_SECONDS):
-            result = read_result(session, volume, request_id=request_id)
-            if result.state == "Succeeded":
-                return result.message
-            if result.state == "Failed":
-                raise VolumeError(f"{claim}: {result.message}")
-            progress.update(result.message)
-    raise VolumeError(
-        f"timed out while waiting for {claim}. The action continues. To see its progress, run: "
-        "edgekube volume list"
-    )
+        for attempt in poll(timeout_seconds or math.inf, interval=POLL_SECONDS, note=hint):
+            with attempt:
+                result = read_result(session, volume, request_id=request_id)
+                if result.state == "Succeeded":
+                    return result.message
+                if result.state == "Failed":
+                    raise VolumeError(f"{claim}: {result.message}")
+            progress.update(str(attempt.outage or result.message))
+    raise VolumeError(f"timed out while waiting for {claim}. {hint}")
 
 
 def read_result(session: Session, volume: LocalVolume, *, request_id: str) -> RequestResult:
-    """Return the current state of a request. It counts as running while the server is unreachable."""
-    try:
-        volume = _read(session, volume.metadata.name)
-    except OUTAGE_ERRORS as error:
-        return RequestResult(id=request_id, state="Running", message=str(error))
+    """Return the current state of a request."""
+    volume = _read(session, volume.metadata.name)
     result = volume.status.result
     if result is None or result.id != request_id:
         result = RequestResult(id=request_id, state="Running")

@@ -3,11 +3,11 @@
 import argparse
 import gzip
 import io
+import math
 import re
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -17,12 +17,12 @@ from edgekube.api.edge.local_volumes import ARCHIVE_CHANGED, ARCHIVE_SUBRESOURCE
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.confirmation import confirm
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.progress import Progress
+from edgekube.cli.progress import Progress, retry_during_outage
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls, warn
 from edgekube.cli.volume import archives, requests
 from edgekube.cli.volume.requests import VolumeError
-from edgekube.client.errors import OUTAGE_ERRORS, Unreachable
+from edgekube.client.errors import Unreachable
 from edgekube.client.websocket import ERROR, STDERR, STDOUT, CommandStream
 from edgekube.lib.formats.decoding import decode_json
 
@@ -94,7 +94,7 @@ def run_import(session: Session, options: argparse.Namespace) -> None:
         volume = requests.provision(session, claim, node=options.to)
         request = requests.send_request(session, volume, action="Import", options=options)
         with Progress(f"Uploading the files of {claim}") as progress:
-            if stream := _open_import(session, volume, request=request):
+            if stream := _open_import(session, volume, request=request, timeout_seconds=options.timeout):
                 _send(stream, upload, progress=progress)
         message = requests.wait_for_result(
             session, volume, request_id=request, timeout_seconds=options.timeout
@@ -124,13 +124,21 @@ def _open(session: Session, volume: LocalVolume, query: dict[str, str]) -> Comma
     )
 
 
-def _open_import(session: Session, volume: LocalVolume, *, request: str) -> CommandStream | None:
+def _open_import(
+    session: Session, volume: LocalVolume, *, request: str, timeout_seconds: float
+) -> CommandStream | None:
     """Return a stream when the node has stopped the pods, or None if the request ends before that."""
-    while requests.read_result(session, volume, request_id=request).state == "Running":
-        with suppress(*OUTAGE_ERRORS):
-            return _open(session, volume, {"import": request})
-        time.sleep(requests.POLL_SECONDS)
-    return None
+
+    def open_while_running() -> CommandStream | None:
+        is_running = requests.read_result(session, volume, request_id=request).state == "Running"
+        return _open(session, volume, {"import": request}) if is_running else None
+
+    return retry_during_outage(
+        open_while_running,
+        timeout_seconds or math.inf,
+        interval=requests.POLL_SECONDS,
+        note="Nothing was uploaded, so the volume keeps its present data.",
+    )
 
 
 def _send(stream: CommandStream, upload: Upload, *, progress: Progress) -> None:

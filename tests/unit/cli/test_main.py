@@ -57,3 +57,12 @@ def test_last_log_line_of_a_service_has_both_the_error_and_its_section(printed_l
     assert printed_lines("agent", NotJoined("joining failed")) == [
         "error: joining failed (see docs/troubleshooting/nodes.md#a-node-does-not-join)"
     ]
+
+
+def test_error_is_followed_by_its_notes():
+    error = Unreachable("Unable to connect to the server")
+    error.add_note("The settings are saved.")
+    assert main._with_hints(error, ["mqtt", "add"]).splitlines()[:2] == [
+        str(error),
+        "The settings are saved.",
+    ]

@@ -53,9 +53,9 @@ def watch(monkeypatch, read, *, sleeps, timeout):
     """Run `rollout status` with a clock in which each sleep lasts a minute, and return the exit code."""
     monkeypatch.setattr(workloads, "find", read)
     monkeypatch.setattr(workloads, "read", read)
-    monkeypatch.setattr(
-        progress, "time", SimpleNamespace(sleep=sleeps.append, monotonic=lambda: 60 * len(sleeps))
-    )
+    clock = SimpleNamespace(sleep=sleeps.append, monotonic=lambda: 60 * len(sleeps))
+    monkeypatch.setattr(progress, "time", clock)
+    monkeypatch.setattr("edgekube.cli.progress.time", clock)
     options = SimpleNamespace(workload="web", watch=True, timeout=timeout, output="json")
     return progress.run_status(None, options)
 
