@@ -5,6 +5,7 @@ The inputs are the Node object, the node's pods and its statistics. The result i
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
 from typing import get_args
 
 import msgspec
@@ -33,6 +34,7 @@ from edgekube.api.edge.node_conditions import (
     split_condition_message,
 )
 from edgekube.api.edge.os_updates import read_os_updates
+from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardStatus, BoardWorkload, Health
@@ -369,7 +371,7 @@ def _model(node: core_v1.Node) -> str:
 
 def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
     groups: dict[Subject, list[core_v1.Pod]] = {}
-    for pod in pods:
+    for pod in filterfalse(only_downloads, pods):
         groups.setdefault(workload_of(pod), []).append(pod)
     return tuple(
         BoardWorkload(

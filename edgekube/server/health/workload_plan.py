@@ -357,7 +357,10 @@ def _completed(workload: ObservedWorkload, alike: Sequence[Problem]) -> Problem:
         alike[0], (each for each in workload.images if each.metadata.namespace == key.namespace)
     )
     ready, desired = workload.counts()
-    values = {**problem.values, "ready": str(ready), "desired": str(desired)}
+    values = dict(problem.values)
+    # These counts make the subject a workload that is not ready, which a download pod is not.
+    if not any(map(only_downloads, workload.pods)):
+        values |= {"ready": str(ready), "desired": str(desired)}
     pod = values.pop("pod", "")
     values["target"] = f"pod/{pod}" if pod else f"{key.kind.lower()}/{key.name}"
     names = tuple(sorted({name for each in alike for name in each.nodes if name})[:MAX_NODES])

@@ -5,10 +5,12 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.failure_causes import CAUSE
 from edgekube.api.edge.host_changes import ANNOTATION
+from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Subject
+from edgekube.server.health.plan import plan_board
 from edgekube.server.health.workload_plan import ObservedWorkload, plan_problems
 from tests.support.rollout_states import TIME, node, owner, pod
 
@@ -67,3 +69,24 @@ def test_daemon_set_may_wait_for_the_first_report_of_a_node(
         **{name: ObjectCache() for name in ("claims", "volumes", "classes", "images", "cron_jobs")},
     )
     assert [each.reason for each in plan_problems(workload)] == reasons
+
+
+@pytest.mark.parametrize(
+    ("annotations", "is_counted"), [({}, True), ({DOWNLOADS_FOR_ANNOTATION: "Deployment/app"}, False)]
+)
+def test_download_pod_has_problems_but_is_no_workload(annotations, is_counted):
+    status = {"phase": "Failed", "reason": "Evicted", "message": "The disk is full."}
+    workload = ObservedWorkload(
+        key=Subject("Pod", "default", "a"),
+        owner=None,
+        pods=[pod("a", annotations=annotations, status=status, creation_timestamp=TIME)],
+        nodes=ObjectCache([node("a")]),
+        warnings=lambda _uid: (),
+        now=parse_time(TIME),
+        **{name: ObjectCache() for name in ("claims", "volumes", "classes", "images", "cron_jobs")},
+    )
+    (problem,) = plan_problems(workload)
+    assert ("desired" in problem.values) == is_counted
+    running = pod("a", annotations=annotations)
+    board = plan_board(node("a"), [running], sample=None, before=None, now=0, is_zone_offline=False)
+    assert bool(board.workloads) == is_counted
