@@ -5,6 +5,7 @@ use this module instead of rules of their own. The functions in this module do n
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -13,6 +14,8 @@ from msgspec import structs
 from edgekube.api.helpers.taints import NO_SCHEDULE
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, resource_v1
+from edgekube.server.scheduler.devices.allocator import AllocationError
+from edgekube.server.scheduler.devices.binder import plan_reservations
 from edgekube.server.scheduler.node_info import NodeInfo, Snapshot, pod_info
 from edgekube.server.scheduler.plugins import Plugins
 from edgekube.server.scheduler.preemption import find_preemption
@@ -86,9 +89,15 @@ class Placement:
         return replace(self, snapshot=replace(self.snapshot, nodes=nodes, ended=self.snapshot.ended | uids))
 
     def with_pod(self, pod: core_v1.Pod, node: str) -> "Placement":
-        """Return the view after a pod has been put on a node."""
+        """Return the view after a pod has been put on a node, and has received its devices."""
+        info = pod_info(pod)
         target = next(each for each in self.snapshot.nodes if each.name == node)
-        return replace(self, snapshot=self.snapshot.replace_node(target.with_changes(added=[pod_info(pod)])))
+        snapshot = self.snapshot.replace_node(target.with_changes(added=[info]))
+        # The allocation fails if the pod must first preempt the users of its devices. They stay taken then.
+        with suppress(AllocationError):
+            if claims := plan_reservations(info, target, state=snapshot.devices, without=snapshot.ended):
+                snapshot = replace(snapshot, devices=snapshot.devices.with_allocated(claims))
+        return replace(self, snapshot=snapshot)
 
     def with_claims(self, claims: Mapping[Key, resource_v1.ResourceClaim]) -> "Placement":
         """Return the view after some ResourceClaims were created or replaced."""

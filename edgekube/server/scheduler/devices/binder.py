@@ -5,7 +5,7 @@ These are the Reserve and PreBind steps of kube-scheduler's DynamicResources plu
 
 import asyncio
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -31,7 +31,9 @@ BINDING_TIMEOUT_SECONDS = 600
 Configuration = resource_v1.DeviceAllocationConfiguration
 
 
-def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> list[Claim]:
+def plan_reservations(
+    pod: PodInfo, node: NodeInfo, *, state: DeviceState, without: Collection[str] = ()
+) -> list[Claim]:
     """Return updated copies of the pod's claims, allocated on a node and reserved for the pod.
 
     This function does no I/O.
@@ -40,6 +42,7 @@ def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> li
         pod: The pod to schedule. Claims that are already reserved for it are omitted.
         node: The selected node.
         state: The cached devices, classes and claims.
+        without: The UIDs of pods to treat as deleted, for a dry run.
 
     Raises:
         AllocationError: The claims cannot be allocated on this node.
@@ -52,7 +55,7 @@ def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> li
     if not claims:
         return []
     allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
-    chosen = allocator.allocate(*state.of_node(node.name, node.labels))
+    chosen = allocator.allocate(*state.of_node(node.name, node.labels, without=without))
     if chosen is None:
         raise AllocationError(f"cannot allocate all claims on {node.name}")
     user = resource_v1.ResourceClaimConsumerReference(resource="pods", name=pod.key.name, uid=pod.uid)

@@ -1,7 +1,7 @@
 """Cache the devices, pools, DeviceClasses and allocations of Dynamic Resource Allocation."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from edgekube.api.helpers.device_taints import Results, device_id, results_of
@@ -74,6 +74,14 @@ class DeviceState:
             self.claims[key_of(new)] = new
             for result in results_of(new):
                 self._claims_by_pool.setdefault((result.driver, result.pool), {})[key_of(new)] = new
+
+    def with_allocated(self, claims: Sequence[resource_v1.ResourceClaim]) -> "DeviceState":
+        """Return a copy of this cache in which some known ResourceClaims have been allocated."""
+        by_pool = {pool: dict(known) for pool, known in self._claims_by_pool.items()}
+        state = replace(self, claims=dict(self.claims), _claims_by_pool=by_pool)
+        for claim in claims:
+            state.claim_changed(claim, claim)
+        return state
 
     def of_node(
         self, node: str, labels: Mapping[str, str], *, without: Collection[str] = ()

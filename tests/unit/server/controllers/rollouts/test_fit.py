@@ -102,40 +102,54 @@ async def test_two_pods_are_not_deleted_for_the_same_room():
         assert [checks.allows(known, step, fit=await check(known, step)) for step in steps] == expected
 
 
+GPU = {"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "gpu"}]}
+
+
+def build(kind, **tree):
+    return msgspec.convert({"metadata": {"name": "gpu", "namespace": "default"}, **tree}, kind)
+
+
+def checks_with_gpus(placement, count):
+    """Add GPUs to node a, and return the checks for pods that have the claim `GPU`."""
+    pool = {"name": "a", "generation": 1, "resourceSliceCount": 1}
+    gpus = [{"name": str(number)} for number in range(count)]
+    spec = {"driver": "gpu", "nodeName": "a", "pool": pool, "devices": gpus}
+    placement.snapshot.devices.class_changed(None, build(resource_v1.DeviceClass, spec={}))
+    placement.snapshot.devices.slice_changed(None, build(resource_v1.ResourceSlice, spec=spec))
+    request = {"name": "gpu", "exactly": {"deviceClassName": "gpu", "count": 1}}
+    template = build(resource_v1.ResourceClaimTemplate, spec={"spec": {"devices": {"requests": [request]}}})
+    return PlacementChecks(AsyncMock(return_value=placement), {Key("default", "gpu"): template})
+
+
 @pytest.mark.parametrize(("holder", "expected"), [("a", "SAME_NODE"), ("other", "NOWHERE")])
 async def test_next_version_gets_the_device_that_the_old_pod_releases(holder, expected):
-    def build(kind, **tree):
-        return msgspec.convert({"metadata": {"name": "gpu", "namespace": "default"}, **tree}, kind)
-
-    described = workload(
-        [pod("a")], new_spec={"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "gpu"}]}
-    )
+    described = workload([pod("a")], new_spec=GPU)
     placement = placement_of([node("a")], described.pods)
-    devices = placement.snapshot.devices
-    pool = {"name": "a", "generation": 1, "resourceSliceCount": 1}
-    request = {"name": "gpu", "exactly": {"deviceClassName": "gpu", "count": 1}}
+    checks = checks_with_gpus(placement, 1)
     status = {
         "allocation": {
             "devices": {"results": [{"request": "gpu", "driver": "gpu", "pool": "a", "device": "0"}]}
         },
         "reservedFor": [{"resource": "pods", "name": holder, "uid": holder}],
     }
-    devices.class_changed(None, build(resource_v1.DeviceClass, spec={}))
-    devices.slice_changed(
-        None,
-        build(
-            resource_v1.ResourceSlice,
-            spec={"driver": "gpu", "nodeName": "a", "pool": pool, "devices": [{"name": "0"}]},
-        ),
-    )
-    devices.claim_changed(None, build(resource_v1.ResourceClaim, spec={}, status=status))
-    template = build(resource_v1.ResourceClaimTemplate, spec={"spec": {"devices": {"requests": [request]}}})
-    checks = PlacementChecks(AsyncMock(return_value=placement), {Key("default", "gpu"): template})
+    placement.snapshot.devices.claim_changed(None, build(resource_v1.ResourceClaim, spec={}, status=status))
     step = Step(Action.RECREATE, replicas_of(described)[0], Goal(revision="new", id="new-0"))
     found = await checks.check(described, step, admitted=described.new_pod("new", ""), now=0)
     assert found.destination.name == expected
     admitted = {"new": described.new_pod("new", "")}
     assert await checks.check_together(described, [step], admitted=admitted, downloads={}) == [found]
+
+
+@pytest.mark.parametrize(("count", "expected"), [(1, ["a", ""]), (2, ["a", "a"])])
+async def test_two_moving_pods_do_not_count_on_the_same_device(count, expected):
+    described = workload([pod("b"), pod("c")], new_spec=GPU)
+    checks = checks_with_gpus(placement_of([node(name) for name in "abc"], described.pods), count)
+    steps = [Step(Action.RECREATE, each, Goal(revision="new", id="new-0")) for each in replicas_of(described)]
+    admitted = {"new": described.new_pod("new", "")}
+    # The second round shows that the first has not changed the scheduler's own view.
+    for _ in range(2):
+        fits = await checks.check_together(described, steps, admitted=admitted, downloads={})
+        assert [each.node for each in fits] == expected
 
 
 def memory(amount):
