@@ -12,7 +12,7 @@ from typing import Any
 from edgekube.api import quantity
 from edgekube.api.helpers.pod_resources import text
 from edgekube.api.quota.claims import claim_in_scope, claim_names, claim_usage, device_names, device_usage
-from edgekube.api.quota.pods import missing_in_pod, pod_in_scope, pod_names, pod_usage
+from edgekube.api.quota.pods import is_download_pod, missing_in_pod, pod_in_scope, pod_names, pod_usage
 from edgekube.lib.json_types import JsonMapping
 
 Usage = dict[str, str]
@@ -29,6 +29,10 @@ def _nothing_missing(_names: Iterable[str], _obj: JsonMapping) -> str:
     return ""
 
 
+def _never_exempt(_obj: JsonMapping) -> bool:
+    return False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluator:
     """The functions that compute the quota usage for the objects of one API resource."""
@@ -41,6 +45,8 @@ class Evaluator:
     """Returns whether an object matches a scope (a ScopedResourceSelectorRequirement)."""
     missing: Callable[[Iterable[str], JsonMapping], str] = _nothing_missing
     """Describes the limited resources that an object fails to specify, or returns "" if there are none."""
+    is_exempt: Callable[[JsonMapping], bool] = _never_exempt
+    """Returns whether no quota applies to an object."""
 
 
 # --- services
@@ -65,7 +71,13 @@ _SERVICE_NAMES = frozenset({"services", "count/services", "services.nodeports", 
 
 # The resources with their own evaluator. For these, an update can also increase the usage.
 EVALUATORS: Mapping[str, Evaluator] = {
-    "pods": Evaluator(usage=pod_usage, names=pod_names, in_scope=pod_in_scope, missing=missing_in_pod),
+    "pods": Evaluator(
+        usage=pod_usage,
+        names=pod_names,
+        in_scope=pod_in_scope,
+        missing=missing_in_pod,
+        is_exempt=is_download_pod,
+    ),
     "services": Evaluator(usage=_service_usage, names=_SERVICE_NAMES.__contains__),
     "persistentvolumeclaims": Evaluator(usage=claim_usage, names=claim_names, in_scope=claim_in_scope),
     "resourceclaims.resource.k8s.io": Evaluator(usage=device_usage, names=device_names),
@@ -119,6 +131,8 @@ def matches_quota(quota: JsonMapping, evaluator: Evaluator, obj: JsonMapping, ha
         evaluator: The evaluator for the object's resource.
         hard: The resource names that the quota limits.
     """
+    if evaluator.is_exempt(obj):
+        return False
     return any(map(evaluator.names, hard)) and all(evaluator.in_scope(s, obj) for s in scopes_of(quota))
 
 

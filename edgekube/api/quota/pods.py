@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 
 from edgekube.api import quantity
+from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.lib.clock import parse_time
@@ -36,6 +37,11 @@ def _extended(name: str) -> bool:
         and not (domain == "requests.kubernetes.io" or domain.endswith(".kubernetes.io"))
         and not domain.endswith(".storage.k8s.io")
     )
+
+
+def is_download_pod(pod: JsonMapping) -> bool:
+    """Return whether a pod only downloads images. It runs nothing, and only the server can create one."""
+    return DOWNLOADS_FOR_ANNOTATION in (pod["metadata"].get("annotations") or {})
 
 
 def pod_usage(pod: JsonMapping, now: float) -> dict[str, str]:

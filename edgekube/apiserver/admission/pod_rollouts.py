@@ -2,11 +2,12 @@
 
 The annotations name images and pull Secrets, but other admission plugins, policies and webhooks check only a
 pod's spec. A user could otherwise make a node pull a forbidden image, send it any Secret of the namespace, or
-make a controller write an image into the spec with the controller's own rights.
+make a controller write an image into the spec with the controller's own rights. A download pod is exempt
+from quotas, so a user must neither create one nor turn one into a pod that runs.
 """
 
 from edgekube.api.edge.pod_config import SERVER_ONLY
-from edgekube.api.edge.pod_rollouts import ANNOTATIONS, REPLACES_ANNOTATION
+from edgekube.api.edge.pod_rollouts import ANNOTATIONS, DOWNLOADS_FOR_ANNOTATION, REPLACES_ANNOTATION
 from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
@@ -29,6 +30,12 @@ class PodUpdateAnnotations:
             return
         new = _annotations(attributes.obj)
         old = _annotations(attributes.old or {})
+        is_changed = new.get(DOWNLOADS_FOR_ANNOTATION) != old.get(DOWNLOADS_FOR_ANNOTATION)
+        if is_changed and not self._controls_rollouts(attributes):
+            raise attributes.forbid(
+                f"metadata.annotations[{DOWNLOADS_FOR_ANNOTATION}]: only the server sets or removes this "
+                "annotation, during an update. Leave it unchanged"
+            )
         for name in (*ANNOTATIONS, *SERVER_ONLY):
             if name not in new or new[name] == old.get(name):
                 continue

@@ -43,6 +43,8 @@ class Advanced(Generic[W]):
     templates: RevisionTemplates
     collisions: int
     directions: Directions
+    workload: Workload | None
+    """The workload as its rollout has seen it, or None if it is not being updated."""
 
     @property
     def requeue_after(self) -> float | None:
@@ -90,6 +92,7 @@ class RevisionedWorkloads(Generic[W]):
         history, collisions = await self._revisions.sync(owner, previous_collisions, known=known)
         templates = RevisionTemplates(history)
         directions = Directions()
+        workload = None
         if self.rollouts.concerns(owner, is_outdated=has_outdated_pod(pods, templates)):
             workload = prepared.describe(describe(owner, pods, templates=templates))
             directions = await self.rollouts.reconcile(workload)
@@ -101,6 +104,7 @@ class RevisionedWorkloads(Generic[W]):
             templates=templates,
             collisions=collisions,
             directions=directions,
+            workload=workload,
         )
 
     async def truncate(self, advanced: Advanced[W], live: set[str]) -> None:

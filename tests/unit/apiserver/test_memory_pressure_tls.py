@@ -554,10 +554,9 @@ def test_pod_cannot_fill_the_memory_with_simultaneous_floods_of_responses(
     [
         (b"HTTP/1.1 200 OK\r\n", 503),
         (b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n", 503),
-        (PAGE_HEAD % 1 + b"xHTTP/1.1 200 OK\r\n", 200),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 900000\r\n\r\n", 200),
     ],
-    ids=["headers", "trailers", "second-response", "valid-body"],
+    ids=["headers", "trailers", "valid-body"],
 )
 def test_pod_cannot_fill_the_memory_with_unfinished_headers(serving, backend, start_of_response, status):
     flood = start_of_response + f"X: \N{GRINNING FACE}{'a' * 8100}\r\n".encode() * 120

@@ -23,7 +23,7 @@ from edgekube.server.controllers.failed_pods import ReplacementBackoff
 from edgekube.server.controllers.pod_creation import PodControl, create_in_batches, reporting_refusal
 from edgekube.server.controllers.revisioned_workloads import Postponed, RevisionedWorkloads
 from edgekube.server.controllers.rollouts.outcome import outcome_of
-from edgekube.server.controllers.rollouts.reconciler import earliest
+from edgekube.server.controllers.rollouts.reconciler import MIN_REQUEUE_SECONDS, earliest
 from edgekube.server.controllers.rollouts.recreation import returning_to
 from edgekube.server.controllers.rollouts.workload import without_successors
 
@@ -95,6 +95,8 @@ class DaemonSetReconciler:
             staged_owner=owner_on if directions.rollout else None,
         )
         planned = plan(observed)
+        kept = await self.workloads.rollouts.irreplaceable(advanced.workload, planned.outdated[:BURST])
+        planned.delete = [pod for pod in planned.delete if pod.metadata.uid not in kept]
         async with reporting_refusal(
             lambda _error: self._writer.update_status(owner, status(observed, advanced.collisions))
         ):
@@ -103,7 +105,9 @@ class DaemonSetReconciler:
             await self._writer.update_status(owner, status(observed, advanced.collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}
             await self.workloads.truncate(advanced, templates.names(live))
-        return earliest(planned.requeue_after, backoff_delay, advanced.requeue_after)
+        # The next plan holds the kept pods, and can update other nodes instead.
+        replan_delay = MIN_REQUEUE_SECONDS if kept else None
+        return earliest(planned.requeue_after, backoff_delay, advanced.requeue_after, replan_delay)
 
     async def _apply_plan(
         self, owner: apps_v1.DaemonSet, planned: Plan, pod_for: Callable[[str], core_v1.Pod]

@@ -54,6 +54,8 @@ class Plan:
 
     create: list[str] = field(default_factory=list)
     delete: list[core_v1.Pod] = field(default_factory=list)
+    outdated: list[core_v1.Pod] = field(default_factory=list)
+    """The pods in `delete` that a rolling update stops before their replacements exist."""
     failed: list[core_v1.Pod] = field(default_factory=list)
     requeue_after: float | None = None
 
@@ -188,7 +190,8 @@ def _rolling_update(observed: ObservedDaemonSet, planned: Plan, nodes: Sequence[
     unavailable = [pod for _, pod in old if not is_available(observed, pod)]
     available = [pod for _, pod in old if is_available(observed, pod)]
     # Replacing a pod that is already unavailable does not count against maxUnavailable.
-    planned.delete += [*unavailable, *available[: max(0, max_unavailable - missing)]]
+    planned.outdated = [*unavailable, *available[: max(0, max_unavailable - missing)]]
+    planned.delete += planned.outdated
 
 
 def _non_terminating_pods(node: _DaemonNode) -> list[core_v1.Pod]:

@@ -22,10 +22,11 @@ from edgekube.server.controllers.nodes.health import is_node_ready
 from edgekube.server.controllers.pods import is_active
 from edgekube.server.controllers.rollouts.fit import nowhere
 from edgekube.server.controllers.rollouts.placement import PlacementChecks
-from edgekube.server.controllers.rollouts.pod_writer import StepWriter
+from edgekube.server.controllers.rollouts.pod_writer import StepWriter, without_random_name
 from edgekube.server.controllers.rollouts.steps import Step
 from edgekube.server.controllers.rollouts.workload import Workload
 
+NAME_PREFIX = "download-"
 RETRY_SECONDS = 300.0
 """The age at which a rejected or evicted download pod is replaced. Until then, its message is a problem."""
 
@@ -36,7 +37,7 @@ def download_pod(workload: Workload, old: core_v1.Pod, *, new: core_v1.Pod, node
     first = new.spec.containers[0]
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            generate_name="download-",
+            generate_name=NAME_PREFIX,
             namespace=old.metadata.namespace,
             annotations={DOWNLOADS_FOR_ANNOTATION: f"{owner.kind}/{owner.metadata.name}"},
             owner_references=(controller_reference(old),),
@@ -66,7 +67,6 @@ class DownloadPods:
         self._nodes = context.informers.of(core.NODES)
         self._by_workload = context.informers.index(core.PODS, _workload_of)
         self._writer = ObjectWriter(context.client, self._pods)
-        self._events = context.events.recorder("rollout-controller")
         self._times = context.recorded_times()
 
     def watch(self, controller: Controller[Key]) -> None:
@@ -110,13 +110,10 @@ class DownloadPods:
             elif not self._is_online(node):
                 held[old.metadata.uid] = nowhere(old, f"would run on node {node}, which is offline").message
             elif node != old.spec.node_name or not alone.may_download:
-                download = download or await self._start(workload, step, node=node, writer=writer)
-                if download is not None and not is_active(download):
-                    reason = f"cannot be downloaded on node {node}: {download.status.message.rstrip('.')}"
-                    held[old.metadata.uid] = nowhere(old, reason).message
-                    await self._delete_for_retry(download)
-                elif download is not None and not _has_images(download):
-                    held[old.metadata.uid] = ""
+                if download is None:
+                    held[old.metadata.uid] = await self._start(workload, step, node=node, writer=writer)
+                elif not (is_active(download) and _has_images(download)):
+                    held[old.metadata.uid] = await self._check_unfinished(download, old)
             if held and alone.node:
                 # This pod's node was chosen as if the pods before it had already moved.
                 held.setdefault(old.metadata.uid, "")
@@ -141,15 +138,17 @@ class DownloadPods:
                 downloads[step.replica.pod.metadata.uid] = pod
         return downloads
 
-    async def _delete_for_retry(self, download: core_v1.Pod) -> None:
-        """Delete an ended download pod if it is old enough, so that the next reconcile starts another."""
+    async def _check_unfinished(self, download: core_v1.Pod, old: core_v1.Pod) -> str:
+        """Return "", or a message if a download pod has ended. Such a pod is later deleted for a retry."""
+        if is_active(download):
+            return ""
         if self._times.now() - self._times.parse(download.metadata.creation_timestamp) >= RETRY_SECONDS:
             await self._writer.delete(download)
+        cause = download.status.message.rstrip(".")
+        return nowhere(old, f"cannot be downloaded on node {download.spec.node_name}: {cause}").message
 
-    async def _start(
-        self, workload: Workload, step: Step, *, node: str, writer: StepWriter
-    ) -> core_v1.Pod | None:
-        """Create a download pod on a node. Return None if the API server rejects it."""
+    async def _start(self, workload: Workload, step: Step, *, node: str, writer: StepWriter) -> str:
+        """Create a download pod on a node. Return "", or a message if the API server rejects it."""
         _, replica, goal = step
         try:
             new = await writer.preview(replica, goal)
@@ -157,15 +156,16 @@ class DownloadPods:
         except StatusError as error:
             if not is_rejection(error):
                 raise
-            # A quota that has no room for another pod must not block the update.
-            self._events.warning(
-                workload.owner, "UpdateDownloadFailed", f"Node {node} cannot download first: {error}"
+            reason = (
+                f"needs a download pod on node {node}. Allow that pod, or delete pod "
+                f"{replica.pod.metadata.name} to skip the download. "
+                f"The API server rejects it: {without_random_name(error, NAME_PREFIX)}"
             )
-            return None
+            return nowhere(replica.pod, reason).message
         await writer.request_download(
             pod, replica, goal=dataclasses.replace(goal, window=None, keeps_node=True)
         )
-        return pod
+        return ""
 
     def _is_online(self, name: str) -> bool:
         node = self._nodes.get(Key("", name))

@@ -21,10 +21,12 @@ from edgekube.client.control.writer import ObjectWriter, metadata_patch
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.server.controllers.controller_revisions import REVISION_LABEL
 from edgekube.server.controllers.daemonset.daemon_pods import GENERATION
+from edgekube.server.controllers.rollouts.quotas import quota_refusal
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
 from edgekube.server.controllers.rollouts.workload import Replica, Workload, policy_name
 from edgekube.server.controllers.template_hash import HASH_LABEL
 
+_PREVIEW_PREFIX = "preview-"
 _NO_UPDATE = {pod_rollouts.UPDATE_ANNOTATION: None, pod_rollouts.IN_PLACE_ANNOTATION: None}
 
 
@@ -49,6 +51,7 @@ class StepWriter:
         self._min_ready_seconds = min_ready_seconds
         self._previews: dict[tuple[str, str], core_v1.Pod] = {}
         self._rejections: dict[tuple[str, str], StatusError] = {}
+        self._quota_refusals: dict[str, str] = {}
 
     async def apply(self, step: Step, *, may_overlap: bool = False) -> None:
         """Carry out a step. `may_overlap` is whether a successor fits beside its predecessor.
@@ -88,7 +91,7 @@ class StepWriter:
         key = (goal.revision, replica.node)
         if key not in self._previews:
             pod = self._workload.new_pod(goal.revision, replica.node or "unscheduled")
-            meta = replace(pod.metadata, name="", generate_name="preview-", owner_references=())
+            meta = replace(pod.metadata, name="", generate_name=_PREVIEW_PREFIX, owner_references=())
             try:
                 pod = await self._client.create(core.PODS, replace(pod, metadata=meta), dry_run=True)
             except StatusError as error:
@@ -107,15 +110,24 @@ class StepWriter:
     async def rejection(self, replica: Replica, goal: Goal) -> str:
         """Return why admission will refuse a previewed pod even after the old one has ended, or ""."""
         error = self._rejections.get((goal.revision, replica.node))
-        if error is None or error.problem_reason == "QuotaExceeded":
+        if error is None:
             return ""
+        if error.problem_reason == "QuotaExceeded":
+            # A rollback may need no new pod, and the pod that it replaces does not work anyway.
+            return "" if goal.is_recovery else await self._quota_refusal(replica, goal)
         if error.problem_reason == "PolicyDenied" and replica.revision in self._workload.revisions:
             # A webhook or a policy may refuse every preview, because of its name or because it has no owner.
             await self.preview(replica, dataclasses.replace(goal, revision=replica.revision))
             if (replica.revision, replica.node) in self._rejections:
                 return ""
-        # The random name would change the message at each check.
-        return re.sub(r'"preview-\w+"', '"preview"', str(error))
+        return without_random_name(error, _PREVIEW_PREFIX)
+
+    async def _quota_refusal(self, replica: Replica, goal: Goal) -> str:
+        if goal.revision not in self._quota_refusals:
+            new = await self.preview(replica, goal)
+            quotas = await self._client.list(core.RESOURCE_QUOTAS, namespace=replica.pod.metadata.namespace)
+            self._quota_refusals[goal.revision] = quota_refusal(self._workload, new, quotas=quotas.items)
+        return self._quota_refusals[goal.revision]
 
     def _successor(self, replica: Replica, goal: Goal, *, may_overlap: bool) -> core_v1.Pod:
         pod = self._workload.new_pod(goal.revision, replica.node)
@@ -227,6 +239,11 @@ class StepWriter:
             ]
             patch["spec"] = {"containers": containers}
         await self._writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH)
+
+
+def without_random_name(error: StatusError, prefix: str) -> str:
+    """Return an error's message without the generated name of a pod, which changes at each attempt."""
+    return re.sub(rf"\b{prefix}\w{{5}}\b", prefix.rstrip("-"), str(error))
 
 
 def pod_update(

@@ -64,7 +64,7 @@ from edgekube.server.controllers.rollouts.recreation import (
     stranded_claims,
     with_inheritance,
 )
-from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Step
+from edgekube.server.controllers.rollouts.steps import REPLACEMENTS, Action, Goal, Step
 from edgekube.server.controllers.rollouts.workload import (
     INTERRUPTED,
     Fit,
@@ -72,6 +72,7 @@ from edgekube.server.controllers.rollouts.workload import (
     Workload,
     policy_name,
     preferring_node,
+    replicas_of,
     update_id,
 )
 
@@ -271,6 +272,39 @@ class RolloutReconciler:
             return dataclasses.replace(directions, offline_nodes=frozenset(offline))
         return await self._download_first(workload, nodes, memory=memory)
 
+    async def irreplaceable(self, workload: Workload | None, pods: Sequence[core_v1.Pod]) -> set[str]:
+        """Check pods just before a rolling update deletes them, because their nodes may have filled up.
+
+        Call this after `reconcile`. Later reconciles hold and report the pods that this check has found.
+
+        Returns:
+            The UIDs of the working pods whose next version can no longer start on their node.
+        """
+        if workload is None or not pods:
+            return set()
+        writer = self._download_writer(workload)
+        placements = self._memories[key_of(workload.owner)].placements
+        goal = Goal(revision=workload.revision, id="")
+        downloading = {pod.metadata.uid for pod in pods if UPDATE_ANNOTATION in pod.metadata.annotations}
+        kept = set()
+        for replica in (each for each in replicas_of(workload) if each.pod.metadata.uid in downloading):
+            step = Step(Action.DOWNLOAD, replica, goal)
+            fit = await self._check(workload, step, writer=writer, placements=placements)
+            if fit.is_refused and not fit.node:
+                kept.add(replica.pod.metadata.uid)
+        return kept
+
+    def _download_writer(self, workload: Workload) -> StepWriter:
+        """Return the writer for a workload without a policy, which has no trials."""
+        return StepWriter(
+            self._client,
+            self._pods,
+            workload=workload,
+            ready_timeout_seconds=0,
+            min_ready_seconds=0,
+            timestamp=format_time(self._clock()),
+        )
+
     def _report(self, key: Key, obstacles: Sequence[str]) -> None:
         """Raise or clear a workload's problem that no StagedRollout shows."""
         subject = Subject(self._kind, *key)
@@ -295,14 +329,7 @@ class RolloutReconciler:
             workload, missing_config=lambda _revision, _node: missing, pushes_of=lambda _revision: pushes
         )
         planned = download_first.plan(workload, nodes)
-        writer = StepWriter(
-            self._client,
-            self._pods,
-            workload=workload,
-            ready_timeout_seconds=0,
-            min_ready_seconds=0,
-            timestamp=format_time(self._clock()),
-        )
+        writer = self._download_writer(workload)
         retry = await self._apply(workload, planned.steps, writer=writer, memory=memory)
         if any(step.action is Action.DOWNLOAD for step in planned.steps):
             message = "The pods keep running until their nodes have downloaded the new images"
@@ -403,6 +430,9 @@ class RolloutReconciler:
             workload, recreations, writer=writer, placements=memory.placements
         )
         self._report(key_of(owner), list(filter(None, waiting.values())))
+        if waiting:
+            # This wait is no stall. It has its own problem, and so has a download that takes too long.
+            memory.idle_since = now
         delayed, backoff_delay = self._delayed_repeats(owner, planned.steps, memory=memory)
         skipped = delayed.union(waiting)
         # A recreated pod has no trial, so it still looks ready if it has disconnected its node.

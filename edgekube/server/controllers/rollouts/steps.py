@@ -28,6 +28,7 @@ from edgekube.server.controllers.rollouts.workload import (
     waiting_reasons,
 )
 
+_MOVING = "The pod moves to another node as soon as that node has the images."
 MAX_MESSAGE_CHARACTERS = 300
 """The limit for a message from a node, so that the status of a large fleet stays small."""
 _CANNOT_START = frozenset(
@@ -186,13 +187,14 @@ def _decide_running(workload: Workload, replica: Replica, *, goal: Goal) -> Deci
     if condition.status != "True":
         return _decide_download(condition, goal.id)
     action = _replacement(workload, replica, revision=goal.revision)
-    return Decision("Switching", pod_rollouts.WAITING, "The node is about to switch.", action)
+    message = _MOVING if fit.destination is Destination.ELSEWHERE else "The node is about to switch."
+    return Decision("Switching", pod_rollouts.WAITING, message, action)
 
 
 def _decide_move(goal: Goal) -> Decision:
     """Replace a pod that must leave its node, although that node cannot download the new images first."""
     if goal.window is None:
-        return Decision("Switching", "Recreating", "The pod is being moved to another node.", Action.RECREATE)
+        return Decision("Switching", "Recreating", _MOVING, Action.RECREATE)
     # A node reports its maintenance window only in the response to a download.
     message = (
         "The pod must move to another node with a new pull Secret. "

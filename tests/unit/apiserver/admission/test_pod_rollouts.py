@@ -3,7 +3,12 @@
 import pytest
 
 from edgekube.api.edge.pod_config import SERVER_ONLY
-from edgekube.api.edge.pod_rollouts import IN_PLACE_ANNOTATION, REPLACES_ANNOTATION, UPDATE_ANNOTATION
+from edgekube.api.edge.pod_rollouts import (
+    DOWNLOADS_FOR_ANNOTATION,
+    IN_PLACE_ANNOTATION,
+    REPLACES_ANNOTATION,
+    UPDATE_ANNOTATION,
+)
 from edgekube.apiserver.base.user import User
 
 PODS = "/api/v1/namespaces/default/pods"
@@ -21,13 +26,17 @@ def annotated(pod, annotations):
     return {**pod, "metadata": {**pod["metadata"], "annotations": annotations}}
 
 
-@pytest.mark.parametrize("name", [UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION, *SERVER_ONLY])
-async def test_owner_of_a_namespace_can_keep_or_remove_an_annotation_but_not_set_it(api, name):
+async def make_tenant_admin(api):
     role = {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": "rbac.authorization.k8s.io"}
     subjects = [{"kind": "User", "name": "tenant"}]
     await api.post(BINDINGS, {"metadata": {"name": "tenant"}, "roleRef": role, "subjects": subjects})
     # A list request waits until the cache contains the binding.
     await api.get(BINDINGS)
+
+
+@pytest.mark.parametrize("name", [UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION, *SERVER_ONLY])
+async def test_owner_of_a_namespace_can_keep_or_remove_an_annotation_but_not_set_it(api, name):
+    await make_tenant_admin(api)
     refusals = [await api.post(PODS, annotated(POD, {name: "forged"}), user=TENANT, code=403)]
     pod = await api.post(PODS, POD, user=TENANT)
     pod = await api.put(f"{PODS}/app", annotated(pod, {name: "{}"}))
@@ -51,9 +60,22 @@ async def test_controller_cannot_copy_an_update_from_a_template(api):
     await api.post(PODS, annotated(POD, {REPLACES_ANNOTATION: "{}"}))
 
 
-@pytest.mark.parametrize("name", SERVER_ONLY)
+@pytest.mark.parametrize("name", [*SERVER_ONLY, DOWNLOADS_FOR_ANNOTATION])
 async def test_template_cannot_have_an_annotation_that_controllers_add_to_pods(api, name):
     path = "/api/v1/namespaces/default/podtemplates"
     forged = {"metadata": {"name": "app"}, "template": annotated(POD, {name: "{}"})}
     assert "only the server" in (await api.post(path, forged, code=422))["message"]
     await api.post(path, {**forged, "template": POD})
+
+
+async def test_owner_of_a_namespace_cannot_evade_a_quota_with_a_download_pod(api):
+    await make_tenant_admin(api)
+    download = annotated(POD, {DOWNLOADS_FOR_ANNOTATION: "Deployment/app"})
+    refusals = [await api.post(PODS, download, user=TENANT, code=403)]
+    pod = await api.post(PODS, download)
+    refusals += [
+        await api.put(f"{PODS}/{path}", annotated(pod, {}), user=TENANT, code=403)
+        for path in ("app", "app/status")
+    ]
+    assert all(DOWNLOADS_FOR_ANNOTATION in refusal["message"] for refusal in refusals)
+    await api.put(f"{PODS}/app", annotated(pod, {**pod["metadata"]["annotations"], "a": "b"}), user=TENANT)

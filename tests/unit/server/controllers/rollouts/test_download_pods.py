@@ -116,11 +116,14 @@ async def test_pod_is_kept_and_the_download_is_repeated_if_the_node_ends_it(
     assert writer.delete.called == is_repeated
 
 
-async def test_full_quota_releases_the_pod_but_an_outage_of_the_api_does_not(writer):
-    writer.create.side_effect = [ServiceUnavailable("no store"), Forbidden("exceeded quota")]
+async def test_pod_is_kept_and_reported_if_the_api_server_rejects_the_download_pod(writer):
+    writer.create.side_effect = [ServiceUnavailable("no store"), Forbidden('pods "download-x7k2p" is denied')]
     with pytest.raises(ServiceUnavailable):
         await held_pods(writer)
-    assert not await held_pods(writer)
+    assert await reasons_to_wait(writer, []) == {
+        "a": "Pod a is kept. Its next version needs a download pod on node b. Allow that pod, or delete "
+        'pod a to skip the download. The API server rejects it: pods "download" is denied.'
+    }
 
 
 async def test_rejected_preview_is_left_to_the_step_that_reports_it(writer):

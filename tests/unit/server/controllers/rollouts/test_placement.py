@@ -164,6 +164,44 @@ async def test_pod_without_a_policy_is_also_kept_if_its_next_version_fits_nowher
     await fleet.settle({GOOD: 1}, 30)
 
 
+@pytest.mark.parametrize("kind", ["Deployment", extended("DaemonSet"), extended("StatefulSet")])
+async def test_pod_is_kept_only_if_its_next_version_exceeds_a_quota_by_itself(cluster, kind):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
+    await cluster.create(core.RESOURCE_QUOTAS, "one", spec={"hard": {"pods": "1", "requests.memory": "64Mi"}})
+    await asyncio.sleep(5)
+    before = fleet.containers()
+    await fleet.update(image=GOOD, resources={"requests": {"memory": "65Mi"}})
+    await asyncio.sleep(20)
+    assert fleet.containers() == before
+    await fleet.update(resources={"requests": {"memory": "64Mi"}})
+    await fleet.settle({GOOD: 1}, 60)
+
+
+async def test_daemon_pod_is_kept_if_its_node_fills_up_during_the_download(cluster):
+    fleet = Fleet(cluster, "DaemonSet")
+    await fleet.add_boards(1)
+    await fleet.deploy(policy="")
+    machine = fleet.boards["pi000"].machine
+    machine.pull_errors["shop"] = "no such host"
+    machine.unreachable.add("shop")
+    port = {"containerPort": 53, "hostPort": 53}
+    await fleet.update(image=GOOD, ports=[port])
+    await asyncio.sleep(5)
+    neighbor = {"name": "main", "image": "fake/sleep", "ports": [port]}
+    await cluster.create(
+        core.PODS, "dns", spec={"containers": [neighbor], "automountServiceAccountToken": False}
+    )
+    await asyncio.sleep(5)
+    machine.pull_errors.clear()
+    machine.unreachable.clear()
+    await asyncio.sleep(60)
+    assert fleet.images() == {"pi000": OLD}
+    await cluster.client.delete(core.PODS, Key("default", "dns"))
+    await fleet.settle({GOOD: 1}, 60)
+
+
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
 async def test_drained_pod_keeps_its_version_while_it_waits_for_its_only_node(cluster, kind):
     fleet = await start_app(await fleet_with_volume(cluster, kind, boards=1), **VOLUME)

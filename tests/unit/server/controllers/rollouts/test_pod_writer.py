@@ -21,6 +21,8 @@ from edgekube.api.edge.pod_rollouts import (
     update_of,
 )
 from edgekube.api.errors import Forbidden, ServiceUnavailable
+from edgekube.api.types.core_v1 import ResourceQuota, ResourceQuotaStatus
+from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.server.controllers.rollouts import pod_writer
 from edgekube.server.controllers.rollouts.steps import Action, Goal, Step
 from edgekube.server.controllers.rollouts.workload import replicas_of
@@ -168,7 +170,6 @@ DENIED = Forbidden("denied", problem_reason="PolicyDenied")
         "webhook denies the new version": (DENIED, pod("a"), True),
         "webhook denies every preview": (DENIED, DENIED, False),
         "both versions are forbidden": (Forbidden("denied"), Forbidden("denied"), True),
-        "quota": (Forbidden("full", problem_reason="QuotaExceeded"), pod("a"), False),
     },
 )
 @pytest.mark.usefixtures("writer")
@@ -180,6 +181,23 @@ async def test_pod_without_a_policy_is_kept_only_if_admission_will_reject_its_re
     )
     await subject.preview(replica, GOAL)
     assert bool(await subject.rejection(replica, GOAL)) == is_kept
+
+
+@pytest.mark.parametrize("is_recovery", [False, True])
+@pytest.mark.usefixtures("writer")
+async def test_quota_that_is_too_small_stops_an_update_but_not_a_rollback(is_recovery):
+    app = workload([pod("a")])
+    (replica,) = replicas_of(app)
+    limit = {"pods": "0"}
+    quota = ResourceQuota(
+        metadata=ObjectMeta(name="none"), status=ResourceQuotaStatus(hard=limit, used=limit)
+    )
+    client = AsyncMock(create=AsyncMock(side_effect=Forbidden("full", problem_reason="QuotaExceeded")))
+    client.list.return_value.items = [quota]
+    subject = pod_writer.StepWriter(client, None, workload=app, **TIMES)
+    goal = dataclasses.replace(GOAL, is_recovery=is_recovery)
+    await subject.preview(replica, goal)
+    assert ("exceeded quota: none" in await subject.rejection(replica, goal)) != is_recovery
 
 
 async def test_images_for_a_rollback_are_stored_or_the_outage_is_raised(writer):

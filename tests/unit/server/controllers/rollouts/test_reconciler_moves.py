@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
-from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.kinds.core_v1 import NODES, RESOURCE_QUOTAS
 from edgekube.api.resource import Key
 from tests.support.rollouts import APP, GOOD, OLD, Fleet, until
 from tests.support.simulated_cluster import template
@@ -107,6 +107,15 @@ async def test_download_on_a_cordoned_node_releases_no_pod(cluster, kind, spec):
     await cordon(cluster, first)
     unblock(fleet, first)
     await assert_waits_for(fleet, *TARGETS - {first})
+
+
+async def test_full_quota_does_not_prevent_the_download(cluster):
+    fleet = await start(cluster, "Deployment", **RECREATE)
+    await cluster.create(RESOURCE_QUOTAS, "one", spec={"hard": {"pods": "1", "count/pods": "1"}})
+    await cordon(cluster, "pi002")
+    await asyncio.sleep(5)
+    await move(fleet)
+    await assert_waits_for(fleet, "pi001")
 
 
 async def test_pod_waits_if_its_own_node_is_cordoned_during_the_download(cluster):

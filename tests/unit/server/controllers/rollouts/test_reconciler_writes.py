@@ -279,6 +279,13 @@ async def test_stall_is_measured_from_the_last_progress(rollout):
     assert any([await is_stalled(now) for now in range(5600, 7000, 300)])
 
 
+async def test_wait_for_a_download_on_another_node_is_no_stall(rollout, monkeypatch):
+    monkeypatch.setattr(reconciler.DownloadPods, "sync", AsyncMock(return_value={"a": ""}))
+    for now in range(5000, 7000, 200):
+        rollout.clock.return_value = now
+        assert (await rollout.reconcile(PODS)).rollout.status.reason != "Stalled"
+
+
 async def test_running_and_new_pods_keep_the_image_for_a_rollback(rollout):
     await rollout.reconcile(PODS)
     directions = await rollout.reconcile([*PODS[1:], pod("a", "new")])
