@@ -9,16 +9,16 @@ from functools import partial
 
 import msgspec
 
-from edgekube.api.edge.staged_rollouts import FINAL_NODE_STATES, NODE_OFFLINE, POLICY_ANNOTATION, rollout_name
-from edgekube.api.helpers.rollouts import Workload, ready_and_desired, remaining_work, rollout_obstacle
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, rollout_name
+from edgekube.api.helpers.rollouts import Workload
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
-from edgekube.api.types.apps_v1 import DaemonSet
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
 from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
 from edgekube.cli.progress import retry_during_outage
 from edgekube.cli.rollout import workloads
 from edgekube.cli.rollout.revisions import history_rows
+from edgekube.cli.rollout.state import read_state
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
 
@@ -55,7 +55,8 @@ def add_status(parser: argparse.ArgumentParser) -> None:
         """
         The exit code is 1 if the rollout has failed or was rolled back. For a staged rollout, the command
         also shows each wave and node. Without --timeout, it fails when the rollout has been blocked or
-        paused for two minutes, or when the server has been unavailable for 15 minutes.
+        paused for two minutes, or when the server has been unavailable for 15 minutes. A first revision is
+        blocked while `edgekube status` reports why its pods cannot start.
         """,
         examples="""
         # Show the current state
@@ -111,7 +112,7 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
             name = Name(kind, workload.metadata.namespace, workload.metadata.name)
             policy = workload.metadata.annotations.get(POLICY_ANNOTATION, "")
             rollout = rollouts.get((name.namespace, rollout_name(kind, name.name))) if policy else None
-            phase, message = state_of(workloads.Target(name, workload, rollout))
+            phase, message = read_state(session, workloads.Target(name, workload, rollout))
             items.append({"workload": str(name), "policy": policy, "phase": phase, "message": message})
     print_records(options, items, empty=f"There are no workloads in {namespace or 'any namespace'}.")
 
@@ -119,7 +120,7 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
 def run_status(session: Session, options: argparse.Namespace) -> int:
     """Print the progress of one rollout."""
     target = workloads.find(session, options.workload)
-    phase, message = state_of(target)
+    phase, message = read_state(session, target)
     deadline = deadline_after(options.timeout)
     printed = ""
     progressed_at = time.monotonic()
@@ -133,13 +134,12 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
             printed = message
         time.sleep(workloads.POLL_SECONDS)
         outage_seconds = deadline - time.monotonic() if options.timeout else MAX_OUTAGE_SECONDS
-        target = retry_during_outage(
-            partial(workloads.read, session, target.name),
+        target, phase, message = retry_during_outage(
+            partial(_read_again, session, target.name),
             outage_seconds,
             interval=workloads.POLL_SECONDS,
             announce=True,
         )
-        phase, message = state_of(target)
     details = msgspec.to_builtins(target.rollout.status) if target.rollout else {}
     if not print_data(options, {**details, "phase": phase, "message": message}):
         print(escape_controls(f"{phase}: {message}"))
@@ -154,6 +154,11 @@ def run_status(session: Session, options: argparse.Namespace) -> int:
     return int(phase in FAILED_PHASES)
 
 
+def _read_again(session: Session, name: Name) -> tuple[workloads.Target, str, str]:
+    target = workloads.read(session, name)
+    return target, *read_state(session, target)
+
+
 def run_history(session: Session, options: argparse.Namespace) -> None:
     """List the revisions of a workload, and the latest decisions of its rollouts."""
     target = workloads.find(session, options.workload)
@@ -166,68 +171,6 @@ def run_history(session: Session, options: argparse.Namespace) -> None:
         print()
         rows = [[each.time, each.revision, each.subject, each.state, each.message] for each in decisions]
         print_table(["TIME", "HASH", "SUBJECT", "STATE", "MESSAGE"], rows)
-
-
-def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
-    if staged.config_obstacle:
-        return "Blocked", staged.config_obstacle
-    if staged.phase != "Complete":
-        return staged.phase, staged.message
-    if staged.reason == "TooManyFailures":
-        return "Failed", staged.message
-    # A revision is stable before it runs everywhere, for example after `undo` or `unpin`.
-    if late := next((node for node in staged.nodes if node.state not in FINAL_NODE_STATES), None):
-        message = f"{staged.message} Node {late.name} is {late.state.lower()}. {late.message}"
-        return "Blocked" if staged.reason else "Progressing", message.rstrip()
-    return "Complete", staged.message
-
-
-def _awaits_pods(staged: StagedRolloutStatus, workload: Workload) -> bool:
-    """Return whether a complete rollout lacks ready pods that no offline or failed node explains."""
-    if _staged_state(staged)[0] != "Complete":
-        return False
-    working = [
-        node
-        for node in staged.nodes
-        if node.state not in {"Offline", "Failed"} and node.reason != NODE_OFFLINE
-    ]
-    excused_count = len(staged.nodes) - len(working)
-    if any(node.reason == "NotReady" for node in working):
-        return True
-    # The list of nodes shows neither the pods that have no node yet, nor the number of pods on a node.
-    ready, desired = ready_and_desired(workload)
-    if excused_count and any(node.soaked for node in staged.nodes):
-        return ready < min(desired, len(working))
-    return not working or ready < min(desired, max(desired - excused_count, len(working)))
-
-
-def _state_without_remaining_work(target: workloads.Target) -> tuple[str, str]:
-    ready, _ = ready_and_desired(target.workload)
-    if ready:
-        return "Complete", "The pods are updated and ready."
-    if not isinstance(target.workload, DaemonSet):
-        return "Complete", "The workload has no pods."
-    nodes = target.rollout.status.nodes if target.rollout else ()
-    # A DaemonSet does not count its offline nodes.
-    if any(node.state == "Offline" or node.reason == NODE_OFFLINE for node in nodes):
-        return "Progressing", "The pods start when one of their nodes is online."
-    return "Complete", "The DaemonSet has no pods, because it selects no node that is online."
-
-
-def state_of(target: workloads.Target) -> tuple[str, str]:
-    """Return the phase of a workload's rollout, and a sentence that explains it."""
-    if target.rollout and not _awaits_pods(target.rollout.status, target.workload):
-        return _staged_state(target.rollout.status)
-    workload = target.workload
-    if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
-        return "Progressing", "The server has not processed the latest change yet."
-    if not (remaining := remaining_work(workload)):
-        return _state_without_remaining_work(target)
-    if any(each.reason == "ProgressDeadlineExceeded" for each in workload.status.conditions):
-        return "Failed", f"The progress deadline has passed. {remaining} To see why, run: edgekube status"
-    if obstacle := rollout_obstacle(workload):
-        return "Paused", f"{remaining} {obstacle}"
-    return "Progressing", f"{remaining} If this lasts, run: edgekube status" if target.rollout else remaining
 
 
 def node_rows(status: StagedRolloutStatus, *, all_nodes: bool) -> list[list[str]]:
