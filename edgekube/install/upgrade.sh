@@ -11,7 +11,8 @@
 # SECONDS is the time that the services get to start, and then again to become healthy. EDGEKUBE_CHANGE_ID is recorded
 # as the ID of the change. An undo is a change like any other, with its own ID, and it ends with the state `succeeded`.
 #
-# The key in EDGEKUBE_KEYRING, or else the last key that this machine has used, must have signed SOURCE.
+# The key in EDGEKUBE_KEYRING, or else the key that this machine trusts, must have signed SOURCE. A new key replaces the
+# trusted one when the upgrade succeeds. A later rollback or undo keeps it, because the old key may have been stolen.
 # EDGEKUBE_REQUIRE_SIGNATURE=1 overrides that variable, and accepts only the key that this machine already trusts.
 #
 # With EDGEKUBE_REQUIRE_CONFIRMATION=1, a healthy change is kept only if the caller then deletes the file $UNCONFIRMED
@@ -44,6 +45,9 @@ LAST=$FOLDER/last
 OLDEST=$FOLDER/oldest
 UNDO=$FOLDER/undo
 UNCONFIRMED=$WORK/unconfirmed
+KEYRING=$FOLDER/keyring.gpg
+# This file exists while an upgrade is on trial whose key this machine does not trust yet.
+NEW_KEYRING=$WORK/keyring.gpg
 # The installer of a release saves its key here.
 APT_KEYRING=/etc/apt/keyrings/edgekube.gpg
 CONFIG=/etc/edgekube/config.yaml
@@ -74,6 +78,8 @@ boot_id() { cat /proc/sys/kernel/random/boot_id; }
 # A plain `sync` would also wait for the volumes of pods, such as an NFS share that is unreachable.
 sync_system() { sync --file-system /etc /usr /var/lib $FOLDER; }
 installed_version() { dpkg-query -W -f '${Version}' edgekube 2>/dev/null || true; }
+is_held() { [ "$(dpkg-query -W -f '${db:Status-Want}' edgekube 2>/dev/null)" = hold ]; }
+key_checksum() { cat $KEYRING 2>/dev/null | sha256sum; }
 
 # Print a variable of the services. xargs removes the quotes, and unlike the shell, it expands nothing.
 service_variable() { sed -n "s/^\s*$1=//Ip" /etc/default/edgekube 2>/dev/null | tail -n 1 | xargs || true; }
@@ -146,8 +152,20 @@ repack() {
 # Save the files that `edgekube install` writes.
 save_settings() {
     cp $CONFIG $BEFORE/config.yaml
-    tar -cPf $BEFORE/settings.tar $(ls $CONFIG /etc/edgekube/fixed-settings.json \
-        $UNITS/edgekube.slice $UNITS/edgekube-*.service | grep -v -e $ROLLBACK -e $BOOT_CHECK)
+    links=$(printf "$UNITS/multi-user.target.wants/%s\n" $SERVICES)
+    tar -cPf $BEFORE/settings.tar $(ls $CONFIG /etc/edgekube/fixed-settings.json $links \
+        $UNITS/edgekube.slice $UNITS/edgekube-*.service 2>/dev/null | grep -v -e $ROLLBACK -e $BOOT_CHECK)
+}
+
+# Restore the saved files, and remove the services that `edgekube install` has added since then.
+restore_settings() {
+    tar -xPf $BEFORE/settings.tar
+    for file in $(grep -sl '^# Written by `edgekube install`' $UNITS/edgekube-*.service); do
+        if ! tar -tPf $BEFORE/settings.tar "$file" > /dev/null 2>&1; then
+            systemctl stop --no-block "${file##*/}" || true
+            rm -f "$UNITS/multi-user.target.wants/${file##*/}" "$file"
+        fi
+    done
 }
 
 save_package() {
@@ -156,6 +174,8 @@ save_package() {
     ln $PREVIOUS $BEFORE/package/edgekube.deb
     # The list includes libraries that the owner has added, which dpkg does not know.
     find $PREFIX > $BEFORE/package/files
+    key_checksum > $BEFORE/package/key-checksum
+    ! is_held || touch $BEFORE/package/held
     save_settings
     # dpkg unpacks a package next to the installed files, so a rollback needs space even if the new version fills the disk.
     fallocate --length "$(dpkg-query -W -f '${Installed-Size}' edgekube)KiB" $WORK/reserve
@@ -305,7 +325,7 @@ require_space() {
 # Copy the source to $WORK/new, where only root can change it, and verify the copy with the installed version's script.
 copy_verified() {
     keyring=${EDGEKUBE_KEYRING:-}
-    trusted=$FOLDER/keyring.gpg
+    trusted=$KEYRING
     [ -e $trusted ] || [ ! -e $APT_KEYRING ] || trusted=$APT_KEYRING
     [ -n "$keyring" ] || [ ! -e $trusted ] || keyring=$trusted
     mkdir $WORK/new
@@ -332,22 +352,17 @@ copy_verified() {
         done
     fi
     if [ -n "$keyring" ]; then
-        # The original may change or disappear before remember_key runs.
-        cat "$keyring" > $WORK/keyring.gpg || fail "cannot read the key $keyring"
-        EDGEKUBE_KEYRING=$WORK/keyring.gpg sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new "$keyring"
+        # The original may change or disappear before the upgrade ends.
+        cat "$keyring" > $NEW_KEYRING || fail "cannot read the key $keyring"
+        EDGEKUBE_KEYRING=$NEW_KEYRING sh "$(dirname $PACKAGED_SCRIPT)/install.sh" --verify $WORK/new "$keyring"
+        # The key of apt must not be copied to $KEYRING, so that replacing it takes effect.
+        ! cmp -s $NEW_KEYRING $trusted || rm $NEW_KEYRING
     else
         [ ! -e $WORK/new/SHA256SUMS.sig ] || fail "the bundle is signed. Set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo"
         echo "warning: no signature was checked. To require one, set EDGEKUBE_KEYRING=PUBLIC_KEY_FILE after sudo" >&2
     fi
     rm -f $WORK/new/SHA256SUMS.sig
     [ $format = bundle ] || rm -f $WORK/new/SHA256SUMS
-}
-
-# Later upgrades require the same key. The key of apt is not copied, so that replacing it takes effect.
-remember_key() {
-    if [ -s $WORK/keyring.gpg ] && ! cmp -s $WORK/keyring.gpg $trusted; then
-        replace_file $WORK/keyring.gpg $FOLDER/keyring.gpg
-    fi
 }
 
 # Print a checksum of what start-undo would overwrite with the given restore point.
@@ -641,7 +656,10 @@ repair_dpkg() {
 
 restore_package() {
     unpack_interrupted
+    # Each installation clears `apt-mark hold`. Without the hold, apt could install the faulty version again.
+    ! is_held || touch $BEFORE/package/held || true
     locked_dpkg --force-depends --force-hold --install $BEFORE/package/edgekube.deb
+    [ ! -e $BEFORE/package/held ] || echo edgekube hold | locked_dpkg --set-selections
     dpkg --configure --pending || true
     # After a power cut, dpkg may not know all files of the new version. Python could import them instead of the old ones.
     dpkg-query --listfiles edgekube > $WORK/listed
@@ -651,7 +669,7 @@ restore_package() {
 roll_back() {
     [ -d $BEFORE ] || mv $LAST $BEFORE
     [ ! -d $BEFORE/package ] || restore_package
-    if [ -d $BEFORE/profile ]; then restore_profile; else tar -xPf $BEFORE/settings.tar; fi
+    if [ -d $BEFORE/profile ]; then restore_profile; else restore_settings; fi
     if [ -d $OLDEST ] && [ ! -d $LAST ]; then
         fingerprint > $OLDEST/fingerprint
         # A further rollback is reported under the same ID. The restored state has not been booted yet.
@@ -723,8 +741,10 @@ check_boot() {
         echo "The next boot repeats this check, because the last change may not be the cause of its failure: $output"
     else
         to=$(installed_version)
+        note=
         if [ -d $LAST/package ]; then
             kind=package
+            key_checksum | cmp -s - $LAST/package/key-checksum || note=" The machine keeps the new signing key."
             free=$(free_space)
             require_space "$(dpkg-deb --field $LAST/package/edgekube.deb Installed-Size)"
         fi
@@ -733,7 +753,7 @@ check_boot() {
         touch $WORK/has-booted
         enable_rollback
         [ "$(field boot $LAST/status)" = "$(boot_id)" ] && event=restart || event=boot
-        record rolling-back "The machine did not become healthy after a $event: $(printf %s "$output" | tail -c 800)" || true
+        record rolling-back "The machine did not become healthy after a $event: $(printf %s "$output" | tail -c 800)$note" || true
         systemctl start --no-block $ROLLBACK
     fi
 }
@@ -761,9 +781,10 @@ finish() {
     reason=${reason:-"The change was stopped or exceeded its time limit during the step \"$state\"."}
     # apt has changed nothing without the lock, and a rollback would wait for the same lock.
     case $state:$reason in installing:*"Unable to acquire the dpkg frontend lock"*) state=preparing ;; esac
+    [ -e $NEW_KEYRING ] && note=" The machine has not kept the new signing key." || note=
     case $kind:$state in
     *:preparing | updates:rebooting | updates:checking)
-        record failed "$reason"
+        record failed "$reason$note"
         ;;
     updates:installing)
         sh "$0" repair_dpkg || reason="$reason Some packages are not configured. Run: sudo apt --fix-broken install"
@@ -774,9 +795,10 @@ finish() {
         echo "Rolling back the change ($kind). $reason"
         record rolling-back "$reason"
         roll_back
-        record rolled-back "$reason"
+        record rolled-back "$reason$note"
         ;;
     package:succeeded | settings:succeeded | network:succeeded)
+        [ ! -s $NEW_KEYRING ] || replace_file $NEW_KEYRING $KEYRING
         keep_restore_point
         ;;
     esac
@@ -798,7 +820,6 @@ case ${1:-}:$# in
 start:[34])
     begin "$3"
     stage_package "$2"
-    remember_key
     launch ${4:-}
     ;;
 start-settings:[34])

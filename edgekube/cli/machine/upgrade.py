@@ -44,7 +44,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         the server and starts a pod in time. It also returns if the power fails before that, or if the
         new version fails at the next boot.
 
-        If `EDGEKUBE_KEYRING` names a public key, that key must have signed this and all later upgrades.
+        If `EDGEKUBE_KEYRING` names a public key, that key must have signed the package. When the upgrade
+        has succeeded, that key replaces the one that the machine trusts, and a later rollback keeps it.
 
         The exit code is 0 if the upgrade has succeeded, 1 if it has not, and 3 if it is still in progress.
         """,

@@ -5,6 +5,7 @@ import hashlib
 import itertools
 import platform
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,8 @@ from hypothesis import settings
 
 from edgekube.cli.machine.host_change import UNCONFIRMED
 from edgekube.host.service import upgrade_status
-from edgekube.install import bundle, signatures
+from edgekube.install import bundle, signatures, units
+from edgekube.install.settings import Settings
 from tests.support.disks import fill_disk
 from tests.support.machines.images import run
 from tests.support.paths import REPO_ROOT
@@ -103,6 +105,36 @@ def test_faulty_version_is_rolled_back_with_the_reason(machine, faults, seconds,
     assert "systemctl restart --no-block edgekube-agent.service" in output
 
 
+def test_rollback_keeps_the_hold_on_the_package(machine):
+    machine.run("apt-mark hold edgekube")
+    machine.upgrade(build_package(machine.packages, "2", check=UNHEALTHY))
+    assert outcome(machine) == ("rolled-back", "1", "2")
+    assert machine.installation()["status"] == "hold ok installed 1"
+
+
+def test_rollback_at_boot_keeps_a_hold_that_was_set_after_the_upgrade(machine):
+    machine.upgrade(build_package(machine.packages, "2"))
+    machine.run("apt-mark hold edgekube")
+    set_gate(machine, "exit 1")
+    machine.boot()
+    assert machine.installation()["status"] == "hold ok installed 1"
+
+
+def test_rollback_restores_the_set_of_enabled_services(machine):
+    wants = f"/{UNITS}/multi-user.target.wants"
+    machine.run(f"mkdir {wants}; ln -s /{UNITS}/edgekube-agent.service {wants}")
+    old = machine.installation()
+    header = units.render(Settings("agent", {}), ["edgekube"])["edgekube-agent.service"].splitlines()[0]
+    install = f"""
+        rm {wants}/edgekube-agent.service
+        echo '{header}' > /{UNITS}/edgekube-new.service
+        ln -s /{UNITS}/edgekube-new.service {wants}
+        echo unrelated > /{UNITS}/edgekube-owner.service"""
+    output = machine.upgrade(build_package(machine.packages, "2", install=install, check=UNHEALTHY))
+    assert machine.installation() == old | {f"root/{UNITS}/edgekube-owner.service": "unrelated\n"}
+    assert "systemctl stop --no-block edgekube-new.service" in output
+
+
 @pytest.mark.extended
 def test_version_that_fills_the_disk_is_rolled_back(machine):
     old = machine.installation()
@@ -152,15 +184,22 @@ def test_bundle_is_installed_with_a_new_dependency_only_if_its_checksums_match(m
     assert machine.run("dpkg-query --show edgekube tool").split() == ["edgekube", "1", "tool", "1"]
 
 
+def build_signed(machine, key_home):
+    """Build version 2 in /mnt/real, sign it with the new key /mnt/key, and return the package's file name."""
+    real = machine.packages / "real"
+    name = Path(build_package(real, "2")).name
+    bundle.seal(real)
+    with local_key(key_home) as fingerprint:
+        signatures.sign(real / "SHA256SUMS", fingerprint)
+        run("gpg", "--output", machine.packages / "key", "--export", fingerprint)
+    return name
+
+
 @pytest.mark.parametrize("is_bundle", [True, False])
 def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tmp_path_factory, is_bundle):
     real = machine.packages / "real"
     forged = machine.packages / "forged"
-    name = Path(build_package(real, "2")).name
-    bundle.seal(real)
-    with local_key(tmp_path_factory.mktemp("key")) as fingerprint:
-        signatures.sign(real / "SHA256SUMS", fingerprint)
-        run("gpg", "--output", machine.packages / "key", "--export", fingerprint)
+    name = build_signed(machine, tmp_path_factory.mktemp("key"))
     shutil.copytree(real, forged)
     if is_bundle:
         (forged / "install.sh").write_text("true")
@@ -183,9 +222,10 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     wrapper = machine.path("usr/local/sbin/dpkg-deb")
     wrapper.write_text('#!/bin/sh\nrm -f /etc/key\nexec /usr/bin/dpkg-deb "$@"\n')
     wrapper.chmod(0o755)
-    assert "error" not in start(real, "EDGEKUBE_KEYRING=/etc/key")
+    source = f"/mnt/real/{'' if is_bundle else name}"
+    output = machine.change(f"start {source} 600", variables="EDGEKUBE_KEYRING=/etc/key")
     assert not machine.path("etc/key").exists()
-    assert machine.status().new_version == "2"
+    assert outcome(machine) == ("succeeded", "1", "2"), output
     (forged / "SHA256SUMS.sig").unlink()
     assert "no valid signature" in start(forged, "")
     assert "no valid signature" in start(forged, required)
@@ -199,6 +239,35 @@ def test_installed_version_verifies_the_source_and_remembers_the_key(machine, tm
     assert "error" not in start(real)
     machine.run(f": > {APT_KEYRING}")
     assert "no valid signature" in start(real, required)
+
+
+def test_signing_key_is_replaced_only_by_an_upgrade_that_succeeds(machine, tmp_path_factory):
+    start = f"start /mnt/real/{build_signed(machine, tmp_path_factory.mktemp('key'))} 600"
+    upgrade = partial(machine.change, start, variables="EDGEKUBE_KEYRING=/mnt/key")
+    trusted = machine.path(upgrade_status.FOLDER / "keyring.gpg")
+    set_gate(machine, "exit 1")
+    upgrade()
+    assert machine.status().state == "rolled-back"
+    assert not trusted.exists()
+    assert "has not kept the new signing key" in machine.status().reason
+
+    trusted.write_text("old key")
+    set_gate(machine, "")
+    assert upgrade(stop_at="edgekube upgrade").endswith(STOPPED)
+    machine.boot()
+    assert machine.status().was_interrupted
+    assert trusted.read_bytes() == b"old key"
+
+    # The power fails after the success was recorded, and before the key is in place.
+    kept = upgrade_status.FOLDER / "keyring.gpg"
+    assert upgrade(stop_at=f"mv {kept}~ {kept}").endswith(STOPPED)
+    assert machine.status().state == "succeeded"
+    # The owner may rely on that success, so a rollback at boot must not trust the old key again.
+    set_gate(machine, "exit 1")
+    machine.boot()
+    assert outcome(machine) == ("rolled-back", "1", "2")
+    assert trusted.read_bytes() == (machine.packages / "key").read_bytes()
+    assert "keeps the new signing key" in machine.status().reason
 
 
 def test_upgrade_does_not_start_with_a_damaged_package_or_during_another_upgrade(machine):
@@ -302,6 +371,7 @@ def test_version_that_crashes_after_its_trial_is_undone_unless_the_disk_is_full(
     output = machine.run(f"{start_agent}; {RUN_ROLLBACK_UNIT}")
     assert outcome(machine) == ("rolled-back", "1", "2"), output
     assert "after a restart" in machine.status().reason
+    assert "signing key" not in machine.status().reason
     assert machine.installation() == old
 
 
