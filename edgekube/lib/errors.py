@@ -5,6 +5,8 @@ from typing import TypeVar
 
 E = TypeVar("E", bound="EdgekubeError")
 
+MAX_LOGGED_CAUSES = 32
+
 
 class EdgekubeError(Exception):
     """The base class of all errors that edgekube raises deliberately.
@@ -24,6 +26,28 @@ class EdgekubeError(Exception):
 
 class FatalError(EdgekubeError):
     """An error that restarting one loop cannot fix. The supervisor passes it up to the top of the process."""
+
+
+class LoggedCauses:
+    """Lets a retry loop log each cause of a failure once per outage.
+
+    Comparing with only the previous cause is not enough, because causes can alternate, for example between
+    the servers of a cluster. Beyond `MAX_LOGGED_CAUSES`, the oldest cause is forgotten.
+    """
+
+    def __init__(self) -> None:
+        self._causes: list[str] = []
+
+    def add(self, cause: str) -> bool:
+        """Remember a cause. Return True if it is new, in which case the caller logs it."""
+        if cause in self._causes:
+            return False
+        self._causes = [*self._causes, cause][-MAX_LOGGED_CAUSES:]
+        return True
+
+    def clear(self) -> None:
+        """Forget all causes, so that they are logged again."""
+        self._causes.clear()
 
 
 def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:

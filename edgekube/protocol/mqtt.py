@@ -25,6 +25,7 @@ from paho.mqtt.properties import Properties
 from edgekube.api.edge.reserved_ports import forwarding_seconds
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import LoggedCauses
 from edgekube.lib.net import tcp_keepalive
 from edgekube.lib.net.tls import ignore_dates, verifying_context
 from edgekube.lib.tasks import time_limit
@@ -111,6 +112,7 @@ class MqttTransport:
         """The reason why the last connection failed or ended, or "" while connected."""
         self.last_cause = ""
         """The class of `last_error`, which is "Login", "Tls", or "" for all other errors."""
+        self._logged = LoggedCauses()
         self.connected_host = ""
         """The host of the broker to which the transport is connected, or "" while it is disconnected."""
         self._server_expected_until = -math.inf
@@ -136,7 +138,7 @@ class MqttTransport:
                     address = alternative
                     continue
             except (aiomqtt.MqttError, OSError) as error:
-                if str(error) != self.last_error:
+                if self._logged.add(str(error)):
                     log.info("broker %s: %s", self._options.shown_as or f"{address[1]}:{address[2]}", error)
                 self.last_error = str(error)
                 cause = error.__context__ or error
@@ -264,6 +266,7 @@ class MqttTransport:
             self._client = client
             self.connected_host = address[1]
             self.last_error = ""
+            self._logged.clear()
             self._notify_state(ConnectionState.CONNECTED)
             try:
                 return await self._wait_closed(client, address, subscribed=subscribed)

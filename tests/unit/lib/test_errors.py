@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from edgekube.lib.aio import SharedCall
-from edgekube.lib.errors import EdgekubeError, release_frames
+from edgekube.lib.errors import MAX_LOGGED_CAUSES, EdgekubeError, LoggedCauses, release_frames
 
 
 async def test_releasing_frames_keeps_the_cause_for_other_waiters_of_a_shared_call():
@@ -31,3 +31,10 @@ def test_releasing_frames_ends_for_exceptions_that_cause_each_other():
     first = OSError()
     first.__cause__ = ExceptionGroup("second", [first])
     release_frames(first)
+
+
+def test_logged_causes_forget_the_oldest_one_beyond_their_limit():
+    logged = LoggedCauses()
+    assert all(logged.add(str(number)) for number in range(MAX_LOGGED_CAUSES + 1))
+    assert not logged.add("1")
+    assert logged.add("0")

@@ -21,6 +21,7 @@ from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import Board
 from edgekube.host.runtime.cgroups import Cgroups
 from edgekube.lib.aio import finish_in_thread
+from edgekube.lib.errors import LoggedCauses
 from edgekube.lib.process.expendable import BACKGROUND_GROUP, FOLDER, LOCK_FILE, URGENT_GROUP, held_bytes
 
 log = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ class HelperCgroup:
     async def run(self) -> None:
         """Keep the cgroup and its limit up to date, until canceled."""
         applied = (0, 0)
-        logged = ""
+        logged = LoggedCauses()
         try:
             while True:
                 limits = self._measure_limits()
@@ -78,10 +79,10 @@ class HelperCgroup:
                         # The kernel reclaims memory before it accepts a lower limit, which can take seconds.
                         await finish_in_thread(partial(self._apply, *limits))
                         applied = limits
+                        logged.clear()
                 except OSError as error:
-                    if str(error) != logged:
+                    if logged.add(str(error)):
                         log.warning("cannot limit the memory of helper programs: %s", error)
-                    logged = str(error)
                 await asyncio.sleep(UPDATE_SECONDS)
         finally:
             # A server on this machine must not be held to a limit that is no longer updated.

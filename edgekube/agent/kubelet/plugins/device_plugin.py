@@ -16,6 +16,7 @@ from edgekube.agent.kubelet.devices.manager import (
 )
 from edgekube.agent.kubelet.plugins import device_messages as api
 from edgekube.host.runtime.spec import Device, Mount
+from edgekube.lib.errors import LoggedCauses
 from edgekube.lib.formats.protobuf import Message, decode
 from edgekube.lib.net import grpc
 from edgekube.lib.problems import EXPECTED
@@ -68,12 +69,12 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
     """
     allocate = partial(_allocate, socket)
     health_by_id: dict[str, bool] = {}
-    last_error = ""
+    logged = LoggedCauses()
 
     def offer(reply: api.ListAndWatchResponse) -> None:
-        nonlocal health_by_id, last_error
+        nonlocal health_by_id
         health_by_id = {device.id: device.health == "Healthy" for device in reply.devices}
-        last_error = ""
+        logged.clear()
         healthy = tuple(name for name, is_healthy in health_by_id.items() if is_healthy)
         unhealthy = tuple(name for name, is_healthy in health_by_id.items() if not is_healthy)
         devices.offer(resource, DeviceOffer(healthy=healthy, unhealthy=unhealthy, allocate=allocate))
@@ -88,12 +89,11 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
                 on_reply=offer,
             )
         except grpc.RpcError as error:
-            if last_error != str(error):
-                last_error = str(error)
+            if logged.add(str(error)):
                 log.warning(
                     "cannot watch the devices of device plugin %s, retrying: %s",
                     resource,
-                    last_error,
+                    error,
                     extra=EXPECTED,
                 )
         devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(health_by_id), allocate=allocate))

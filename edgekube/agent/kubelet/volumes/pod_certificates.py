@@ -7,10 +7,10 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from edgekube.api.types import core_v1
-from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.errors import EdgekubeError, LoggedCauses
 from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.process.programs import run_program
 from edgekube.protocol.base import Disconnected
@@ -37,6 +37,7 @@ class Credential:
     chain: str = ""
     problem: str = ""
     """The error from the last failed request, or "" if there was none."""
+    logged: LoggedCauses = field(default_factory=LoggedCauses)
     due: float = 0.0
     """When to request the next certificate, on the event loop's clock."""
     retry_seconds: float = FIRST_RETRY_SECONDS
@@ -82,7 +83,7 @@ class PodCertificates:
                 PodCertificateOrder(meta.namespace, meta.name, meta.uid, *source_id, stub)
             )
         except (Disconnected, KeyGenerationError, OSError) as error:
-            if credential.problem != str(error):
+            if credential.logged.add(str(error)):
                 log.info("pod %s/%s: %s", meta.namespace, meta.name, error)
             credential.problem = str(error)
             credential.due = loop.time() + credential.retry_seconds

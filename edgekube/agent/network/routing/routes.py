@@ -8,6 +8,7 @@ from edgekube.agent.network.routing.peers import CidrConflict, PeerTable, plan_p
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.client.control.reconcile import Controller
 from edgekube.host.network.base import NetworkError, PeerRoutes
+from edgekube.lib.errors import LoggedCauses
 from edgekube.lib.problems import EXPECTED
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ class NodeRoutes:
         self._on_conflict = on_conflict
         self._conflicts: tuple[CidrConflict, ...] = ()
         self._problem = ""
-        self._logged = ""
+        self._logged = LoggedCauses()
         self._log_again_at = 0.0
         self._programmed: PeerTable | None = None
         """The programmed peers. None means that the kernel's routes are unknown or incomplete."""
@@ -105,10 +106,11 @@ class NodeRoutes:
         except NetworkError as error:
             problem = str(error)
             self._programmed = None
-        if problem and (problem != self._logged or now >= self._log_again_at):
-            log.warning("%s", problem)
+        if not problem or now >= self._log_again_at:
+            self._logged.clear()
             self._log_again_at = now + _LOG_SECONDS
-        self._logged = problem
+        if problem and self._logged.add(problem):
+            log.warning("%s", problem)
         return _RETRY_SECONDS if problem else _RESYNC_SECONDS
 
     def _report(self, conflicts: tuple[CidrConflict, ...]) -> None:

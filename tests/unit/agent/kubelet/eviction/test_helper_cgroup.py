@@ -66,3 +66,17 @@ async def test_jobs_get_their_lock_without_a_memory_controller(tmp_path):
     async with maintain(tmp_path, FakeBoard()):
         await until((tmp_path / "run/cpu").exists)
         assert sorted(each.name for each in (tmp_path / "run").iterdir()) == ["cpu", "jobs.lock"]
+
+
+async def test_each_cause_is_logged_once_until_the_limit_is_applied(tmp_path, monkeypatch, caplog):
+    outcomes = ["is busy", "is missing"] * 3 + ["", "is busy", ""]
+
+    def apply(*_arguments):
+        if outcomes and (cause := outcomes.pop(0)):
+            raise OSError(cause)
+
+    monkeypatch.setattr(helper_cgroup, "UPDATE_SECONDS", 0.01)
+    monkeypatch.setattr(HelperCgroup, "_apply", apply)
+    async with maintain(tmp_path, FakeBoard()):
+        await until(lambda: not outcomes)
+    assert (caplog.text.count("is busy"), caplog.text.count("is missing")) == (2, 1)

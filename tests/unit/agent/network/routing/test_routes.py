@@ -187,6 +187,20 @@ async def test_repeated_routing_failure_is_logged_once_a_minute(caplog):
 
 
 @pytest.mark.looptime
+async def test_alternating_routing_failures_are_each_logged_once_a_minute(caplog):
+    cache = ClusterCache()
+    network = CountingPodNetwork()
+    cache.nodes.replace([LOCAL_NODE, REMOTE_NODE])
+    network.failure = "no route"
+    async with running(NodeRoutes(cache, network, "here")):
+        await asyncio.sleep(5)
+        for failure in ("no device", "no route") * 5:
+            network.failure = failure
+            await asyncio.sleep(10)
+    assert (caplog.text.count("no route"), caplog.text.count("no device")) == (2, 2)
+
+
+@pytest.mark.looptime
 async def test_pod_cidr_conflict_is_reported_once_and_cleared_when_resolved():
     cache = ClusterCache()
     network = CountingPodNetwork()
