@@ -32,6 +32,22 @@ from edgekube.config.settings.table import (
     number,
 )
 
+MIN_POD_PIDS = 32
+"""The lowest limit on a pod's processes and threads. An idle Java program already has about 20 threads.
+
+A trial cannot detect a lower limit, because its pod needs only two processes.
+"""
+
+
+def _pod_pid_limit(text: str) -> int:
+    limit: int = number(-1, 1 << 22).parse(text)
+    if 0 < limit < MIN_POD_PIDS:
+        raise ValueError(
+            f"{limit} processes and threads are too few for most apps. "
+            f"Use at least {MIN_POD_PIDS}, or -1 for no limit"
+        )
+    return limit
+
 
 def _join(amounts: Mapping[str, str], separator: str) -> str:
     return ",".join(f"{name}{separator}{amount}" for name, amount in amounts.items())
@@ -318,8 +334,11 @@ _GROUPS = {
         ),
         Setting(
             "pod-max-pids",
-            number(-1, 1 << 22),
-            help="the maximum number of processes and threads in each pod, or -1 for no limit",
+            Syntax("NUMBER", _pod_pid_limit),
+            help=(
+                f"the maximum number of processes and threads in each pod, at least {MIN_POD_PIDS}, "
+                "or -1 for no limit"
+            ),
             field="node.kubelet.pod_max_pids",
             default="-1, or 4096 with the hardened profile",
         ),

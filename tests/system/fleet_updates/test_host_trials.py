@@ -114,10 +114,12 @@ def test_settings_with_a_wrong_address_are_rolled_back(command, reason):
 def test_harmful_settings_are_refused_or_rolled_back():
     observe = f"cat /etc/edgekube/config.yaml; {POD_PROCESS}"
     before = NODE.run(observe)
-    for setting in ("eviction-hard=nodefs.available<500Ti", "max-pods=3", "pod-max-pids=1"):
+    for setting in ("eviction-hard=nodefs.available<500Ti", "max-pods=3"):
         assert "Nothing was changed" in NODE.attempt(f"edgekube config set '{setting}' 2>&1").stdout
-    # A node without pods would not refuse this setting, so the gate must detect it too.
-    NODE.run("(cat /etc/edgekube/config.yaml; echo 'pod-max-pids: 1') > /srv/config.yaml")
+    assert "Use at least 32" in NODE.attempt("edgekube config set pod-max-pids=2 2>&1").stdout
+    # This setting is valid, so only the gate can detect that no pod can create its log folder.
+    NODE.run("touch /srv/file")
+    NODE.run("(cat /etc/edgekube/config.yaml; echo 'pod-logs-dir: /srv/file') > /srv/config.yaml")
     NODE.run(f"sh /{SCRIPT} start-settings /srv/config.yaml {2 * SECONDS}")
     assert_result("rolled-back", "cannot run a new pod")
     assert NODE.run(observe) == before

@@ -71,6 +71,8 @@ def test_no_setting_accepts_any_text_or_any_number(service):
     [
         (agent, "max-pods", 1, 0),
         (agent, "pod-max-pids", -1, -2),
+        (agent, "pod-max-pids", 0, 1),
+        (agent, "pod-max-pids", 32, 31),
         (agent, "oom-score-adj", 1000, 1001),
         (agent, "node-ip", "fd00::1", "pi"),
         (agent, "runtime", "docker://", "containerd://"),
