@@ -60,6 +60,20 @@ async def test_gate_fails_while_the_pod_network_is_broken(harness):
     assert await run_gate(harness) is None
 
 
+async def test_gate_fails_while_a_pod_cannot_start_a_child_process(harness):
+    async def fail_to_fork(_process, _words, _channel):
+        return 125  # This is the exit code of timeout(1) if fork fails.
+
+    # A program that starts no child, such as `true`, still works.
+    harness.machine.programs["timeout"] = fail_to_fork
+    harness.start()
+    problem = await run_gate(harness)
+    assert problem
+    assert "exited with the code 125" in problem.message
+    del harness.machine.programs["timeout"]
+    assert await run_gate(harness) is None
+
+
 async def test_gate_names_an_error_that_no_step_handles(harness):
     harness.start()
     with patch("edgekube.agent.kubelet.pod.worker.MAX_CONSECUTIVE_PLANS", 1):
