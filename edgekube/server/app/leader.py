@@ -168,7 +168,9 @@ class Leader:
         self._scheduler = Scheduler(
             component_client(api, "system:kube-scheduler"), informers, profiles=scheduler_profiles(options)
         )
-        objects = ObjectChecks(manager, informers, external_cloud=options.external_cloud)
+        objects = ObjectChecks(
+            manager, informers, external_cloud=options.external_cloud, disable=options.disable
+        )
         controllers = build_controllers(
             manager,
             informers,

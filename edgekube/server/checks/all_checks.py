@@ -3,7 +3,7 @@
 import asyncio
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -36,6 +36,7 @@ from edgekube.client.control.access_review import is_allowed
 from edgekube.client.control.informer import Informers
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.typed import Client
+from edgekube.config.components import LOAD_BALANCER
 from edgekube.lib.clock import Clock
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks import (
@@ -81,9 +82,16 @@ class ObjectChecks:
     name = "object-checks"
 
     def __init__(
-        self, client: Client, informers: Informers, *, external_cloud: bool = False, clock: Clock = time.time
+        self,
+        client: Client,
+        informers: Informers,
+        *,
+        external_cloud: bool = False,
+        disable: Collection[str] = (),
+        clock: Clock = time.time,
     ) -> None:
         self._external_cloud = external_cloud
+        self._disabled_components = disable
         self._client = client
         self._informers = informers
         self._cluster = Cluster(informers, clock)
@@ -163,7 +171,12 @@ class ObjectChecks:
         )
 
     def _findings(self) -> list[Problem]:
-        pending = self._cluster.check_each(SERVICES, services.check_load_balancer)
+        check = partial(
+            services.check_load_balancer,
+            is_disabled=LOAD_BALANCER in self._disabled_components,
+            external_cloud=self._external_cloud,
+        )
+        pending = self._cluster.check_each(SERVICES, check)
         unexplained = (each for each in pending if each.subject not in self.reported)
         return [*self.reported.values(), *unexplained, *self.inspector.mistakes(), *self._polled]
 

@@ -36,6 +36,7 @@ from edgekube.server.ingress.plan import backends_of
 SAMPLE_SIZE = 20
 """The number of pods of a Service that are examined. The pods of a large workload are all alike."""
 MAX_COMPARED_WORKLOADS = 50
+DNS_PORT = 53
 BUILT_IN = frozenset({Key("default", "kubernetes"), Key(DNS_NAMESPACE, "kube-dns")})
 GENERATED_LABELS = frozenset({"statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"})
 """The labels that select one pod of a StatefulSet, and that its template does not have."""
@@ -67,7 +68,7 @@ def check_service(service: core_v1.Service, cluster: Cluster) -> Iterator[Proble
         found = list(_port_problems(service, cluster, pods=pods, routed=routed))
         if service.spec.ip_families == ("IPv6",) and not may_be_unused(service, cluster):
             found += _family_problems(pods[0], routed or service.spec.ports[:1])
-        yield from found
+        yield from found or _missing_udp(service, cluster, pod=pods[0])
         if all(each.reason != "ServiceSelectsOtherPods" for each in found):
             yield from _mixed_apps(service, pods)
     elif service.spec.selector:
@@ -112,6 +113,29 @@ def _family_problems(pod: core_v1.Pod, ports: Sequence[core_v1.ServicePort]) -> 
         if report and f"{target}{IPV4_ONLY}" in report.message.split(", "):
             message = f"Pod {pod.metadata.name} listens on {target} only with IPv4."
             yield Problem(reason="ServiceFamilyWrong", message=message)
+
+
+def _missing_udp(service: core_v1.Service, cluster: Cluster, *, pod: core_v1.Pod) -> Iterator[Problem]:
+    """Yield a problem if DNS is offered only over TCP. Charts often use a second Service for UDP."""
+    ports = service.spec.ports
+    port = next((each for each in ports if (each.port, each.protocol) == (DNS_PORT, "TCP")), None)
+    if port is None or service.spec.cluster_ip == "None" or not (target := target_of(port, pod)):
+        return
+    for other in cluster.within(SERVICES, service.metadata.namespace):
+        has_udp = any((each.port, each.protocol) == (DNS_PORT, "UDP") for each in other.spec.ports)
+        if has_udp and service_selects(other, pod) and (is_published(other) or not is_published(service)):
+            return
+    # The ports of a Service need names as soon as there are two.
+    udp = {"name": "dns-udp", "port": DNS_PORT, "protocol": "UDP", "targetPort": target.port}
+    patch = [
+        {"op": "add", "path": f"/spec/ports/{ports.index(port)}/name", "value": port.name or "dns-tcp"},
+        {"op": "add", "path": "/spec/ports/-", "value": udp},
+    ]
+    yield Problem(
+        reason="DnsWithoutUdp",
+        message="The Service has the port 53/TCP, but DNS clients use 53/UDP.",
+        values={"patch": json.dumps(patch, separators=(",", ":"))},
+    )
 
 
 def _mixed_apps(service: core_v1.Service, pods: Sequence[core_v1.Pod]) -> Iterator[Problem]:
@@ -272,6 +296,11 @@ def _port_patch(
     unused: set[Listener],
 ) -> str:
     """Return the patch for a closed port, or "" if it might lead clients to another program."""
+    path = f"/spec/ports/{service.spec.ports.index(port)}"
+    if twin := next(
+        (each for each in unused if each.port == port.target_port and not each.is_loopback), None
+    ):
+        return json_patch(f"{path}/protocol", twin.protocol)
     # The socket can belong to a sidecar, or on the host network to a program of the node.
     if len(unused) != 1 or pod.spec.host_network or len(pod.spec.containers) > 1:
         return ""
@@ -280,10 +309,7 @@ def _port_patch(
     is_meant = workload_of(pod).name == service.metadata.name and len(service.spec.ports) == 1
     if socket.is_loopback or len(owners) > 1 or (_is_exposed(service, cluster) and not is_meant):
         return ""
-    path = f"/spec/ports/{service.spec.ports.index(port)}"
-    if socket.protocol == port.protocol:
-        return json_patch(f"{path}/targetPort", socket.port)
-    return json_patch(f"{path}/protocol", socket.protocol) if socket.port == port.target_port else ""
+    return json_patch(f"{path}/targetPort", socket.port) if socket.protocol == port.protocol else ""
 
 
 def check_host_ports(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:
@@ -298,10 +324,25 @@ def check_host_ports(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:
                 f"The pod uses the host network and declares {_listed(targets)}, but nothing listens there."
             )
             yield Problem(subject=workload_of(pod), reason="DeclaredPortClosed", message=message)
+    elif _has_only_tcp_for_dns(pod):
+        message = "The pod has the host port 53/TCP, but DNS clients use 53/UDP."
+        yield Problem(subject=workload_of(pod), reason="DnsWithoutUdp", message=message, variant="HostPort")
 
 
-def check_load_balancer(service: core_v1.Service, cluster: Cluster) -> Iterator[Problem]:
-    """Yield a problem if a load balancer has no address, although the built-in one reports no error."""
+def _has_only_tcp_for_dns(pod: core_v1.Pod) -> bool:
+    ports = (port for each in pod.spec.containers for port in each.ports if port.host_port == DNS_PORT)
+    return not pod.spec.host_network and {port.protocol or "TCP" for port in ports} == {"TCP"}
+
+
+def check_load_balancer(
+    service: core_v1.Service, cluster: Cluster, *, is_disabled: bool, external_cloud: bool
+) -> Iterator[Problem]:
+    """Yield a problem if a load balancer has no address, although the built-in one reports no error.
+
+    Args:
+        is_disabled: Whether the server's setting `disable` lists the built-in load balancer.
+        external_cloud: Whether a vendor's cloud controller assigns the addresses instead.
+    """
     spec = service.spec
     if spec.type != "LoadBalancer" or (service.status.load_balancer and service.status.load_balancer.ingress):
         return
@@ -311,4 +352,11 @@ def check_load_balancer(service: core_v1.Service, cluster: Cluster) -> Iterator[
     elif ready_pods(service, cluster):
         # Without a ready pod, it is normal that no node qualifies.
         message = "No load balancer has assigned an address."
-        yield Problem(reason="LoadBalancerPending", message=message, variant="Unserved")
+        variant = "Unserved"
+        if external_cloud:
+            message += " The built-in one is off, because the server's setting `cloud` is external."
+            variant = "ExternalCloud"
+        elif is_disabled:
+            message += " The built-in one is off, because the server's setting `disable` lists servicelb."
+            variant = "Disabled"
+        yield Problem(reason="LoadBalancerPending", message=message, variant=variant)

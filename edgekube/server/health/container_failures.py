@@ -202,7 +202,7 @@ def _crash_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Pr
         if limit := next(filter(None, limits), ""):
             return restated(reported, "OOMKilled", f"{name} exceeded its memory limit of {limit}. {restarts}")
         return restated(reported, "NodeOutOfMemory", f"{name} was killed for lack of memory. {restarts}")
-    if reported.reason and reported.message:
+    if reported.reason not in {"", "CrashLoopBackOff"} and reported.message:
         probes = (spec.startup_probe, spec.liveness_probe) if reported.reason == "KilledByProbe" else ()
         return restated(reported, reported.reason, f"{_port_note(spec, *probes)}{reported.message}")
     code = f" with code {ended.exit_code}" if ended else ""
@@ -210,7 +210,9 @@ def _crash_failure(pod: core_v1.Pod, container: _Container, *, now: float) -> Pr
     if ended and ended.finished_at and not ended.exit_code:
         is_task = _run_seconds(ended) >= MIN_TASK_SECONDS and not (spec.ports or spec.readiness_probe)
         cause = "ContainerRepeats" if is_task else "ContainerCompletes"
-    return restated(reported, cause, f"{name} exited{code}. {restarts}")
+    return restated(
+        reported, cause, " ".join(filter(None, (f"{name} exited{code}.", reported.message, restarts)))
+    )
 
 
 def _run_seconds(ended: core_v1.ContainerStateTerminated) -> float:

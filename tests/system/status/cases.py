@@ -124,6 +124,13 @@ CONTAINERS = (
         fix=(deployment(),),
     ),
     wrong_template("crash", "CrashLoopBackOff", script="echo boom; exit 7"),
+    wrong_template(
+        "root-owned-folder",
+        "CrashLoopBackOff",
+        names="Permission denied",
+        script="touch /db",
+        securityContext={"runAsUser": 1000},
+    ),
     wrong_template("daemonizes", "ContainerCompletes", script="httpd -p 8080"),
     wrong_template(
         "memory-limit", "OOMKilled", script="exec tail /dev/zero", resources={"limits": {"memory": "16Mi"}}
@@ -338,6 +345,12 @@ NETWORK = (
         edit="s/^spec:/&\\n  selector: {app: web}/",
     ),
     Case("target-port", "ServiceTargetPortWrong", kind="Service", names="8080", fault=(service(target=80),)),
+    Case(
+        "dns-without-udp",
+        "DnsWithoutUdp",
+        kind="Service",
+        fault=(service("dns", port=53),),
+    ),
     Case(
         "target-port-name",
         "ServiceTargetPortWrong",

@@ -458,6 +458,7 @@ class ContainerRunner:
             self.worker_state.start_errors,
             self.worker_state.health,
             self.worker_state.exit_causes,
+            self.worker_state.system_errors,
             self.worker_state.applied,
         ):
             by_container_id.pop(step.id, None)

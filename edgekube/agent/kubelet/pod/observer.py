@@ -21,6 +21,16 @@ from edgekube.lib.clock import parse_time
 MAX_FILE_BYTES = 4096
 LOG_LINES = 80
 LOG_BYTES = 2048
+ERROR_LINES = 5
+SYSTEM_ERRORS = (
+    "Permission denied",
+    "Operation not permitted",
+    "Read-only file system",
+    "No space left on device",
+    "Address already in use",
+)
+"""The texts of errno(3) that point to the pod's spec or to the node, rather than to the app."""
+FIRST_SIGNAL_CODE = 128
 
 
 class PodObserver:
@@ -79,6 +89,8 @@ class PodObserver:
                 container = container_named(pod, info.labels.get(CONTAINER_NAME, ""))
                 text = termination_message(folder, container, info) if container else ""
                 self._worker_state.messages[info.id] = text
+                if container and (error := system_error(folder, container, info)):
+                    self._worker_state.system_errors[info.id] = error
         return ObservedPod(
             containers=infos,
             node_ip=self._network.node_ip,
@@ -130,3 +142,21 @@ def termination_message(folder: PodFolder, container: core_v1.Container, info: C
 
         text = tail_text(folder.log(container.name, attempt), lines=LOG_LINES, limit=LOG_BYTES)
     return text
+
+
+def system_error(folder: PodFolder, container: core_v1.Container, info: ContainerInfo) -> str:
+    """Return the member of SYSTEM_ERRORS that a crashed container has printed in its last lines, or "".
+
+    The output itself is not reported, because it may contain secrets, which would reach alert services.
+    """
+    attempt = container_labels.attempt_of(info.labels)
+    # Only a crash loop is reported with this error, so the first run needs none.
+    if not (attempt and 0 < info.exit_code < FIRST_SIGNAL_CODE):
+        return ""
+    from edgekube.agent.kubelet.log.container_log import tail_text  # noqa: PLC0415 - rarely needed
+
+    try:
+        text = tail_text(folder.log(container.name, attempt), lines=ERROR_LINES, limit=LOG_BYTES).lower()
+    except OSError:
+        return ""
+    return next((each for each in SYSTEM_ERRORS if each.lower() in text), "")

@@ -131,6 +131,8 @@ class WorkerState:
     """The IDs of containers that were stopped in order to restart them, regardless of their exit code."""
     exit_causes: dict[str, tuple[str, str]] = field(default_factory=dict)
     """The problem reason and the message that explain why a container exits, by container ID."""
+    system_errors: dict[str, str] = field(default_factory=dict)
+    """The error of the operating system in the last output of each crashed container, by container ID."""
     volume_image_ids: dict[str, dict[str, str]] = field(default_factory=dict)
     """The IDs of the images of image volumes, by container name and image reference."""
     slow_pulls: set[str] = field(default_factory=set)

@@ -230,7 +230,9 @@ def _exit_cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
     cause, message = state.exit_causes.get(last.id, ("", ""))
     # A program that has succeeded shows that the node can run its image.
     if not cause or (cause == "ImageWrongArchitecture" and last.exit_code == 0):
-        return "CrashLoopBackOff" if is_repeated else "", ""
+        error = state.system_errors.get(last.id)
+        details = f'Its output ends with the error "{error}".' if error else ""
+        return ("CrashLoopBackOff", details) if is_repeated else ("", "")
     return cause, message
 
 

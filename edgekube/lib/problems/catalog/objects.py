@@ -54,6 +54,13 @@ ENTRIES = {
             ),
         },
     ),
+    "DnsWithoutUdp": Entry(
+        summary="offers DNS only over TCP",
+        remedy="Add the port for UDP:",
+        command=_PATCH,
+        docs=_SERVICE,
+        variants={"HostPort": Fix("Add the same port with `protocol: UDP`:", _EDIT)},
+    ),
     "ServiceTargetOnLoopback": Entry(
         summary="leads to an app that accepts only local connections",
         remedy="Set the listen address in the app's own configuration to 0.0.0.0.",
@@ -204,9 +211,12 @@ ENTRIES = {
         docs=_BALANCER,
         variants={
             "Class": Fix("Install that load balancer, or recreate the Service without loadBalancerClass."),
+            "Disabled": Fix(
+                "Install or repair your own load balancer, or remove servicelb from the setting `disable`."
+            ),
+            "ExternalCloud": Fix("Read the log of your provider's cloud controller, or install it."),
             "Unserved": Fix(
-                "If the server's setting `disable` lists servicelb, or `cloud` is external, check your own "
-                "load balancer. Otherwise, check that not all nodes are excluded:",
+                "Check that not all nodes are excluded:",
                 "kubectl get nodes -l node.kubernetes.io/exclude-from-external-load-balancers",
             ),
         },

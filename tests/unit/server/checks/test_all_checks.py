@@ -78,6 +78,15 @@ def service(*targets, meta=None, **spec):
     return obj("Service", meta, spec={"selector": WEB, "ports": ports, **spec})
 
 
+def dns(protocol, name="web", **spec):
+    return service(meta={"name": name}, ports=[{"port": 53, "protocol": protocol}], **spec)
+
+
+def dns_on_host(*protocols):
+    ports = [{"containerPort": 53, "hostPort": 53, "protocol": each} for each in protocols]
+    return pod_with(containers=[{"name": "c", "image": "i", "ports": ports}])
+
+
 def deployment(**meta):
     return obj(
         "Deployment", meta, spec={"replicas": 0, "selector": {"matchLabels": WEB}, "template": TEMPLATE}
@@ -362,6 +371,13 @@ CASES = {
     "port-number": ("ServiceTargetPortWrong", '"value":8080', pod("8080/TCP"), service()),
     "port-name": ("ServiceTargetPortWrong", "htp", pod(), service("htp")),
     "protocol": ("ServiceTargetPortWrong", '"value":"UDP"', pod("80/UDP"), service()),
+    "udp-and-web": ("ServiceTargetPortWrong", '"value":"UDP"', pod("53/UDP, 8080/TCP"), dns("TCP")),
+    "dns-tcp": ("DnsWithoutUdp", "53/TCP", pod(), dns("TCP")),
+    "dns-two-services": ("", "", pod(), dns("TCP"), dns("UDP", "udp")),
+    "dns-inner-udp": ("DnsWithoutUdp", "53/TCP", pod(), dns("TCP", type="NodePort"), dns("UDP", "udp")),
+    "dns-headless": ("", "", pod(), dns("TCP", clusterIP="None")),
+    "dns-host-tcp": ("DnsWithoutUdp", "protocol: UDP", dns_on_host("TCP")),
+    "dns-host-both": ("", "", dns_on_host("TCP", "UDP")),
     "routed-port": ("ServiceTargetPortWrong", "443", pod("80/TCP"), service(80, 443), ingress("e", port=81)),
     "loopback": ("ServiceTargetOnLoopback", "0.0.0.0", pod("127.0.0.1:80/TCP"), service()),
     "denied": ("ServiceBlockedByPolicy", "80/TCP", *APP, policy("Ingress"), ingress("f")),
@@ -540,7 +556,8 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
             )
             patched.add(namespace)
     await cluster.client.delete(*cluster.locate("Service", "lb-address"))
-    assert patched == {"typo", "chart-typo", "port-number", "protocol", "denied", "no-dns", "nginx"}
+    ports = {"port-number", "protocol", "udp-and-web", "dns-tcp", "dns-inner-udp"}
+    assert patched == {"typo", "chart-typo", "denied", "no-dns", "nginx", *ports}
     assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
 
 
@@ -557,6 +574,26 @@ async def test_volume_is_bypassed_when_its_claim_gets_a_new_one(cluster):
 async def test_settings_for_coredns_are_reported_as_ignored(cluster):
     await cluster.create(obj("ConfigMap", {"name": "coredns-custom"}), namespace="kube-system")
     assert await cluster.reasons() == ["DnsSettingsIgnored"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "variant"),
+    [
+        ({}, "Unserved"),
+        ({"disable": ("servicelb",)}, "Disabled"),
+        ({"external_cloud": True}, "ExternalCloud"),
+    ],
+)
+async def test_pending_load_balancer_names_the_setting_of_the_server(
+    api_server, api_client, settings, variant
+):
+    informers = Informers(api_client)
+    harness = Harness(api_client, api_server.scheme, ObjectChecks(api_client, informers, **settings))
+    await harness.create(ACCOUNT, pod(), service(type="LoadBalancer"))
+    async with tasks_of(informers.run()):
+        assert [(each.reason, each.variant) for each in await harness.problems()] == [
+            ("LoadBalancerPending", variant)
+        ]
 
 
 async def test_one_wrong_port_does_not_hide_another(cluster):

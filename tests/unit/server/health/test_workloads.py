@@ -883,3 +883,10 @@ def test_failed_host_change_names_the_node_and_the_machines_own_reason():
     carrier = pod(restartCount=1, state=running(1), lastState=last)
     carrier["metadata"] |= {"namespace": "kube-system", "annotations": {"edgekube.io/host-changes": "{}"}}
     assert "Node n1 cannot apply a change: No key." in diagnose(carrier).message
+
+
+def test_crash_loop_shows_the_exit_code_and_the_error_that_the_agent_has_found():
+    detail = 'Its output ends with the error "Permission denied".'
+    state = {"state": waiting("CrashLoopBackOff"), "lastState": exited(code=1)}
+    problem = diagnose(pod(cause="CrashLoopBackOff", detail=detail, **state))
+    assert problem.message == f"Container main exited with code 1. {detail} Restarts so far: 0."

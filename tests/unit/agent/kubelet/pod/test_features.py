@@ -217,6 +217,24 @@ async def test_termination_message_uses_logs_only_on_error_with_fallback_policy(
     assert harness.reporter.last().container_statuses[0].state.terminated.message == expected
 
 
+@pytest.mark.parametrize(
+    ("output", "expected"),
+    [
+        ("secret open /data/db permission denied", 'Its output ends with the error "Permission denied".'),
+        ("secret Read-only file system", 'Its output ends with the error "Read-only file system".'),
+        ("secret is wrong", ""),
+    ],
+)
+async def test_crash_loop_names_a_system_error_but_quotes_no_output(harness, pod_factory, output, expected):
+    harness.start()
+    harness.put(
+        pod_factory({"containers": [{"name": "main", "command": ["sh", "-c", f"echo {output}; exit 1"]}]})
+    )
+    await asyncio.sleep(60)
+    (cause,) = (each for each in harness.reporter.last().conditions if each.type == "cause.edgekube.io/main")
+    assert (cause.reason, cause.message) == ("CrashLoopBackOff", expected)
+
+
 # Pods that the node rejects.
 
 
