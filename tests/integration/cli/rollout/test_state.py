@@ -62,7 +62,7 @@ async def add_pod(fleet, owner, name, *, kind, condition, **spec):
 @pytest.fixture
 def state(served, capsys):
     async def state(*flags):
-        await served.edgekube("rollout", "status", "app", "--no-watch", "-ojson", *flags)
+        await served.edgekube("rollout", "status", "app", "--no-watch", "-o", "json", *flags)
         return json.loads(capsys.readouterr().out)
 
     return state
@@ -76,7 +76,7 @@ async def test_daemon_set_without_pods_succeeds_only_if_it_selects_no_node(
     await fleet.add("shed", ready="Unknown")
     await create(fleet, DAEMON_SETS, desired=0, node_selector=selector, nodes=nodes)
     assert (await state())["phase"] == phase
-    await served.edgekube("rollout", "list", "-ojson")
+    await served.edgekube("rollout", "list", "-o", "json")
     assert [each["phase"] for each in json.loads(capsys.readouterr().out)["items"]] == [phase]
 
 
