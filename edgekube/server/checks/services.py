@@ -126,7 +126,8 @@ def _missing_udp(service: core_v1.Service, cluster: Cluster, *, pod: core_v1.Pod
         if has_udp and service_selects(other, pod) and (is_published(other) or not is_published(service)):
             return
     # The ports of a Service need names as soon as there are two.
-    udp = {"name": "dns-udp", "port": DNS_PORT, "protocol": "UDP", "targetPort": target.port}
+    name = "dns-udp" if all(each.name != "dns-udp" for each in ports) else "dns-udp-53"
+    udp = {"name": name, "port": DNS_PORT, "protocol": "UDP", "targetPort": target.port}
     patch = [
         {"op": "add", "path": f"/spec/ports/{ports.index(port)}/name", "value": port.name or "dns-tcp"},
         {"op": "add", "path": "/spec/ports/-", "value": udp},
@@ -324,14 +325,30 @@ def check_host_ports(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:
                 f"The pod uses the host network and declares {_listed(targets)}, but nothing listens there."
             )
             yield Problem(subject=workload_of(pod), reason="DeclaredPortClosed", message=message)
-    elif _has_only_tcp_for_dns(pod):
-        message = "The pod has the host port 53/TCP, but DNS clients use 53/UDP."
-        yield Problem(subject=workload_of(pod), reason="DnsWithoutUdp", message=message, variant="HostPort")
+    elif not pod.spec.host_network:
+        yield from _missing_udp_host_port(pod)
 
 
-def _has_only_tcp_for_dns(pod: core_v1.Pod) -> bool:
-    ports = (port for each in pod.spec.containers for port in each.ports if port.host_port == DNS_PORT)
-    return not pod.spec.host_network and {port.protocol or "TCP" for port in ports} == {"TCP"}
+def _missing_udp_host_port(pod: core_v1.Pod) -> Iterator[Problem]:
+    ports = [
+        (index, port)
+        for index, container in enumerate(pod.spec.containers)
+        for port in container.ports
+        if port.host_port == DNS_PORT
+    ]
+    if {port.protocol or "TCP" for _, port in ports} != {"TCP"}:
+        return
+    index, port = ports[0]
+    udp = {"containerPort": port.container_port, "hostPort": DNS_PORT, "protocol": "UDP"}
+    subject = workload_of(pod)
+    # `kubectl edit` and a client-side apply merge ports by their number, so they cannot add this one.
+    yield Problem(
+        subject=subject,
+        reason="DnsWithoutUdp",
+        message="The pod has the host port 53/TCP, but DNS clients use 53/UDP.",
+        variant="" if subject.kind in {"Deployment", "StatefulSet", "DaemonSet"} else "Recreate",
+        values={"patch": json_patch(f"/spec/template/spec/containers/{index}/ports/-", udp)},
+    )
 
 
 def check_load_balancer(

@@ -231,7 +231,7 @@ def _exit_cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
     # A program that has succeeded shows that the node can run its image.
     if not cause or (cause == "ImageWrongArchitecture" and last.exit_code == 0):
         error = state.system_errors.get(last.id)
-        details = f'Its output ends with the error "{error}".' if error else ""
+        details = f'Its last output contains the error "{error}".' if error else ""
         return ("CrashLoopBackOff", details) if is_repeated else ("", "")
     return cause, message
 

@@ -56,10 +56,11 @@ ENTRIES = {
     ),
     "DnsWithoutUdp": Entry(
         summary="offers DNS only over TCP",
-        remedy="Add the port for UDP:",
+        remedy="Add the port for UDP to your manifest. Run this patch too, because kubectl may merge the "
+        "two ports:",
         command=_PATCH,
         docs=_SERVICE,
-        variants={"HostPort": Fix("Add the same port with `protocol: UDP`:", _EDIT)},
+        variants={"Recreate": Fix("Create it again with a second port that has `protocol: UDP`.")},
     ),
     "ServiceTargetOnLoopback": Entry(
         summary="leads to an app that accepts only local connections",

@@ -377,6 +377,7 @@ CASES = {
     "dns-inner-udp": ("DnsWithoutUdp", "53/TCP", pod(), dns("TCP", type="NodePort"), dns("UDP", "udp")),
     "dns-headless": ("", "", pod(), dns("TCP", clusterIP="None")),
     "dns-host-tcp": ("DnsWithoutUdp", "protocol: UDP", dns_on_host("TCP")),
+    "dns-name": ("DnsWithoutUdp", "53/TCP", pod(), service(ports=[{"name": "dns-udp", "port": 53}])),
     "dns-host-both": ("", "", dns_on_host("TCP", "UDP")),
     "routed-port": ("ServiceTargetPortWrong", "443", pod("80/TCP"), service(80, 443), ingress("e", port=81)),
     "loopback": ("ServiceTargetOnLoopback", "0.0.0.0", pod("127.0.0.1:80/TCP"), service()),
@@ -548,7 +549,7 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
     for problem in found:
         namespace = problem.subject.namespace
         assert CASES[namespace][1] in str(problem)
-        if patch := json.loads(problem.values.get("patch", "null")):
+        if " patch " in str(problem) and (patch := json.loads(problem.values.get("patch", "null"))):
             kind = "NetworkPolicy" if "policy" in problem.values else problem.subject.kind
             form = "json" if isinstance(patch, list) else "merge"
             await cluster.client.patch(
@@ -556,7 +557,7 @@ async def test_each_mistake_has_one_problem_which_the_printed_patch_ends(cluster
             )
             patched.add(namespace)
     await cluster.client.delete(*cluster.locate("Service", "lb-address"))
-    ports = {"port-number", "protocol", "udp-and-web", "dns-tcp", "dns-inner-udp"}
+    ports = {"port-number", "protocol", "udp-and-web", "dns-tcp", "dns-inner-udp", "dns-name"}
     assert patched == {"typo", "chart-typo", "denied", "no-dns", "nginx", *ports}
     assert not {*patched, "lb-address"} & {each.subject.namespace for each in await cluster.problems()}
 
@@ -594,6 +595,22 @@ async def test_pending_load_balancer_names_the_setting_of_the_server(
         assert [(each.reason, each.variant) for each in await harness.problems()] == [
             ("LoadBalancerPending", variant)
         ]
+
+
+async def test_printed_patch_adds_the_udp_host_port_to_a_workload(cluster):
+    running = dns_on_host("TCP")
+    spec = {**deployment()["spec"], "template": {**TEMPLATE, "spec": running["spec"]}}
+    await cluster.create(obj("StatefulSet", spec=spec))
+    target = cluster.locate("StatefulSet")
+    uid = (await cluster.client.get(*target))["metadata"]["uid"]
+    owner = {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": uid, "controller": True}
+    await cluster.create(running | {"metadata": {"name": "web-0", "ownerReferences": [owner]}})
+    (problem,) = await cluster.problems()
+    assert "patch statefulset/web" in str(problem)
+    patch = json.loads(problem.values["patch"])
+    patched = await cluster.client.patch(*target, patch, kind="application/json-patch+json")
+    ports = patched["spec"]["template"]["spec"]["containers"][0]["ports"]
+    assert [(each["hostPort"], each["protocol"]) for each in ports] == [(53, "TCP"), (53, "UDP")]
 
 
 async def test_one_wrong_port_does_not_hide_another(cluster):

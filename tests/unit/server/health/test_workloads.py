@@ -886,7 +886,7 @@ def test_failed_host_change_names_the_node_and_the_machines_own_reason():
 
 
 def test_crash_loop_shows_the_exit_code_and_the_error_that_the_agent_has_found():
-    detail = 'Its output ends with the error "Permission denied".'
+    detail = 'Its last output contains the error "Permission denied".'
     state = {"state": waiting("CrashLoopBackOff"), "lastState": exited(code=1)}
     problem = diagnose(pod(cause="CrashLoopBackOff", detail=detail, **state))
     assert problem.message == f"Container main exited with code 1. {detail} Restarts so far: 0."

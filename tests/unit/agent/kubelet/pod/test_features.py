@@ -220,8 +220,8 @@ async def test_termination_message_uses_logs_only_on_error_with_fallback_policy(
 @pytest.mark.parametrize(
     ("output", "expected"),
     [
-        ("secret open /data/db permission denied", 'Its output ends with the error "Permission denied".'),
-        ("secret Read-only file system", 'Its output ends with the error "Read-only file system".'),
+        ("secret open /data/db permission denied", 'Its last output contains the error "Permission denied".'),
+        ("secret Read-only file system", 'Its last output contains the error "Read-only file system".'),
         ("secret is wrong", ""),
     ],
 )
