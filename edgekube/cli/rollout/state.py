@@ -3,6 +3,7 @@
 `read_state` sends the requests. The other functions do no I/O.
 """
 
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -20,12 +21,17 @@ from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.rollouts import Workload, ready_and_desired, remaining_work, rollout_obstacle
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
-from edgekube.api.types.apps_v1 import DaemonSet, DaemonSetStatus, StatefulSet
+from edgekube.api.types.apps_v1 import DaemonSet, DaemonSetStatus, Deployment, StatefulSet
 from edgekube.api.types.core_v1 import Node, Pod
 from edgekube.cli.problem_list import read_problems
 from edgekube.cli.rollout.workloads import Target
 from edgekube.cli.session import Session
+from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Subject
+
+SLOW_START_REASONS = frozenset({"ProbeFailed", "InitContainerWaiting", "PodNotReady"})
+SLOW_START_SECONDS = 600.0
+"""The time for which such a problem may be only a slow start. It is a Deployment's default deadline."""
 
 
 class Evidence(NamedTuple):
@@ -37,11 +43,13 @@ class Evidence(NamedTuple):
         problems: The problems of the workload, including the silenced ones.
         pods: The pods that the workload selects.
         nodes: All nodes.
+        now: The current Unix time.
     """
 
     problems: Sequence[ListedProblem] = ()
     pods: Sequence[Pod] = ()
     nodes: Sequence[Node] = ()
+    now: float = 0.0
 
 
 def read_state(session: Session, target: Target) -> tuple[str, str]:
@@ -63,7 +71,7 @@ def read_state(session: Session, target: Target) -> tuple[str, str]:
             nodes = msgspec.convert(session.get("/api/v1/nodes")["items"], list[Node])
         elif any(map(_is_excused, staged_nodes)) or any(each.reason == NODE_NOT_READY for each in problems):
             pods = _read_pods(session, workload)
-    return state_of(target, Evidence(problems, pods, nodes))
+    return state_of(target, Evidence(problems, pods, nodes, time.time()))
 
 
 def _read_pods(session: Session, workload: Workload) -> list[Pod]:
@@ -159,13 +167,23 @@ def _unready_replicas(workload: Workload, pods: Sequence[Pod]) -> list[Pod]:
 
 
 def _blocking_problem(workload: Workload, evidence: Evidence) -> ListedProblem | None:
-    """Return the problem that keeps pods from becoming ready. A slow download or start is not critical."""
-    critical = [each for each in evidence.problems if each.severity == "Critical"]
+    """Return the problem that keeps pods from becoming ready. A slow download is not critical."""
+    critical = [
+        each
+        for each in evidence.problems
+        if each.severity == "Critical" and not _may_be_slow_start(workload, each, now=evidence.now)
+    ]
     if own := next((each for each in critical if each.reason != NODE_NOT_READY), None):
         return own
     # The pods on the other nodes may still be starting.
     hosts = {pod.spec.node_name for pod in _unready_replicas(workload, evidence.pods)}
     return next((each for each in critical if hosts.issubset(each.nodes)), None)
+
+
+def _may_be_slow_start(workload: Workload, problem: ListedProblem, *, now: float) -> bool:
+    # The server applies the progress deadline of a Deployment.
+    is_early = isinstance(workload, Deployment) or now - parse_time(problem.since) < SLOW_START_SECONDS
+    return problem.reason in SLOW_START_REASONS and is_early
 
 
 def _state_without_remaining_work(workload: Workload, evidence: Evidence) -> tuple[str, str]:

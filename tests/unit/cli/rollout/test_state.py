@@ -145,6 +145,21 @@ def test_first_revision_is_blocked_only_if_it_cannot_start(reason, hosts, phase)
     assert (found, "The cause." in message) == (phase, phase == "Blocked")
 
 
+@pytest.mark.parametrize("reason", ["ProbeFailed", "InitContainerWaiting"])
+@pytest.mark.parametrize(
+    ("workload_type", "seconds", "phase"),
+    [
+        (apps_v1.StatefulSet, 599, "Progressing"),
+        (apps_v1.StatefulSet, 600, "Blocked"),
+        (apps_v1.Deployment, 900, "Progressing"),
+    ],
+)
+def test_slow_start_blocks_only_after_the_deadline(reason, workload_type, seconds, phase):
+    slow = msgspec.structs.replace(problem(reason), since="1970-01-01T00:00:10Z")
+    evidence = Evidence(problems=[slow], now=10 + seconds)
+    assert state_of(stable(workload_type, (), desired=2), evidence)[0] == phase
+
+
 @pytest.mark.parametrize(("updated", "phase"), [(1, "Progressing"), (2, "Blocked")])
 def test_problem_does_not_block_an_update_that_may_fix_it(updated, phase):
     target = stable(apps_v1.StatefulSet, (), desired=2)
