@@ -33,6 +33,8 @@ IN_PLACE_ANNOTATION = "edgekube.io/in-place-update"
 """The annotation of a pod whose images are on trial. It holds an `InPlaceUpdate` as JSON."""
 DOWNLOADS_FOR_ANNOTATION = "edgekube.io/downloads-for"
 """The annotation of a pod that never runs and only carries a `PodUpdate`. It holds a workload's KIND/NAME."""
+SKIP_QUOTAS_ANNOTATION = "edgekube.io/skip-quotas"
+"""The annotation with which a dry run returns an admitted pod, although a quota has no room for it yet."""
 ANNOTATIONS = (UPDATE_ANNOTATION, REPLACES_ANNOTATION, IN_PLACE_ANNOTATION)
 
 UPDATE_READY = "edgekube.io/UpdateReady"

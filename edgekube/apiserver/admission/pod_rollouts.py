@@ -3,7 +3,7 @@
 The annotations name images and pull Secrets, but other admission plugins, policies and webhooks check only a
 pod's spec. A user could otherwise make a node pull a forbidden image, send it any Secret of the namespace, or
 make a controller write an image into the spec with the controller's own rights. A download pod is exempt
-from quotas, so a user must neither create one nor turn one into a pod that runs.
+from quotas, so a user must neither create one nor turn one into a pod that runs or reserves resources.
 """
 
 from edgekube.api.edge.pod_config import SERVER_ONLY
@@ -35,6 +35,10 @@ class PodUpdateAnnotations:
             raise attributes.forbid(
                 f"metadata.annotations[{DOWNLOADS_FOR_ANNOTATION}]: only the server sets or removes this "
                 "annotation, during an update. Leave it unchanged"
+            )
+        if DOWNLOADS_FOR_ANNOTATION in old and attributes.subresource == "resize":
+            raise attributes.forbid(
+                f"a pod with the annotation {DOWNLOADS_FOR_ANNOTATION} runs nothing, so it cannot be resized"
             )
         for name in (*ANNOTATIONS, *SERVER_ONLY):
             if name not in new or new[name] == old.get(name):

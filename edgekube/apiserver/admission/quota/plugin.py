@@ -3,6 +3,7 @@
 It runs last, because it must charge the object in its final form.
 """
 
+from edgekube.api.edge.pod_rollouts import SKIP_QUOTAS_ANNOTATION
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
 from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest
@@ -31,7 +32,7 @@ class ResourceQuota:
         # An update does not change the usage of a resource that has only an object count quota.
         if attributes.verb == "update" and target.resource.group_resource not in EVALUATORS:
             return
-        if target.resource.plural == "pods" and _is_free_update(attributes):
+        if target.resource.plural == "pods" and (_is_free_update(attributes) or _skips_quotas(attributes)):
             return
         if not await self._storage.list_stored(RESOURCE_QUOTAS, target.namespace):
             return
@@ -42,6 +43,12 @@ class ResourceQuota:
         if refusal := await self._ledger.charge(target.namespace, request):
             raise attributes.forbid(refusal, cause=request.cause)
         attributes.on_failure.append(lambda: self._ledger.refund(target.namespace, request))
+
+
+def _skips_quotas(attributes: Attributes) -> bool:
+    return attributes.dry_run and SKIP_QUOTAS_ANNOTATION in (
+        attributes.obj["metadata"].get("annotations") or {}
+    )
 
 
 def _is_free_update(attributes: Attributes) -> bool:

@@ -99,11 +99,17 @@ def plan(
         return Plan(None, (), (), "", counts, None)
     status.update_paused_condition(deployment, conditions)
     paused = bool(deployment.spec.paused)
-    resizing = paused or staging.is_held or (staging.sizes is None and rollout.is_scaling(deployment, sets))
+    # Old pods whose ReplicaSets have been scaled to zero can no longer be kept.
+    is_held = staging.is_held and any(map(desired_replicas, olds))
+    resizing = paused or is_held or (staging.sizes is None and rollout.is_scaling(deployment, sets))
     if staging.sizes is not None:
         step = _Step(staging.sizes, create=None if new or paused else 0)
     elif resizing:
-        step = _Step(rollout.scale_proportionally(deployment, new, olds))
+        # A held update must be a revision. Otherwise, an undo would skip the revision that is running.
+        needs_revision = is_held and not (new or paused)
+        step = _Step(
+            rollout.scale_proportionally(deployment, new, olds), create=0 if needs_revision else None
+        )
     else:
         step = _next_step(deployment, new, olds, running)
     number = max([replica_counts.revision_number(rs) for rs in olds], default=0) + 1

@@ -26,6 +26,7 @@ from edgekube.server.controllers.rollouts.pod_writer import StepWriter, without_
 from edgekube.server.controllers.rollouts.steps import Step
 from edgekube.server.controllers.rollouts.workload import Workload
 
+_COMPUTE_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 NAME_PREFIX = "download-"
 RETRY_SECONDS = 300.0
 """The age at which a rejected or evicted download pod is replaced. Until then, its message is a problem."""
@@ -46,7 +47,10 @@ def download_pod(workload: Workload, old: core_v1.Pod, *, new: core_v1.Pod, node
             node_name=node,
             containers=(
                 core_v1.Container(
-                    name=first.name, image=first.image, security_context=first.security_context
+                    name=first.name,
+                    image=first.image,
+                    security_context=first.security_context,
+                    resources=_unreserved(first.resources),
                 ),
             ),
             security_context=new.spec.security_context,
@@ -55,6 +59,15 @@ def download_pod(workload: Workload, old: core_v1.Pod, *, new: core_v1.Pod, node
             tolerations=new.spec.tolerations,
             termination_grace_period_seconds=new.spec.termination_grace_period_seconds,
         ),
+    )
+
+
+def _unreserved(resources: core_v1.ResourceRequirements | None) -> core_v1.ResourceRequirements:
+    """Return a container's limits, which admission policies often require, with requests of zero."""
+    own = resources or core_v1.ResourceRequirements()
+    return core_v1.ResourceRequirements(
+        limits={name: amount for name, amount in own.limits.items() if name in _COMPUTE_RESOURCES},
+        requests={name: "0" for name in _COMPUTE_RESOURCES if name in own.limits or name in own.requests},
     )
 
 

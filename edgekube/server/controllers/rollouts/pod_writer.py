@@ -93,19 +93,28 @@ class StepWriter:
             pod = self._workload.new_pod(goal.revision, replica.node or "unscheduled")
             meta = replace(pod.metadata, name="", generate_name=_PREVIEW_PREFIX, owner_references=())
             try:
-                pod = await self._client.create(core.PODS, replace(pod, metadata=meta), dry_run=True)
+                pod = await self._admit(replace(pod, metadata=meta), key)
             except StatusError as error:
-                # Without a policy, `rejection` decides. A quota may have room once the old pod is gone.
-                is_tolerated = (
-                    not policy_name(self._workload.owner) or error.problem_reason == "QuotaExceeded"
-                )
-                if not (is_rejection(error) and is_tolerated):
+                # Without a policy, `rejection` decides.
+                if policy_name(self._workload.owner) or not is_rejection(error):
                     raise
                 self._rejections[key] = error
                 secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets
                 pod = replace(pod, spec=replace(pod.spec, image_pull_secrets=secrets))
             self._previews[key] = pod
         return self._previews[key]
+
+    async def _admit(self, pod: core_v1.Pod, key: tuple[str, str]) -> core_v1.Pod:
+        """Return the result of a dry run. A full quota is only recorded, because the old pod still counts."""
+        try:
+            return await self._client.create(core.PODS, pod, dry_run=True)
+        except StatusError as error:
+            if error.problem_reason != "QuotaExceeded":
+                raise
+            self._rejections[key] = error
+        annotations = {**pod.metadata.annotations, pod_rollouts.SKIP_QUOTAS_ANNOTATION: "true"}
+        exempt = replace(pod, metadata=replace(pod.metadata, annotations=annotations))
+        return await self._client.create(core.PODS, exempt, dry_run=True)
 
     async def rejection(self, replica: Replica, goal: Goal) -> str:
         """Return why admission will refuse a previewed pod even after the old one has ended, or ""."""

@@ -13,7 +13,11 @@ from edgekube.server.controllers.rollouts.workload import Workload, replicas_of
 
 
 def quota_refusal(workload: Workload, new: core_v1.Pod, *, quotas: Iterable[core_v1.ResourceQuota]) -> str:
-    """Return why the quotas cannot hold the workload once each replica is like `new`, or "" if they may."""
+    """Return why the quotas cannot hold the workload once each replica is like `new`, or "" if they can.
+
+    Args:
+        new: A pod as admission would store it, with the defaults of LimitRanges.
+    """
     evaluator = evaluation.evaluator_of("pods")
     old_pods = to_builtins(workload.pods)
     new_pod = to_builtins(new)
@@ -26,8 +30,7 @@ def quota_refusal(workload: Workload, new: core_v1.Pod, *, quotas: Iterable[core
                 quota = evaluation.refunded(quota, evaluator.usage(old, 0))
         for _ in range(count):
             decision = evaluation.decide([quota], evaluator, new_pod, None)
-            # Another refusal proves nothing, because `new` lacks the defaults of a LimitRange.
-            if decision.cause == "QuotaExceeded":
+            if decision.cause:
                 return decision.refusal
             for _name, cost in decision.charges:
                 quota = evaluation.charged(quota, cost)

@@ -48,6 +48,7 @@ from edgekube.server.controllers.rollouts.contents.keeper import ContentKeeper, 
 from edgekube.server.controllers.rollouts.contents.pushes import newest_pushes, pushes_in
 from edgekube.server.controllers.rollouts.contents.revisions import History
 from edgekube.server.controllers.rollouts.download_pods import DownloadPods
+from edgekube.server.controllers.rollouts.fit import nowhere
 from edgekube.server.controllers.rollouts.health import PodHealth, observe_health
 from edgekube.server.controllers.rollouts.images import RevisionImages, learn_digests
 from edgekube.server.controllers.rollouts.members import NOT_DOWNLOADED
@@ -344,7 +345,7 @@ class RolloutReconciler:
                 if (images := pod_images_of(pod)).fallbacks:
                     await writer.set_images(pod, replace(images, fallbacks=()))
             await self._writer.delete(rollout)
-        waiting = await self._download_pods.sync(
+        waiting = await _rejected_pods(workload, planned, writer=writer) or await self._download_pods.sync(
             workload,
             download_first.next_recreations(workload, planned),
             writer=writer,
@@ -616,6 +617,32 @@ class RolloutReconciler:
         return await placements.check(
             workload, step, admitted=admitted, rejection=rejection, now=self._tick()
         )
+
+
+async def _rejected_pods(
+    workload: Workload, planned: download_first.Plan, *, writer: StepWriter
+) -> dict[str, str]:
+    """Check admission again before downloads release their pods, because a quota may have filled up.
+
+    Returns:
+        A message by UID for each of these pods if admission would reject the new ones, and else nothing.
+    """
+    released = [
+        each
+        for each in replicas_of(workload)
+        if each.revision != workload.revision
+        and UPDATE_ANNOTATION in each.pod.metadata.annotations
+        and each.pod.metadata.uid not in planned.held
+    ]
+    if not released:
+        return {}
+    goal = Goal(revision=workload.revision, id="")
+    await writer.preview(released[0], goal)
+    if not (rejection := await writer.rejection(released[0], goal)):
+        return {}
+    return {
+        each.pod.metadata.uid: nowhere(each.pod, f"is rejected: {rejection}").message for each in released
+    }
 
 
 def earliest(*delays: float | None) -> float | None:

@@ -7,6 +7,7 @@ from edgekube.api.edge.pod_rollouts import (
     DOWNLOADS_FOR_ANNOTATION,
     IN_PLACE_ANNOTATION,
     REPLACES_ANNOTATION,
+    SKIP_QUOTAS_ANNOTATION,
     UPDATE_ANNOTATION,
 )
 from edgekube.apiserver.base.user import User
@@ -77,5 +78,17 @@ async def test_owner_of_a_namespace_cannot_evade_a_quota_with_a_download_pod(api
         await api.put(f"{PODS}/{path}", annotated(pod, {}), user=TENANT, code=403)
         for path in ("app", "app/status")
     ]
+    refusals.append(await api.put(f"{PODS}/app/resize", pod, user=TENANT, code=403))
     assert all(DOWNLOADS_FOR_ANNOTATION in refusal["message"] for refusal in refusals)
     await api.put(f"{PODS}/app", annotated(pod, {**pod["metadata"]["annotations"], "a": "b"}), user=TENANT)
+
+
+async def test_only_a_dry_run_can_skip_the_quotas(api):
+    quotas = "/api/v1/namespaces/default/resourcequotas"
+    hard = {"hard": {"pods": "0"}}
+    quota = await api.post(quotas, {"metadata": {"name": "none"}, "spec": hard})
+    await api.put(f"{quotas}/none/status", quota | {"status": hard | {"used": {"pods": "0"}}})
+    preview = annotated(POD, {SKIP_QUOTAS_ANNOTATION: "true"})
+    await api.post(f"{PODS}?dryRun=All", preview)
+    for path, pod in ((PODS, preview), (f"{PODS}?dryRun=All", POD)):
+        assert "exceeded quota" in (await api.post(path, pod, code=403))["message"]

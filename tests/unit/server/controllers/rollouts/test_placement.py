@@ -169,7 +169,10 @@ async def test_pod_is_kept_only_if_its_next_version_exceeds_a_quota_by_itself(cl
     fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
     await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
-    await cluster.create(core.RESOURCE_QUOTAS, "one", spec={"hard": {"pods": "1", "requests.memory": "64Mi"}})
+    hard = {"pods": "1", "requests.memory": "64Mi", "requests.cpu": "1"}
+    await cluster.create(core.RESOURCE_QUOTAS, "one", spec={"hard": hard})
+    defaults = {"type": "Container", "defaultRequest": {"cpu": "10m"}}
+    await cluster.create(core.LIMIT_RANGES, "defaults", spec={"limits": [defaults]})
     await asyncio.sleep(5)
     before = fleet.containers()
     await fleet.update(image=GOOD, resources={"requests": {"memory": "65Mi"}})
@@ -179,17 +182,28 @@ async def test_pod_is_kept_only_if_its_next_version_exceeds_a_quota_by_itself(cl
     await fleet.settle({GOOD: 1}, 60)
 
 
-async def test_daemon_pod_is_kept_if_its_node_fills_up_during_the_download(cluster):
-    fleet = Fleet(cluster, "DaemonSet")
+@pytest.mark.parametrize(
+    ("kind", "obstacle"),
+    [
+        ("DaemonSet", "port"),
+        ("Deployment", "quota"),
+        extended("StatefulSet", "quota"),
+        extended("DaemonSet", "quota"),
+    ],
+)
+async def test_pod_is_kept_if_its_node_or_quota_fills_up_during_the_download(cluster, kind, obstacle):
+    fleet = Fleet(cluster, kind)
     await fleet.add_boards(1)
-    await fleet.deploy(policy="")
+    await fleet.deploy(policy="", **{"strategy": {"type": "Recreate"}} if kind == "Deployment" else {})
+    await cluster.create(core.RESOURCE_QUOTAS, "memory", spec={"hard": {"requests.memory": "64Mi"}})
     machine = fleet.boards["pi000"].machine
     machine.pull_errors["shop"] = "no such host"
     machine.unreachable.add("shop")
-    port = {"containerPort": 53, "hostPort": 53}
-    await fleet.update(image=GOOD, ports=[port])
+    ports = [{"containerPort": 53, "hostPort": 53}] if obstacle == "port" else []
+    needs = {"ports": ports, "resources": {"requests": {"memory": "40Mi" if obstacle == "quota" else "1Mi"}}}
+    await fleet.update(image=GOOD, **needs)
     await asyncio.sleep(5)
-    neighbor = {"name": "main", "image": "fake/sleep", "ports": [port]}
+    neighbor = {"name": "main", "image": "fake/sleep", **needs}
     await cluster.create(
         core.PODS, "dns", spec={"containers": [neighbor], "automountServiceAccountToken": False}
     )

@@ -31,6 +31,7 @@ from tests.support.rollout_states import TIMES, WINDOW, announced, in_place, own
 from tests.support.tables import cases
 
 GOAL = Goal(revision="new", id="new-0", window=WINDOW)
+FULL = Forbidden("exceeded quota", problem_reason="QuotaExceeded")
 NO_UPDATE = {UPDATE_ANNOTATION: None, IN_PLACE_ANNOTATION: None}
 
 
@@ -55,7 +56,7 @@ async def test_pod_is_not_touched_if_its_replacement_would_be_rejected(writer, a
     with pytest.raises(type(error)):
         await apply(action, [pod("a")], error=error)
     assert not writer.mock_calls
-    await apply(action, [pod("a")], error=Forbidden("exceeded quota", problem_reason="QuotaExceeded"))
+    await apply(action, [pod("a")], error=[FULL, pod("a", "admitted")])
     assert len(writer.mock_calls) == 1
 
 
@@ -192,7 +193,7 @@ async def test_quota_that_is_too_small_stops_an_update_but_not_a_rollback(is_rec
     quota = ResourceQuota(
         metadata=ObjectMeta(name="none"), status=ResourceQuotaStatus(hard=limit, used=limit)
     )
-    client = AsyncMock(create=AsyncMock(side_effect=Forbidden("full", problem_reason="QuotaExceeded")))
+    client = AsyncMock(create=AsyncMock(side_effect=[FULL, pod("a", "new")]))
     client.list.return_value.items = [quota]
     subject = pod_writer.StepWriter(client, None, workload=app, **TIMES)
     goal = dataclasses.replace(GOAL, is_recovery=is_recovery)

@@ -21,7 +21,7 @@ def sized(name, mebibytes):
         "another app uses the room": ([100, 100], 150, {"others": 1}, True),
         "surge pod ends too": ([75, 75, 150], 150, {"missing": -1}, False),
         "replicas that never had room": ([150, 150], 150, {"missing": 3}, False),
-        "size depends on a LimitRange": ([150, 150], 0, {}, False),
+        "no request": ([150, 150], 0, {}, True),
     },
 )
 def test_all_replicas_must_fit_after_the_old_pods_have_ended(old, new, state, is_refused):
@@ -32,4 +32,4 @@ def test_all_replicas_must_fit_after_the_old_pods_have_ended(old, new, state, is
         [sized(name, size) for name, size in zip("abc", old, strict=False)], missing=state.get("missing", 0)
     )
     refusal = quota_refusal(app, sized("new", new), quotas=[msgspec.convert(tree, core_v1.ResourceQuota)])
-    assert refusal.startswith("exceeded quota: memory") == is_refused
+    assert ("quota: memory" in refusal) == is_refused

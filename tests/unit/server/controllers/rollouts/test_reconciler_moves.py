@@ -6,7 +6,8 @@ import pytest
 
 from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
-from edgekube.api.kinds.core_v1 import NODES, RESOURCE_QUOTAS
+from edgekube.api.kinds.apps_v1 import REPLICA_SETS
+from edgekube.api.kinds.core_v1 import LIMIT_RANGES, NODES, RESOURCE_QUOTAS
 from edgekube.api.resource import Key
 from tests.support.rollouts import APP, GOOD, OLD, Fleet, until
 from tests.support.simulated_cluster import template
@@ -116,6 +117,28 @@ async def test_full_quota_does_not_prevent_the_download(cluster):
     await asyncio.sleep(5)
     await move(fleet)
     await assert_waits_for(fleet, "pi001")
+
+
+async def test_download_pod_has_the_limits_of_the_app_but_reserves_nothing(cluster):
+    fleet = await start(cluster, "Deployment", **RECREATE)
+    limits = [{"type": "Container", "max": {"cpu": "64"}, "min": {"cpu": "10m"}}]
+    await cluster.create(LIMIT_RANGES, "cpu", spec={"limits": limits})
+    await cordon(cluster, "pi002")
+    await move(fleet, resources={"limits": {"cpu": "50m"}})
+    (download,) = filter(only_downloads, cluster.pods())
+    resources = download.spec.containers[0].resources
+    assert (resources.limits, resources.requests) == ({"cpu": "50m"}, {"cpu": "0"})
+    await assert_waits_for(fleet, "pi001")
+
+
+async def test_held_update_is_a_revision_so_that_an_undo_returns_to_the_running_one(cluster):
+    fleet = await start(cluster, "Deployment", **RECREATE)
+    await move(fleet)
+    revisions = {
+        each.metadata.annotations["deployment.kubernetes.io/revision"]: each.spec.replicas
+        for each in cluster.informers.of(REPLICA_SETS)
+    }
+    assert (revisions, running(fleet)) == ({"1": 1, "2": 0}, [OLD])
 
 
 async def test_pod_waits_if_its_own_node_is_cordoned_during_the_download(cluster):
