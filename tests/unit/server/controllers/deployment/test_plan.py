@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.deployment import replica_counts, rollout
-from edgekube.server.controllers.deployment.plan import plan
+from edgekube.server.controllers.deployment.plan import Staging, plan
 from edgekube.server.controllers.pods import desired_replicas
 from edgekube.server.controllers.template_hash import (
     HASH_LABEL,
@@ -210,6 +210,18 @@ def test_recreate_strategy_waits_until_the_last_old_pod_is_gone(make):
     gone = [replace(rs, status=apps_v1.ReplicaSetStatus(replicas=0)) for rs in cluster.sets]
     assert plan(cluster.deployment, gone, {old: 1}, NOW).create is None
     assert desired_replicas(plan(cluster.deployment, gone, {}, NOW).create) == 3
+
+
+def test_late_hold_does_not_start_new_pods_beside_the_terminating_ones_of_recreate(make):
+    cluster = Cluster(make, make.deployment(strategy=apps_v1.DeploymentStrategy(type="Recreate")))
+    cluster.finish()
+    cluster.image("web:2")
+    held = Staging(is_held=True)
+    new = plan(cluster.deployment, cluster.sets, {}, NOW, staging=held).create
+    assert desired_replicas(new) == 0
+    ((_, old),) = plan(cluster.deployment, [*cluster.sets, new], {}, NOW).updates
+    planned = plan(cluster.deployment, [old, new], {old.metadata.uid: 1}, NOW, staging=held)
+    assert not any(desired_replicas(each) for _, each in planned.updates)
 
 
 def test_paused_deployment_scales_but_does_not_roll_out_a_new_template(make):
