@@ -32,6 +32,8 @@ from edgekube.lib.problems import Subject
 SLOW_START_REASONS = frozenset({"ProbeFailed", "InitContainerWaiting", "PodNotReady"})
 SLOW_START_SECONDS = 600.0
 """The time for which such a problem may be only a slow start. It is a Deployment's default deadline."""
+DEADLINE_REASONS = frozenset({"NewReplicaSetCreated", "FoundNewReplicaSet", "ReplicaSetUpdated"})
+"""The reasons of a Deployment's condition while the server applies its own deadline."""
 
 
 class Evidence(NamedTuple):
@@ -181,8 +183,9 @@ def _blocking_problem(workload: Workload, evidence: Evidence) -> ListedProblem |
 
 
 def _may_be_slow_start(workload: Workload, problem: ListedProblem, *, now: float) -> bool:
-    # The server applies the progress deadline of a Deployment.
-    is_early = isinstance(workload, Deployment) or now - parse_time(problem.since) < SLOW_START_SECONDS
+    conditions = workload.status.conditions if isinstance(workload, Deployment) else ()
+    has_deadline = any(each.reason in DEADLINE_REASONS for each in conditions)
+    is_early = has_deadline or now - parse_time(problem.since) < SLOW_START_SECONDS
     return problem.reason in SLOW_START_REASONS and is_early
 
 

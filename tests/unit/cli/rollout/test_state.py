@@ -146,18 +146,21 @@ def test_first_revision_is_blocked_only_if_it_cannot_start(reason, hosts, phase)
 
 
 @pytest.mark.parametrize("reason", ["ProbeFailed", "InitContainerWaiting"])
-@pytest.mark.parametrize(
-    ("workload_type", "seconds", "phase"),
-    [
-        (apps_v1.StatefulSet, 599, "Progressing"),
-        (apps_v1.StatefulSet, 600, "Blocked"),
-        (apps_v1.Deployment, 900, "Progressing"),
-    ],
+@cases(
+    "progress, seconds, phase",
+    {
+        "early": ("NewReplicaSetAvailable", 599, "Progressing"),
+        "late": ("NewReplicaSetAvailable", 600, "Blocked"),
+        "server's deadline is running": ("ReplicaSetUpdated", 900, "Progressing"),
+    },
 )
-def test_slow_start_blocks_only_after_the_deadline(reason, workload_type, seconds, phase):
+def test_slow_start_blocks_only_after_the_deadline(reason, progress, seconds, phase):
+    target = stable(apps_v1.Deployment, (), desired=2)
+    conditions = (apps_v1.DeploymentCondition(type="Progressing", status="True", reason=progress),)
+    status = msgspec.structs.replace(target.workload.status, conditions=conditions)
+    target = target._replace(workload=msgspec.structs.replace(target.workload, status=status))
     slow = msgspec.structs.replace(problem(reason), since="1970-01-01T00:00:10Z")
-    evidence = Evidence(problems=[slow], now=10 + seconds)
-    assert state_of(stable(workload_type, (), desired=2), evidence)[0] == phase
+    assert state_of(target, Evidence(problems=[slow], now=10 + seconds))[0] == phase
 
 
 @pytest.mark.parametrize(("updated", "phase"), [(1, "Progressing"), (2, "Blocked")])
