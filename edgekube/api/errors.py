@@ -256,6 +256,13 @@ def is_rejection(error: Exception) -> bool:
     return isinstance(error, StatusError) and error.code < 500
 
 
+def is_not_admitted(error: Exception) -> bool:
+    """Return whether a write was rejected, or failed at an unreachable webhook. Other writes may work."""
+    return is_rejection(error) or (
+        isinstance(error, StatusError) and error.problem_reason == "WebhookUnavailable"
+    )
+
+
 def is_namespace_terminating(error: Exception) -> bool:
     """Return whether an object cannot be created because its namespace is being deleted or is gone.
 

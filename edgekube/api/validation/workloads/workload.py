@@ -2,7 +2,7 @@
 
 from edgekube.api import names
 from edgekube.api.edge.pod_config import SERVER_ONLY
-from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
+from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION, SKIP_QUOTAS_ANNOTATION
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.common import metadata
@@ -89,7 +89,7 @@ def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
     annotations = meta.get("annotations", {})
     annotations_path = f"{path}.annotations"
     metadata.annotations(annotations, annotations_path, errors)
-    for name in (*SERVER_ONLY, DOWNLOADS_FOR_ANNOTATION):
+    for name in (*SERVER_ONLY, DOWNLOADS_FOR_ANNOTATION, SKIP_QUOTAS_ANNOTATION):
         if name in annotations:
             errors.forbidden(f"{annotations_path}[{name}]", "only the server sets this annotation, on pods")
     pod_annotations(annotations, template.get("spec", {}), annotations_path, errors=errors)

@@ -7,7 +7,7 @@ from functools import partial
 import msgspec
 
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
-from edgekube.api.errors import AlreadyExists, StatusError, is_rejection
+from edgekube.api.errors import AlreadyExists, StatusError, is_not_admitted
 from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
@@ -177,7 +177,7 @@ class DeploymentReconciler:
             await create_in_batches(scaling.create, create, owner=deployment, owners=self.deployments)
         except ExceptionGroup as group:
             error = group.exceptions[0]
-            if not is_rejection(error):
+            if not is_not_admitted(error):
                 raise error from group
             self._events.warning(deployment, "FailedCreate", f"Error creating: {error}")
             return REJECTION_RETRY_SECONDS

@@ -107,8 +107,9 @@ def plan(
     elif resizing:
         # A held update must be a revision. Otherwise, an undo would skip the revision that is running.
         needs_revision = is_held and not (new or paused)
+        sizes = rollout.scale_proportionally(deployment, new, olds)
         step = _Step(
-            rollout.scale_proportionally(deployment, new, olds), create=0 if needs_revision else None
+            _without_overlap(deployment, sets, sizes, running=running), create=0 if needs_revision else None
         )
     else:
         step = _next_step(deployment, new, olds, running)
@@ -209,7 +210,7 @@ def _next_step(
     if rollout.is_recreate(deployment):
         if sizes := rollout.scale_to_zero(olds):
             return _Step(sizes)
-        if any(replica_counts.status_replicas(rs) or running.get(rs.metadata.uid) for rs in olds):
+        if any(_has_pods(rs, running) for rs in olds):
             return _Step({})
     size = desired_replicas(new) if new else 0
     total = size + sum(map(desired_replicas, olds))
@@ -219,6 +220,23 @@ def _next_step(
     if target != size:
         return _Step({new.metadata.name: target})
     return _Step(rollout.scale_down_old(deployment, new, olds))
+
+
+def _has_pods(rs: apps_v1.ReplicaSet, running: Mapping[str, int]) -> bool:
+    return bool(replica_counts.status_replicas(rs) or running.get(rs.metadata.uid))
+
+
+def _without_overlap(
+    deployment: apps_v1.Deployment,
+    sets: Sequence[apps_v1.ReplicaSet],
+    sizes: Mapping[str, int],
+    *,
+    running: Mapping[str, int],
+) -> Mapping[str, int]:
+    """With Recreate, postpone a scaling that would start a revision beside the pods of another one."""
+    starts = any(sizes.get(rs.metadata.name) and not desired_replicas(rs) for rs in sets)
+    has_other_pods = any(_has_pods(rs, running) for rs in sets if not sizes.get(rs.metadata.name))
+    return {} if rollout.is_recreate(deployment) and starts and has_other_pods else sizes
 
 
 def _desired_replica_set(

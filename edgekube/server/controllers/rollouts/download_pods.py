@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
-from edgekube.api.errors import StatusError, is_rejection
+from edgekube.api.errors import StatusError, is_not_admitted
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
@@ -167,7 +167,7 @@ class DownloadPods:
             new = await writer.preview(replica, goal)
             pod = await self._writer.create(download_pod(workload, replica.pod, new=new, node=node))
         except StatusError as error:
-            if not is_rejection(error):
+            if not is_not_admitted(error):
                 raise
             reason = (
                 f"needs a download pod on node {node}. Allow that pod, or delete pod "
@@ -192,7 +192,7 @@ async def _previews(steps: Sequence[Step], writer: StepWriter) -> dict[str, core
         try:
             admitted[revision] = await writer.preview(step.replica, step.goal)
         except StatusError as error:
-            if not is_rejection(error):
+            if not is_not_admitted(error):
                 raise
     return admitted
 

@@ -12,7 +12,7 @@ from edgekube.api.edge.image_pins import IMAGES_ANNOTATION, ImagePin, PodImages
 from edgekube.api.edge.pod_config import CONFIG_ANNOTATION, config_of
 from edgekube.api.edge.pod_outline import outline_of
 from edgekube.api.edge.pod_rollouts import InPlaceUpdate, PodUpdate, Replacement
-from edgekube.api.errors import Conflict, NotFound, StatusError, is_rejection
+from edgekube.api.errors import Conflict, NotFound, StatusError, is_not_admitted
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
@@ -96,7 +96,7 @@ class StepWriter:
                 pod = await self._admit(replace(pod, metadata=meta), key)
             except StatusError as error:
                 # Without a policy, `rejection` decides.
-                if policy_name(self._workload.owner) or not is_rejection(error):
+                if policy_name(self._workload.owner) or not is_not_admitted(error):
                     raise
                 self._rejections[key] = error
                 secrets = pod.spec.image_pull_secrets or replica.pod.spec.image_pull_secrets
@@ -211,7 +211,7 @@ class StepWriter:
             await self._patch(pod, {IMAGES_ANNOTATION: pod_rollouts.encode(images)})
         except StatusError as error:
             # A rejection must not stop the workload's controller. The next step for this pod reports it.
-            if not (isinstance(error, Conflict | NotFound) or is_rejection(error)):
+            if not (isinstance(error, Conflict | NotFound) or is_not_admitted(error)):
                 raise
 
     async def _commit(self, replica: Replica, goal: Goal) -> None:

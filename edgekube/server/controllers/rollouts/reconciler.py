@@ -13,7 +13,7 @@ from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.edge.pushed_images import namespace_repository
 from edgekube.api.edge.staged_rollouts import rollout_name, writes_to_host
-from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_rejection
+from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_not_admitted
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -573,7 +573,7 @@ class RolloutReconciler:
                 # The pod has been deleted or replaced, and its watch event triggers another reconcile.
                 continue
             except StatusError as error:
-                if is_namespace_terminating(error) or not is_rejection(error):
+                if is_namespace_terminating(error) or not is_not_admitted(error):
                     raise
                 refusal = refusal or str(error)
         if not may_retry:

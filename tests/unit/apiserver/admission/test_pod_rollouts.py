@@ -61,7 +61,7 @@ async def test_controller_cannot_copy_an_update_from_a_template(api):
     await api.post(PODS, annotated(POD, {REPLACES_ANNOTATION: "{}"}))
 
 
-@pytest.mark.parametrize("name", [*SERVER_ONLY, DOWNLOADS_FOR_ANNOTATION])
+@pytest.mark.parametrize("name", [*SERVER_ONLY, DOWNLOADS_FOR_ANNOTATION, SKIP_QUOTAS_ANNOTATION])
 async def test_template_cannot_have_an_annotation_that_controllers_add_to_pods(api, name):
     path = "/api/v1/namespaces/default/podtemplates"
     forged = {"metadata": {"name": "app"}, "template": annotated(POD, {name: "{}"})}

@@ -212,7 +212,8 @@ def test_recreate_strategy_waits_until_the_last_old_pod_is_gone(make):
     assert desired_replicas(plan(cluster.deployment, gone, {}, NOW).create) == 3
 
 
-def test_late_hold_does_not_start_new_pods_beside_the_terminating_ones_of_recreate(make):
+@pytest.mark.parametrize("paused", [False, True])
+def test_late_hold_or_pause_starts_no_pod_beside_the_terminating_ones_of_recreate(make, paused):
     cluster = Cluster(make, make.deployment(strategy=apps_v1.DeploymentStrategy(type="Recreate")))
     cluster.finish()
     cluster.image("web:2")
@@ -220,8 +221,11 @@ def test_late_hold_does_not_start_new_pods_beside_the_terminating_ones_of_recrea
     new = plan(cluster.deployment, cluster.sets, {}, NOW, staging=held).create
     assert desired_replicas(new) == 0
     ((_, old),) = plan(cluster.deployment, [*cluster.sets, new], {}, NOW).updates
-    planned = plan(cluster.deployment, [old, new], {old.metadata.uid: 1}, NOW, staging=held)
-    assert not any(desired_replicas(each) for _, each in planned.updates)
+    deployment = replace(cluster.deployment, spec=replace(cluster.deployment.spec, paused=paused))
+    old = replace(old, status=apps_v1.ReplicaSetStatus(replicas=0))
+    for running, expected in (({old.metadata.uid: 1}, 0), ({}, 3)):
+        planned = plan(deployment, [old, new], running, NOW, staging=held)
+        assert sum(desired_replicas(each) for _, each in planned.updates) == expected
 
 
 def test_paused_deployment_scales_but_does_not_roll_out_a_new_template(make):

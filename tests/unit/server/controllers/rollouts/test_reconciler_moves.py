@@ -6,6 +6,7 @@ import pytest
 
 from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
+from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_WEBHOOKS
 from edgekube.api.kinds.apps_v1 import REPLICA_SETS
 from edgekube.api.kinds.core_v1 import LIMIT_RANGES, NODES, RESOURCE_QUOTAS
 from edgekube.api.resource import Key
@@ -174,6 +175,29 @@ async def test_remaining_pod_still_waits_after_the_deployment_is_scaled_down(clu
     await cordon(cluster, "pi002")
     await move(fleet)
     await cluster.client.patch(fleet.resource, APP, {"spec": {"replicas": 1}})
+    await assert_waits_for(fleet, "pi001")
+
+
+@pytest.mark.parametrize(("kind", "spec"), [("Deployment", RECREATE), ("StatefulSet", {"policy": "careful"})])
+async def test_unreachable_webhook_holds_the_update_but_not_a_scale_down(cluster, kind, spec):
+    fleet = await start(cluster, kind, replicas=2, **spec)
+    await cordon(cluster, "pi002")
+    await move(fleet)
+    webhook = {
+        "name": "policy.example.com",
+        "admissionReviewVersions": ["v1"],
+        "sideEffects": "None",
+        "clientConfig": {"service": {"namespace": "default", "name": "missing"}},
+        "rules": [
+            {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}
+        ],
+    }
+    await cluster.create(VALIDATING_WEBHOOKS, "down", metadata={"namespace": ""}, webhooks=[webhook])
+    await asyncio.sleep(5)
+    await cluster.client.patch(fleet.resource, APP, {"spec": {"replicas": 1}})
+    await asyncio.sleep(40)
+    assert running(fleet) == [OLD]
+    await cluster.client.delete(VALIDATING_WEBHOOKS, Key("", "down"))
     await assert_waits_for(fleet, "pi001")
 
 
