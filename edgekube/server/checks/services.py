@@ -126,8 +126,13 @@ def _missing_udp(service: core_v1.Service, cluster: Cluster, *, pod: core_v1.Pod
         if has_udp and service_selects(other, pod) and (is_published(other) or not is_published(service)):
             return
     # The ports of a Service need names as soon as there are two.
-    name = "dns-udp" if all(each.name != "dns-udp" for each in ports) else "dns-udp-53"
-    udp = {"name": name, "port": DNS_PORT, "protocol": "UDP", "targetPort": target.port}
+    is_name_taken = any(each.name == "dns-udp" for each in ports)
+    udp = {
+        "name": "dns-udp-53" if is_name_taken else "dns-udp",
+        "port": DNS_PORT,
+        "protocol": "UDP",
+        "targetPort": target.port,
+    }
     patch = [
         {"op": "add", "path": f"/spec/ports/{ports.index(port)}/name", "value": port.name or "dns-tcp"},
         {"op": "add", "path": "/spec/ports/-", "value": udp},

@@ -232,7 +232,7 @@ def _exit_cause(snapshot: PodSnapshot, view: ContainerView) -> tuple[str, str]:
     if not cause or (cause == "ImageWrongArchitecture" and last.exit_code == 0):
         error = state.system_errors.get(last.id)
         details = f'Its last output contains the error "{error}".' if error else ""
-        return ("CrashLoopBackOff", details) if is_repeated else ("", "")
+        return ("CrashLoopBackOff", details) if is_repeated or error else ("", "")
     return cause, message
 
 
