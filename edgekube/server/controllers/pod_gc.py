@@ -1,12 +1,13 @@
 """Deletes pods that no other controller cleans up, like Kubernetes' pkg/controller/podgc.
 
-These are the pods of deleted nodes, terminating pods on out-of-service nodes, and the oldest terminated pods
-when there are too many.
+These are the pods of deleted nodes, terminating pods on out-of-service nodes, abandoned download pods, and
+the oldest terminated pods when there are too many.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
 from edgekube.api.helpers.disruption_target import disruption_status
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
@@ -18,7 +19,9 @@ from edgekube.client.control.object_errors import ObjectsFailed
 from edgekube.client.control.reconcile import Controller
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.server.controllers.context import ControllerContext
+from edgekube.server.controllers.controller_refs import get_controller_of
 from edgekube.server.controllers.nodes.health import is_node_ready
+from edgekube.server.controllers.pods import is_active
 
 NODE_QUARANTINE_SECONDS = 40.0
 """The time to keep the pods of a deleted node, in case the node registers again."""
@@ -37,7 +40,7 @@ class Plan:
     They are marked as Failed before they are deleted.
     """
     surplus: tuple[core_v1.Pod, ...]
-    """Terminated pods over the limit, and terminating pods that were never scheduled."""
+    """Terminated pods over the limit, unscheduled terminating pods, and abandoned download pods."""
     requeue_after: float | None
 
 
@@ -62,7 +65,7 @@ def plan(
     """
     orphans = []
     lost = []
-    surplus = []
+    surplus = _abandoned_downloads(pods)
     delays = []
     terminated = []
     for pod in pods:
@@ -83,6 +86,27 @@ def plan(
     if keep > 0:
         surplus += terminated[: max(len(terminated) - keep, 0)]
     return Plan(tuple(orphans), tuple(lost), tuple(surplus), min(delays, default=None))
+
+
+def _abandoned_downloads(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
+    """Return the download pods beyond one for each pod that a quota counts.
+
+    No quota counts a download pod, and its user can change its owner or orphan the pods of its workload.
+    """
+    downloads = [pod for pod in pods if only_downloads(pod) and is_active(pod)]
+    unused_owners = {
+        (pod.metadata.namespace, pod.metadata.uid)
+        for pod in pods
+        if pod.status.phase not in TERMINAL_PHASES and not only_downloads(pod)
+    }
+    abandoned = []
+    for pod in sorted(downloads, key=lambda each: each.metadata.creation_timestamp, reverse=True):
+        owner = get_controller_of(pod)
+        if owner is not None and (pod.metadata.namespace, owner.uid) in unused_owners:
+            unused_owners.remove((pod.metadata.namespace, owner.uid))
+        else:
+            abandoned.append(pod)
+    return abandoned
 
 
 def is_out_of_service(node: core_v1.Node | None) -> bool:
@@ -117,7 +141,7 @@ class PodGcReconciler:
         is_orphaned = (node is None and bool(pod.spec.node_name)) or (
             is_terminating and (node is None or is_out_of_service(node))
         )
-        return [ALL] if is_orphaned or pod.status.phase in TERMINAL_PHASES else []
+        return [ALL] if is_orphaned or pod.status.phase in TERMINAL_PHASES or only_downloads(pod) else []
 
     def is_node_missing(self, node: str) -> bool:
         """Return whether a Node has been deleted, but its pods are kept in case it registers again."""

@@ -7,12 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.edge.pod_rollouts import DOWNLOADS_FOR_ANNOTATION
 from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import parse_time
 from edgekube.server.controllers import pod_gc
+from edgekube.server.controllers.controller_refs import controller_reference
 from edgekube.server.controllers.nodes.health import Heartbeat, plan, update_heartbeats
 from edgekube.server.controllers.nodes.ipam import allocate_cidr
 from edgekube.server.controllers.nodes.taint_eviction import evict_at
@@ -189,6 +191,31 @@ def test_oldest_terminated_pods_over_the_limit_are_garbage_collected(make):
     pods = [make.pod(f"p{n}", node="n1", phase="Succeeded", created=n) for n in (3, 1, 2)]
     decided = pod_gc.plan(pods, {"n1"}, {}, NOW, keep=2)
     assert [pod.metadata.name for pod in decided.surplus] == ["p1"]
+
+
+def test_only_a_pod_that_quotas_count_keeps_a_download_pod_and_only_the_newest(make):
+    def download(name, owner, *, created=1, namespace="default"):
+        pod = make.pod(name, node="n1", phase="Pending", created=created)
+        metadata = msgspec.structs.replace(
+            pod.metadata,
+            namespace=namespace,
+            annotations={DOWNLOADS_FOR_ANNOTATION: "Deployment/app"},
+            owner_references=(controller_reference(owner),),
+        )
+        return msgspec.structs.replace(pod, metadata=metadata)
+
+    running = make.pod("running", node="n1")
+    finished = make.pod("finished", node="n1", phase="Succeeded")
+    kept = download("kept", running, created=2)
+    abandoned = [
+        download("older", running),
+        download("of-a-finished-pod", finished),
+        download("of-a-deleted-pod", make.pod("deleted")),
+        download("of-a-download-pod", kept),
+        download("of-another-namespace", running, created=3, namespace="other"),
+    ]
+    decided = pod_gc.plan([*abandoned, kept, running, finished], {"n1"}, {}, NOW, keep=10)
+    assert {pod.metadata.name for pod in decided.surplus} == {pod.metadata.name for pod in abandoned}
 
 
 async def test_manually_added_no_execute_taint_evicts_a_pod_when_its_toleration_expires(control_plane):

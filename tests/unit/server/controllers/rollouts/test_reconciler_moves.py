@@ -8,8 +8,8 @@ from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION
 from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_WEBHOOKS
 from edgekube.api.kinds.apps_v1 import REPLICA_SETS
-from edgekube.api.kinds.core_v1 import LIMIT_RANGES, NODES, RESOURCE_QUOTAS
-from edgekube.api.resource import Key
+from edgekube.api.kinds.core_v1 import LIMIT_RANGES, NODES, PODS, RESOURCE_QUOTAS
+from edgekube.api.resource import Key, key_of
 from tests.support.rollouts import APP, GOOD, OLD, Fleet, until
 from tests.support.simulated_cluster import template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
@@ -130,6 +130,17 @@ async def test_download_pod_has_the_limits_of_the_app_but_reserves_nothing(clust
     resources = download.spec.containers[0].resources
     assert (resources.limits, resources.requests) == ({"cpu": "50m"}, {"cpu": "0"})
     await assert_waits_for(fleet, "pi001")
+
+
+async def test_download_pod_cannot_outlive_the_pod_that_a_quota_counts(cluster):
+    fleet = await start(cluster, "Deployment", **RECREATE)
+    await move(fleet)
+    (download,) = filter(only_downloads, cluster.pods())
+    await cluster.client.delete(fleet.resource, APP, propagation="Orphan")
+    await asyncio.sleep(5)
+    await cluster.client.patch(PODS, key_of(download), {"metadata": {"ownerReferences": None}})
+    await until(lambda: not downloading(cluster), 10)
+    assert running(fleet) == [OLD]
 
 
 async def test_held_update_is_a_revision_so_that_an_undo_returns_to_the_running_one(cluster):
