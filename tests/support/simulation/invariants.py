@@ -23,6 +23,8 @@ CHECK_SECONDS = 2
 UNDO_SECONDS = 60
 REPORT_SECONDS = 120
 BOOT_SECONDS = 40
+CRASH_SECONDS = 30
+"""The time for which a pod must keep crashing before the server gives up its revision."""
 
 
 class When(Enum):
@@ -359,10 +361,13 @@ def failure_is_undone(world, app):
         if node.last_fault("restore") > 0 and not is_running:
             # After a restore of the server, no version may start until the volume's data is confirmed.
             failed_at = max(failed_at, confirmed_at)
-        if app.storage and _was_superseded_unjudged(app, run, failed_at):
+        timeout = {Effect.UNREADY: app.policy.ready_timeout, Effect.CRASH: CRASH_SECONDS}.get(
+            behavior.effect, 0
+        )
+        if app.storage and _was_superseded(run, app.runs, after=failed_at, within=timeout):
             # The next revision's trial has used up one timeout. This revision has written to the volume, so
             # it gets a timeout of its own before an older one starts on that data.
-            limit += app.policy.ready_timeout
+            limit += timeout
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
         used = {each.node for each in app.runs} | {pod.spec.node_name for pod in world.server.pods(app.name)}
         others = [each for each in world.hosts(app) if each.name in used]
@@ -371,13 +376,11 @@ def failure_is_undone(world, app):
             yield f"{run.culprit} ({behavior}) has been failing on {node.name} for over {limit} s."
 
 
-def _was_superseded_unjudged(app, run, failed_at):
-    """Return whether another version began on a node before an unready run had reached its timeout."""
-    return run.culprit.behavior.effect is Effect.UNREADY and any(
-        each.node == run.node
-        and each.version != run.version
-        and 0 < each.started_at - failed_at < app.policy.ready_timeout
-        for each in app.runs
+def _was_superseded(run, runs, *, after, within):
+    """Return whether another version began on a node before a failing run had reached its timeout."""
+    return any(
+        each.node == run.node and each.version != run.version and 0 < each.started_at - after < within
+        for each in runs
     )
 
 

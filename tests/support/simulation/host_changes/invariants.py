@@ -18,9 +18,10 @@ def _attempts(fleet, change_id):
 
 
 def is_idle(fleet):
-    """Return whether neither a change, an outage nor the window explains why a machine waits."""
+    """Return whether neither a change, an outage nor the owner's schedules explain why a machine waits."""
     is_busy = any(each.is_changing or calm_since(each) > now() for each in fleet.machines)
-    return not (is_busy or fleet.is_window_closed)
+    is_deferred = any(each.last_fault("metered") >= now() for each in fleet.machines)
+    return not (is_busy or is_deferred or fleet.is_window_closed)
 
 
 @invariant(When.HOSTS_READ)

@@ -139,3 +139,10 @@ async def test_pod_that_can_stay_only_after_a_held_pod_has_left_waits_too(writer
     assert await held_pods(writer, [downloading], names="ad", pool="ab", fits={("a", "new"): alone}) == set(
         held
     )
+
+
+def test_download_pod_takes_no_device():
+    container = {"name": "main", "resources": {"limits": {"memory": "1Mi", "example.com/camera": "1"}}}
+    new = pod("a", "new", spec={"containers": [container]})
+    download = download_pods.download_pod(workload([pod("a")]), pod("a"), new=new, node="b")
+    assert download.spec.containers[0].resources.limits == {"memory": "1Mi"}

@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from edgekube.api.edge.pod_rollouts import update_of
 from edgekube.api.edge.staged_rollouts import abort_patch, pin_patch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
@@ -160,6 +161,7 @@ async def test_pod_without_a_policy_is_also_kept_if_its_next_version_fits_nowher
     await fleet.update(image=GOOD, resources={"requests": {"memory": "64Gi"}})
     await asyncio.sleep(20)
     assert fleet.containers() == before
+    assert not any(map(update_of, cluster.pods())), "The node must not download a version that cannot start."
     await fleet.update(resources={"requests": {"memory": "64Mi"}})
     await fleet.settle({GOOD: 1}, 30)
 

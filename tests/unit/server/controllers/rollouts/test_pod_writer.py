@@ -198,7 +198,9 @@ async def test_quota_that_is_too_small_stops_an_update_but_not_a_rollback(is_rec
     subject = pod_writer.StepWriter(client, None, workload=app, **TIMES)
     goal = dataclasses.replace(GOAL, is_recovery=is_recovery)
     await subject.preview(replica, goal)
-    assert ("exceeded quota: none" in await subject.rejection(replica, goal)) != is_recovery
+    for _ in range(2):
+        assert ("exceeded quota: none" in await subject.rejection(replica, goal)) != is_recovery
+    assert client.list.await_count == (0 if is_recovery else 1)
 
 
 async def test_images_for_a_rollback_are_stored_or_the_outage_is_raised(writer):

@@ -33,3 +33,11 @@ def test_all_replicas_must_fit_after_the_old_pods_have_ended(old, new, state, is
     )
     refusal = quota_refusal(app, sized("new", new), quotas=[msgspec.convert(tree, core_v1.ResourceQuota)])
     assert ("quota: memory" in refusal) == is_refused
+
+
+def test_old_pod_outside_the_scope_of_a_quota_frees_nothing():
+    full = {"pods": "1"}
+    spec = {"hard": full, "scopes": ["NotBestEffort"]}
+    tree = {"metadata": {"name": "reserving"}, "spec": spec, "status": {"hard": full, "used": full}}
+    quotas = [msgspec.convert(tree, core_v1.ResourceQuota)]
+    assert "quota: reserving" in quota_refusal(workload([sized("a", 0)]), sized("new", 1), quotas=quotas)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from edgekube.api.edge.image_pins import pod_images_of
-from edgekube.api.errors import Conflict, Forbidden, ServiceUnavailable
+from edgekube.api.errors import Cause, Conflict, Forbidden, ServiceUnavailable
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     ROLLOUT_POLICIES,
@@ -20,7 +20,8 @@ from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.server.controllers.rollouts import reconciler
+from edgekube.server.controllers.rollouts import download_first, reconciler
+from edgekube.server.controllers.rollouts.workload import Destination, Fit
 from tests.support.controllers.offline_context import offline_context, record_writes
 from tests.support.rollout_states import (
     NO_TRIALS,
@@ -65,6 +66,7 @@ async def rollout(monkeypatch):
         events=context.events.recorder(),
         concerns=subject.concerns,
         forget=subject.forget,
+        irreplaceable=subject.irreplaceable,
         returning_nodes=subject.returning_nodes,
         reconcile=lambda pods, **fields: subject.reconcile(workload(pods, **fields)),
     )
@@ -127,9 +129,16 @@ async def test_rollout_resumes_by_itself_after_a_rejection(rollout):
     ]
 
 
-async def test_outage_of_the_api_is_no_rejection(rollout):
-    rollout.apply.side_effect = ServiceUnavailable("the store is unavailable")
-    with pytest.raises(ServiceUnavailable):
+@cases(
+    "error",
+    {
+        "outage of the API": ServiceUnavailable("the store is unavailable"),
+        "deleted namespace": Forbidden("terminating", causes=[Cause("NamespaceTerminating", "")]),
+    },
+)
+async def test_error_that_does_not_concern_the_update_is_no_rejection(rollout, error):
+    rollout.apply.side_effect = error
+    with pytest.raises(type(error)):
         await rollout.reconcile(PODS)
 
 
@@ -238,6 +247,41 @@ async def test_update_without_a_policy_that_fits_nowhere_is_reported_until_it_is
     assert rollout.concerns(fields["owner"], is_outdated=False)
     await rollout.reconcile(PODS, revision="old", **fields)
     assert not rollout.problems
+
+
+@cases(
+    "old, held",
+    {
+        "downloaded": (announced("a"), "ab"),
+        "already updated": (announced("a", revision="new"), "b"),
+        "cannot start anyway": (pod("a", waiting="ErrImagePull"), "b"),
+    },
+)
+async def test_late_rejection_holds_only_the_pods_that_a_download_releases(old, held):
+    app = workload([old, announced("b"), announced("c")], owner=owner(policy=""))
+    planned = download_first.Plan(steps=[], held={"c"}, failures=set(), recreations=[], obstacles=[])
+    writer = AsyncMock(rejection=AsyncMock(return_value="exceeded quota"))
+    assert set(await reconciler._rejected_pods(app, planned, writer=writer)) == set(held)
+
+
+@cases(
+    "fit, kept",
+    {
+        "fits": (Fit(), ""),
+        "fits nowhere": (Fit(destination=Destination.NOWHERE), "a"),
+        "fits on another node": (Fit(destination=Destination.CLOSED, node="c"), ""),
+    },
+)
+async def test_last_check_keeps_only_a_downloaded_pod_without_a_next_node(rollout, monkeypatch, fit, kept):
+    pods = [announced("a"), pod("b", waiting="ErrImagePull"), announced("c")]
+    await rollout.reconcile(pods)
+    monkeypatch.setattr(reconciler.PlacementChecks, "check", AsyncMock(return_value=fit))
+    assert await rollout.irreplaceable(workload(pods), pods[:2]) == set(kept)
+
+
+async def test_last_check_needs_no_earlier_reconcile_if_there_is_nothing_to_check(rollout):
+    assert await rollout.irreplaceable(None, PODS) == set()
+    assert await rollout.irreplaceable(workload(PODS), []) == set()
 
 
 async def test_trial_that_a_node_keeps_rejecting_is_repeated_with_a_delay(rollout):
