@@ -165,6 +165,14 @@ def test_pod_loses_its_protection_only_with_evidence_that_it_cannot_start(waitin
     assert cannot_start(pod("a", waiting=waiting, status=status)) == expected
 
 
+@cases(
+    "destination, text",
+    {"stays": (Destination.SAME_NODE, "about to switch"), "moves": (Destination.ELSEWHERE, "another node")},
+)
+def test_message_of_a_downloaded_pod_says_whether_it_moves(destination, text):
+    assert text in decided([announced("a")], fits={("a", "new"): Fit(destination=destination)}).message
+
+
 MOVES = {"fits": {("a", "new"): Fit(destination=Destination.ELSEWHERE, may_download=False)}}
 DIGEST = "sha256:" + "1" * 64
 OTHER_DIGEST = "sha256:" + "2" * 64
