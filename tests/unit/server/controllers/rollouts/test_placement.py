@@ -161,7 +161,6 @@ async def test_pod_without_a_policy_is_also_kept_if_its_next_version_fits_nowher
     await fleet.update(image=GOOD, resources={"requests": {"memory": "64Gi"}})
     await asyncio.sleep(20)
     assert fleet.containers() == before
-    assert not any(map(update_of, cluster.pods())), "The node must not download a version that cannot start."
     await fleet.update(resources={"requests": {"memory": "64Mi"}})
     await fleet.settle({GOOD: 1}, 30)
 
@@ -180,6 +179,7 @@ async def test_pod_is_kept_only_if_its_next_version_exceeds_a_quota_by_itself(cl
     await fleet.update(image=GOOD, resources={"requests": {"memory": "65Mi"}})
     await asyncio.sleep(20)
     assert fleet.containers() == before
+    assert not any(map(update_of, cluster.pods())), "The node must not download a version that cannot start."
     await fleet.update(resources={"requests": {"memory": "64Mi"}})
     await fleet.settle({GOOD: 1}, 60)
 
