@@ -265,7 +265,6 @@ async def resume(world, step):
         require(app.rollout)
         app.attempt_at = now()
         app.revised_at = now()
-        app.resumed_at = now()
         app.paused_at = math.inf
         app.is_aborted = False
         await client.patch(STAGED_ROLLOUTS, app.rollout_key, resume_patch(app.rollout))

@@ -43,7 +43,6 @@ class App:
         attempt_at: When the owner last did something that justifies a new first wave.
         released_at: When the owner first applied each part.
         revised_at: When the owner last changed something other than the build of a tag.
-        resumed_at: When the owner last resumed or retried a rollout.
         is_published: Whether the tag, the ConfigMap and the Secrets match the last release.
         was_held: Whether the owner has ever paused or aborted a rollout, or closed its window.
         window_closed: The start and the end of the last period without a maintenance window.
@@ -80,7 +79,6 @@ class App:
         self.complete_at = 0.0
         self.revived_at = -math.inf
         self.aborted_at = -math.inf
-        self.resumed_at = -math.inf
         self.completed_revision = None
         self.attempt_at = 0.0
         self.upgraded_at = 0.0

@@ -221,16 +221,6 @@ def ongoing_failure(app, node):
     return run
 
 
-def was_down_before_update(app, failure):
-    """Return whether a later rollout has found a node failing already, so that it excuses that node."""
-    return failure.started_at < app.revised_at and any(
-        run.node == failure.node
-        and run.pod_uid != failure.pod_uid
-        and run.started_at > max(failure.failed_at, app.revised_at)
-        for run in app.runs
-    )
-
-
 def has_renamed_settings(app):
     return len({(each.config_name, each.secret_name) for each in app.releases}) > 1
 

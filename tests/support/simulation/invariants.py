@@ -293,7 +293,6 @@ def failing_version_is_not_caught_up_with(world, app, run):
             if (failure := evidence.ongoing_failure(app, node.name))
             and failure.culprit == part
             and app.bound_pods(node.name)
-            and not evidence.was_down_before_update(app, failure)
             and max(failure.failed_at, calm_since(node), app.attempt_at) < run.started_at - UNDO_SECONDS
         ]
         if len(dead) > app.policy.max_failures:
@@ -369,9 +368,6 @@ def failure_is_undone(world, app):
             # The next revision's trial has used up one timeout. This revision has written to the volume, so
             # it gets a timeout of its own before an older one starts on that data.
             limit += timeout
-        if behavior.effect is Effect.CRASH and failed_at + CRASH_SECONDS < app.resumed_at:
-            # No other version has started before the retry, so the container keeps its restart delay.
-            limit += app.policy.ready_timeout
         # With OrderedReady, a surplus pod is neither updated nor deleted while another one is offline.
         used = {each.node for each in app.runs} | {pod.spec.node_name for pod in world.server.pods(app.name)}
         others = [each for each in world.hosts(app) if each.name in used]

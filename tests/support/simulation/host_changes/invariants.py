@@ -18,10 +18,9 @@ def _attempts(fleet, change_id):
 
 
 def is_idle(fleet):
-    """Return whether neither a change, an outage nor the owner's schedules explain why a machine waits."""
+    """Return whether neither a change, an outage nor the window explains why a machine waits."""
     is_busy = any(each.is_changing or calm_since(each) > now() for each in fleet.machines)
-    is_deferred = any(each.last_fault("metered") >= now() for each in fleet.machines)
-    return not (is_busy or is_deferred or fleet.is_window_closed)
+    return not (is_busy or fleet.is_window_closed)
 
 
 @invariant(When.HOSTS_READ)
@@ -71,7 +70,10 @@ def withdrawn_host_change_is_undone(world, fleet):
 
 @invariant(When.HOSTS_READ)
 def all_clear_means_that_hosts_are_current(world, fleet):
-    is_clear = fleet.phase and is_idle(fleet) and not world.server.problems()
+    # The owner's metered hours postpone a download, but not a rollback.
+    is_metered = any(each.last_fault("metered") >= now() for each in fleet.machines)
+    is_deferred = is_metered and fleet.phase != "RolledBack"
+    is_clear = fleet.phase and is_idle(fleet) and not is_deferred and not world.server.problems()
     is_wrong = is_clear and (fleet.differences() or fleet.phase not in FINAL_PHASES)
     if world.duration(("outdated", len(fleet.attempts)), is_wrong) > REPORT_SECONDS:
         yield f"The phase is {fleet.phase}, without any problem. {' '.join(fleet.differences())}"
