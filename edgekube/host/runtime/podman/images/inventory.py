@@ -55,7 +55,9 @@ class ImageInventory:
         image_id, has_invalid_time = await asyncio.to_thread(find_image, self._keeper.paths, image)
         if has_invalid_time:
             cause = "its creation time has an invalid time zone"
-        else:
+        elif cause := await self._inspection_error(path, image_id=image_id or image):
+            # The error may be that of another image, which podman has read to find this one's parent.
+            await self._keeper.remove_unfinished()
             cause = await self._inspection_error(path, image_id=image_id or image)
         if cause and image_id:
             await self._keeper.discard(image_id)

@@ -367,20 +367,18 @@ class ImageStore:
         with self._index() as index:
             self._discard(index, Selection(layers=index.unused_layers()))
 
-    def discard_unfinished(self, is_adding: Callable[[], bool]) -> bool:
-        """Remove what a killed podman has left. Return False if an image may still be completed.
+    def discard_unfinished(self, abandoned: Collection[str] = ()) -> frozenset[str]:
+        """Remove the unfinished layers, and return the IDs of the unfinished images.
 
-        Podman holds its locks for the whole time in which it writes a layer, but not for an image.
+        Podman holds its locks for the whole time in which it writes a layer, but not for an image. An
+        unfinished image is therefore removed only if its ID is in `abandoned`.
         """
         with self._index() as index:
             unfinished = index.unfinished()
             # An image that was once complete can look unfinished only because podman's format has changed.
             images = unfinished.images.difference(self.catalog().images)
-            must_wait = bool(images) and is_adding()
-            self._discard(
-                index, Selection(layers=unfinished.layers, images=frozenset() if must_wait else images)
-            )
-            return not must_wait
+            self._discard(index, Selection(layers=unfinished.layers, images=images.intersection(abandoned)))
+            return images
 
     def _discard(self, index: Index, affected: Selection) -> list[str] | None:
         paths = self._paths

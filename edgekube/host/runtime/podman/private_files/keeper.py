@@ -36,6 +36,8 @@ REPAIRED = "ImageStoreRepaired"
 FAILING = "ImageStoreFailing"
 POLL_SECONDS = 3.0
 """The interval at which changes to podman's index are saved and suspect images are verified."""
+COMMIT_SECONDS = 3.0
+"""The time that podman gets to store the manifest of an image that it has listed. Both are on a tmpfs."""
 RECHECK_SECONDS = 6 * 3600.0
 """The interval between verifications of an intact layer while containers or pulls keep failing."""
 STABLE_SECONDS = 600.0
@@ -95,8 +97,11 @@ class ImageKeeper:
         self._on_discarded = on_discarded
         self._additions = 0
         self._changes = 0
-        self._interruptions = 0
-        """The number of failed or canceled additions whose unfinished data may still exist."""
+        self._interruptions = 1
+        """The number of failed or canceled additions whose unfinished data may still exist.
+
+        The previous agent may have been killed during one.
+        """
         self._repairing = asyncio.Lock()
         self._stop = threading.Event()
         self._saved_version: object = None
@@ -166,6 +171,15 @@ class ImageKeeper:
             with suppress(OSError):
                 await asyncio.to_thread(self._store.discard_unused_layers)
                 await asyncio.to_thread(self._store.save)
+
+    async def remove_unfinished(self) -> None:
+        """Remove what a killed podman has left, even while other pulls run. Raise OSError if that fails.
+
+        An image without a manifest keeps podman from inspecting the images that share its layers.
+        """
+        if begun := await asyncio.to_thread(self._store.discard_unfinished):
+            await asyncio.sleep(COMMIT_SECONDS)
+            await asyncio.to_thread(self._store.discard_unfinished, begun)
 
     @contextmanager
     def watching(self, image: str = "") -> Iterator[None]:
@@ -249,7 +263,8 @@ class ImageKeeper:
     async def save_changes(self) -> None:
         """Save what podman has changed by itself, such as the finished layers of a pull in progress."""
         count = self._interruptions
-        if count and await asyncio.to_thread(self._store.discard_unfinished, lambda: self._additions > 0):
+        if count:
+            await self.remove_unfinished()
             self._interruptions -= count
         layers = self.paths.layer_index.stat()
         version = (self.version(), layers.st_ino, layers.st_ctime_ns)

@@ -607,6 +607,7 @@ def test_pull_gives_up_its_memory_and_leaves_nothing_behind(run_in_machine, regi
     monkeypatch.setattr(worker, "machine_memory_bytes", lambda: 0)
     monkeypatch.setattr(worker, "MIN_LIMIT_BYTES", 100 * MB)
     monkeypatch.setattr(worker, "MEMORY_POLL_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.keeper.COMMIT_SECONDS", 0)
     layers = registry.paths.data / "layers"
     # Debian 13's podman runs the program zstd, which refuses windows above 128 MiB.
     window_bits = 20 if victim else 27

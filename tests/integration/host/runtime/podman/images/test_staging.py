@@ -9,7 +9,13 @@ from random import Random
 import pytest
 
 from edgekube.host.runtime.base import ImageNotFound, ImagePullError
-from edgekube.host.runtime.podman.private_files.index import Selection, locked_index, read_index, write_index
+from edgekube.host.runtime.podman.private_files.index import (
+    Index,
+    Selection,
+    locked_index,
+    read_index,
+    write_index,
+)
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.oci.reference import parse_reference
 from tests.support.layered_images import digest, tar
@@ -160,6 +166,22 @@ def test_tar_headers_cannot_occupy_the_tmpfs(run, machine, monkeypatch):
         (folder / ".tmp-left-by-a-killed-podman").write_bytes(bytes(10_000))
         await images.pull(name)
         assert sum(file.lstat().st_size for file in folder.iterdir()) < 3000
+
+    run(test)
+
+
+def test_image_that_a_killed_podman_has_begun_does_not_make_another_one_unreadable(run, machine, monkeypatch):
+    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.keeper.COMMIT_SECONDS", 0)
+    paths = StoragePaths(machine.paths.storage, machine.paths.data)
+
+    async def test(images, honest, _hostile):
+        image_id = await images.pull(honest.add("app", [BASE]))
+        # Podman lists an image before it stores the manifest.
+        with locked_index(paths) as index:
+            begun = {"id": "a" * 64, "layer": index.images[image_id]["layer"]}
+            write_index(paths, Index(index.layers, {begun["id"]: begun, **index.images}))
+        assert await images.pull(honest.add("twin", [BASE])) == image_id
+        assert list(read_index(paths).images) == [image_id]
 
     run(test)
 

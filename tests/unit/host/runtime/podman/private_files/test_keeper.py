@@ -13,6 +13,7 @@ from edgekube.host.runtime.base import POD_UID_LABEL, ContainerInfo, ContainerPh
 from edgekube.host.runtime.podman.container_records import RecordedContainers
 from edgekube.host.runtime.podman.private_files import checksum, image_store, keeper
 from edgekube.host.runtime.podman.private_files.image_store import ImageStore
+from edgekube.host.runtime.podman.private_files.index import read_index
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.problems import Problems
 from tests.support.tasks import running
@@ -43,6 +44,12 @@ class Node:
         self.paths.image_index.write_text(json.dumps(images))
         ImageStore(self.paths).save()
         self.reads.clear()
+
+    def list_image(self, name, *, files=()):
+        """Add or replace an image's entry. Podman lists an image before it stores the manifest."""
+        entry = {"id": name, "layer": LAYERS["app"], "big-data-names": files}
+        images = read_index(self.paths).images | {name: entry}
+        self.paths.image_index.write_text(json.dumps(list(images.values())))
 
     def checksum(self, folder, stop=None):
         self.reads += [name for name, layer in LAYERS.items() if layer == folder.parent.name]
@@ -216,3 +223,27 @@ async def test_first_failure_is_checked_even_after_the_verification_at_boot_or_a
             await asyncio.sleep(10)
             assert node.images() == {"other"}
             node.pull()
+
+
+async def test_unfinished_image_of_a_killed_agent_is_removed(node):
+    node.list_image("killed")
+    async with node.agent():
+        assert read_index(node.paths).images.keys() == {"app", "other"}
+
+
+async def test_unfinished_image_is_removed_while_another_pull_stores_its_own(node):
+    images = node.new_keeper()
+    await images.save_changes()
+    async with images.adding(ImagePullError):
+        with pytest.raises(ImagePullError):
+            async with images.adding(ImagePullError):
+                raise ImagePullError("podman was killed")
+        node.list_image("killed")
+        node.list_image("slow")
+        saving = asyncio.create_task(images.save_changes())
+        await asyncio.sleep(1)
+        assert "slow" in read_index(node.paths).images
+        node.list_image("slow", files=["manifest"])
+        node.list_image("just-begun")
+        await saving
+        assert read_index(node.paths).images.keys() == {"app", "other", "slow", "just-begun"}
