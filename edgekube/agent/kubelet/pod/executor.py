@@ -330,7 +330,7 @@ class ContainerCreator:
         worker_state.attempts[container.name] = step.attempt
         worker_state.suspension_reason = "" if worker_state.shutdown_grace is None else SUSPENDED
         if previous is not None:
-            is_same = all(
+            is_same = container.name not in worker_state.first_runs and all(
                 previous.labels.get(label) == spec.labels.get(label)
                 for label in (IMAGE, RESOURCES, CONFIG_VERSION)
             )
@@ -341,6 +341,7 @@ class ContainerCreator:
             if not is_same and worker_state.update is not None:
                 # A version on trial gets the delays of a new pod, so that it fails its trial equally soon.
                 del worker_state.restarts[container.name]
+        worker_state.first_runs.discard(container.name)
         self._events.pod_event(pod, "Created", "Container created", container=container.name)
         # Inspecting the container now would only delay its start. It is inspected after the start.
         self._containers.record_created(

@@ -125,6 +125,8 @@ class WorkerState:
     start_errors: dict[str, Failure] = field(default_factory=dict)
     """The failure to start each container, by container ID."""
     restarts: dict[str, Restart] = field(default_factory=dict)
+    first_runs: set[str] = field(default_factory=set)
+    """The names of the containers whose next run begins a trial, and so causes no restart delay."""
     attempts: dict[str, int] = field(default_factory=dict)
     """The highest attempt number that is known to have been created, by container name."""
     replace: set[str] = field(default_factory=set)

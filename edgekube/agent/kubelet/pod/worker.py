@@ -325,6 +325,12 @@ class PodWorker:
             self.state.update = update
             self.wake()
 
+    def reset_restart_delays(self) -> None:
+        """Give the containers the restart delays of a new pod, even if their images have not changed."""
+        self.state.first_runs.update(self.state.restarts)
+        self.state.restarts.clear()
+        self.wake()
+
     def retry_tokens(self) -> None:
         """Request the ServiceAccount tokens that the pod could not get while the node was offline."""
         if self.state.lacks_token:

@@ -467,6 +467,9 @@ class PodRollouts:
         )
         if entry.phase not in {"", report.reason}:
             self._record_phase(entry.pod, report)
+            if report.reason == TRIAL:
+                # After a quick retry, the last container may still be that of the failed trial.
+                worker.reset_restart_delays()
         entry.phase = report.reason
         return record, report
 

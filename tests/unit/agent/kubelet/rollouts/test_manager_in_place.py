@@ -173,3 +173,24 @@ async def test_record_is_removed_when_the_trial_is_over(node, is_deleted):
     else:
         node.put(announcing(database(NEW), NEW))
     await node.until(lambda: not SwitchRecords(node.config().switches).saved, 5)
+
+
+async def test_second_trial_of_an_image_does_not_inherit_the_restart_delay(node):
+    image = "fake/stubborn"
+    await node.run_pod(database(OLD))
+    node.put(database(image, trial="u1", min_ready_seconds=10_000))
+    for _ in range(2):
+        await node.runs_only(image)
+        node.machine.power_off()
+        await asyncio.sleep(1)
+    await node.runs_only(image)
+    starts = node.machine.history.count({image})
+    # The container stops so slowly that the previous image never runs between the two trials.
+    node.put(database(image, trial="u2", min_ready_seconds=10_000))
+    await node.until(lambda: node.machine.history.count({image}) > starts, 35)
+    assert node.machine.history.count({OLD}) == 1
+    # As in a new pod, only the first restart is immediate.
+    for expected in ({image}, set()):
+        node.machine.power_off()
+        await asyncio.sleep(5)
+        assert node.machine.running() == expected
