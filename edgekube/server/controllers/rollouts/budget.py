@@ -4,10 +4,11 @@ The same budget applies to the waves and to the nodes that catch up later. The f
 I/O.
 """
 
+import math
 from collections.abc import Mapping
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
-from edgekube.api.edge.staged_rollouts import NODE_LOST, writes_to_claim
+from edgekube.api.edge.staged_rollouts import NODE_FAILING, NODE_LOST, writes_to_claim
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.host_changes import remaining_restart_seconds
@@ -44,7 +45,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
         return None
     doubts = {name: member.doubt for name, member in members.items() if member.doubt}
     if not doubts or len(_failures(members)) + len(doubts) <= _allowed(observed, members):
-        return _unfinished_soak(observed, members)
+        return _inherited_failure(observed, members) or _unfinished_soak(observed, members)
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not (
@@ -57,6 +58,29 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
             return Halt("Blocked", NODE_LOST, message)
     name, doubt = next(iter(doubts.items()))
     return Halt("Progressing", "WaitingForNodes", f"The rollout waits for node {name}. {doubt.message}")
+
+
+def _inherited_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
+    """Wait if a working node would get the change that may have broken the excused nodes.
+
+    Their excuse is that an earlier revision failed there too. That does not help a node that is still older.
+    """
+    numbers = observed.workload.revisions
+    excused = sorted(excused_nodes(members))
+    spare = _allowed(observed, members) - len(_failures(members))
+    for name, member in members.items():
+        if not member.is_testing or member.has_started or member.outage or member.was_down:
+            continue
+        own = numbers.get(member.fallback, math.inf)
+        broken = [each for each in excused if numbers.get(members[each].fallback, 0) > own]
+        if broken and len(broken) > spare:
+            message = (
+                f"No further node is updated. Node {name} has never run revision "
+                f"{members[broken[0]].fallback}, which failed on node {broken[0]} as the new one did. "
+                f"Fix the app, or pin node {broken[0]} if the fault is that node's own."
+            )
+            return Halt("Blocked", NODE_FAILING, message)
+    return None
 
 
 def _remedy(observed: ObservedRollout, member: Member) -> str:

@@ -1,6 +1,6 @@
 """Tests that nodes which a revision may have harmed keep it from reaching further nodes."""
 
-from edgekube.api.kinds.edgekube_rollouts_v1 import WaveStatus
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, WaveStatus
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import (
     CANARY,
@@ -107,6 +107,40 @@ def test_failure_counts_only_if_the_node_worked_before(was_ready, revision):
     nodes = plan(observe([pod("a", ready=was_ready), pod("b")], age=90)).status.nodes
     pods = [pod("a"), successor("a", "RolledBack"), pod("b")]
     assert plan(observe(pods, policy={"waves": CANARY}, status={"nodes": nodes})).revisions["b"] == revision
+
+
+def behind_a_broken_node(*, phase="Complete", pods=None, revision="older", **state):
+    """Plan a rollout that has not repaired node a, on which "old" fails. Node b has `revision`."""
+    nodes = (
+        NodeProgress(name="a", state="Failed", was_down=True, fallback_revision="old"),
+        NodeProgress(name="b", state="Offline", fallback_revision=revision),
+    )
+    status = {"nodes": nodes, "phase": phase, "stable_revision": "new" if phase == "Complete" else "old"}
+    pods = [pod("a", ready=False), *(pods or [announced("b", revision=revision)]), pod("c", "new")]
+    return plan(observe(pods, status=status, age=90, max_unavailable=3, **state))
+
+
+@cases("phase", {"catching up": "Complete", "in a wave": "Progressing"})
+def test_broken_node_protects_a_node_that_has_never_run_its_revision(phase):
+    planned = behind_a_broken_node(phase=phase)
+    assert (actions(planned), planned.status.reason) == ({}, "NodeFailing")
+    assert "Node b has never run revision old" in planned.status.message
+    assert actions(behind_a_broken_node(phase=phase, revision="old")) == {"b": "SWITCH"}
+
+
+@cases(
+    "state",
+    {
+        "within the budget": {"policy": {"max_failures": 1}},
+        "broken node is pinned": {"spec": {"pins": {"a": "old"}}},
+        "outdated node is pinned": {"spec": {"pins": {"b": "older"}}},
+        "outdated node is offline": {"nodes": {"b": OFFLINE}},
+        "outdated node is broken too": {"pods": [pod("b", "older", ready=False)]},
+        "outdated node has switched": {"pods": [pod("b", "new")]},
+    },
+)
+def test_broken_node_does_not_block_a_rollout_needlessly(state):
+    assert not behind_a_broken_node(**state).status.reason
 
 
 @cases(
