@@ -20,6 +20,7 @@ from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.lib.json_types import JsonObject
 
 MAX_CAUSE_LENGTH = 400
+MAX_INSPECTIONS = 5
 
 
 class ImageInventory:
@@ -55,13 +56,26 @@ class ImageInventory:
         image_id, has_invalid_time = await asyncio.to_thread(find_image, self._keeper.paths, image)
         if has_invalid_time:
             cause = "its creation time has an invalid time zone"
-        elif cause := await self._inspection_error(path, image_id=image_id or image):
-            # The error may be that of another image, which podman has read to find this one's parent.
-            await self._keeper.remove_unfinished()
-            cause = await self._inspection_error(path, image_id=image_id or image)
+        else:
+            cause = await self._own_error(path, self._keeper, image_id=image_id or image)
         if cause and image_id:
             await self._keeper.discard(image_id)
         return cause
+
+    async def _own_error(self, path: str, keeper: ImageKeeper, *, image_id: str) -> str:
+        """Return an error of the inspection only if no unfinished image can have caused it.
+
+        Podman also reads the other images with the same layers, to find an image's parent.
+        """
+        for _ in range(MAX_INSPECTIONS):
+            version = keeper.version()
+            cause = await self._inspection_error(path, image_id=image_id)
+            if not cause:
+                return ""
+            await keeper.remove_unfinished()
+            if keeper.version() == version:
+                return cause
+        raise ContainerRuntimeError(f"cannot check the image {image_id} while other images keep changing")
 
     async def _inspection_error(self, path: str, *, image_id: str) -> str:
         """Return why podman cannot inspect an image, or "" if it can or if the image does not exist."""

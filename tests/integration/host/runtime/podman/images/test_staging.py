@@ -3,12 +3,13 @@
 import json
 import subprocess
 import tarfile
+from contextlib import suppress
 from functools import partial
 from random import Random
 
 import pytest
 
-from edgekube.host.runtime.base import ImageNotFound, ImagePullError
+from edgekube.host.runtime.base import ContainerRuntimeError, ImageNotFound, ImagePullError
 from edgekube.host.runtime.podman.private_files.index import (
     Index,
     Selection,
@@ -16,6 +17,7 @@ from edgekube.host.runtime.podman.private_files.index import (
     read_index,
     write_index,
 )
+from edgekube.host.runtime.podman.private_files.keeper import ImageKeeper
 from edgekube.host.runtime.podman.private_files.paths import StoragePaths
 from edgekube.lib.oci.reference import parse_reference
 from tests.support.layered_images import digest, tar
@@ -170,18 +172,38 @@ def test_tar_headers_cannot_occupy_the_tmpfs(run, machine, monkeypatch):
     run(test)
 
 
-def test_image_that_a_killed_podman_has_begun_does_not_make_another_one_unreadable(run, machine, monkeypatch):
-    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.keeper.COMMIT_SECONDS", 0)
+@pytest.mark.parametrize("kills", [2, 100])
+def test_images_that_killed_podmans_have_begun_do_not_get_another_one_removed(
+    run, machine, monkeypatch, kills
+):
     paths = StoragePaths(machine.paths.storage, machine.paths.data)
+    remove_unfinished = ImageKeeper.remove_unfinished
+    unused_ids = [f"{number:064}" for number in range(kills)]
+
+    def begin_image():
+        """List an image as podman does before it stores the manifest."""
+        with locked_index(paths) as index:
+            begun = {"id": unused_ids.pop(), "layer": digest(BASE).removeprefix("sha256:")}
+            write_index(paths, Index(index.layers, {begun["id"]: begun, **index.images}))
+
+    async def remove_and_begin_another(keeper):
+        await remove_unfinished(keeper)
+        if unused_ids:
+            begin_image()
+
+    monkeypatch.setattr("edgekube.host.runtime.podman.private_files.keeper.COMMIT_SECONDS", 0)
+    monkeypatch.setattr(ImageKeeper, "remove_unfinished", remove_and_begin_another)
 
     async def test(images, honest, _hostile):
-        image_id = await images.pull(honest.add("app", [BASE]))
-        # Podman lists an image before it stores the manifest.
-        with locked_index(paths) as index:
-            begun = {"id": "a" * 64, "layer": index.images[image_id]["layer"]}
-            write_index(paths, Index(index.layers, {begun["id"]: begun, **index.images}))
-        assert await images.pull(honest.add("twin", [BASE])) == image_id
-        assert list(read_index(paths).images) == [image_id]
+        image_id = await images.pull(name := honest.add("app", [BASE]))
+        twin = honest.add("twin", [BASE])
+        begin_image()
+        if kills > 2:
+            with suppress(ContainerRuntimeError):
+                await images.pull(twin)
+            unused_ids.clear()
+        assert await images.pull(twin) == image_id
+        assert (await images.inspect(name)).id == image_id
 
     run(test)
 
