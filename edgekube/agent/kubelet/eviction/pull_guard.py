@@ -26,6 +26,8 @@ POLL_SECONDS = 0.5
 CLEANUP_INTERVAL_SECONDS = 2.0
 CLEANUP_ATTEMPTS = 60
 """Limits the wait for the space of a stopped pull. A runtime first finishes the layer that it unpacks."""
+FIRST_RETRY_SECONDS = 300.0
+"""The delay after an image's first failure. Another program may have filled the disk only for a moment."""
 RETRY_SECONDS = 6 * 3600.0
 """The delay before an image is tried again without more room, because its tag may have moved."""
 
@@ -89,10 +91,12 @@ class PullGuard:
             NoRoomForImage: The image does not fit, or it did not fit before and there is no more room now.
         """
         clock = asyncio.get_running_loop().time
-        self._failures = {name: each for name, each in self._failures.items() if clock() < each.retry_at}
+        self._failures = {
+            name: each for name, each in self._failures.items() if clock() < each.retry_at + RETRY_SECONDS
+        }
         before = self._measure()
         failure = self._failures.get(image)
-        if before.is_low or (failure and not before.exceeds(failure.space)):
+        if before.is_low or (failure and clock() < failure.retry_at and not before.exceeds(failure.space)):
             raise _no_room(before)
         self._failures.pop(image, None)
         self._active_pulls += 1
@@ -100,7 +104,8 @@ class PullGuard:
             if image_id := await self._attempt(image, pull):
                 return image_id
             space = await self._release(before)
-            self._failures[image] = _Failure(space, clock() + RETRY_SECONDS)
+            delay = RETRY_SECONDS if failure else FIRST_RETRY_SECONDS
+            self._failures[image] = _Failure(space, clock() + delay)
             await _clean_up(self._delete_unused())
             raise _no_room(space)
         finally:

@@ -86,3 +86,14 @@ async def test_full_disk_does_not_keep_a_recovery_or_a_restart_from_a_present_im
     assert (await ensure(before={present.id})).id == present.id
     with pytest.raises(ImageUnavailable, match="no room on the disk"):
         await ensure(rules=UpdateRules(is_download=True))
+
+
+async def test_pull_is_repeated_once_soon_because_another_program_may_have_filled_the_disk(
+    harness, pod_factory, monkeypatch
+):
+    attempts = await start_large_pull(
+        harness, pod_factory, monkeypatch, seconds=30, room_after_cleanup=10 * MB
+    )
+    for _ in range(2):
+        await asyncio.sleep(1000)
+        assert len(attempts) == 2
