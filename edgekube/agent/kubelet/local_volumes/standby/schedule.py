@@ -37,6 +37,8 @@ MAX_RETRY_SECONDS = 3600
 GROUP_POLL_SECONDS = 1.0
 UNREPORTED_DISCONNECTS = 3
 """A new standby may receive its role a little later than the primary, which is not a problem."""
+UNREPORTED_SECONDS = 30.0
+"""The longest time from the first of these failures to the last. Each may have waited for a timeout."""
 
 
 def plan_pause(result: CopyResult, *, now: float, interval: float, copy_seconds: float) -> float:
@@ -211,6 +213,7 @@ class _Link:
         self._state = StandbyCopy(node=node)
         self._verified_time = ""
         self._failures = 0
+        self._failing_since = 0.0
         self._lost_full_copies = 0
         self._copy_seconds = 0.0
         self._early_copies = handle.space.early_copies
@@ -288,6 +291,8 @@ class _Link:
 
     def fail(self, error: Exception) -> None:
         now = self._now()
+        if not self._failures:
+            self._failing_since = now
         self._failures += 1
         failures = self._failures
         if isinstance(error, FullCopyInterrupted):
@@ -297,12 +302,13 @@ class _Link:
             error, failures=failures, interval=self._settings[0], wasted_seconds=now - self._started_at
         )
         message = str(error)
+        is_brief = self._failures <= UNREPORTED_DISCONNECTS and now - self._failing_since < UNREPORTED_SECONDS
         if self._lost_full_copies > 1 and isinstance(error, Disconnected):
             message += (
                 f". A full copy was interrupted {self._lost_full_copies} times, and starts from the "
                 "beginning each time. Give the nodes a stable connection until it is complete"
             )
-        elif self._failures <= UNREPORTED_DISCONNECTS and isinstance(error, Disconnected):
+        elif is_brief and isinstance(error, Disconnected):
             return
         if not self._state.error:
             name = self.handle.volume.metadata.name

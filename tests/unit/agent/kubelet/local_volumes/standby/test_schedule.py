@@ -150,3 +150,24 @@ async def test_only_the_final_copy_of_a_move_leaves_a_full_queue(hanging, tmp_pa
             moved.update(handover="7")
             await asyncio.sleep(10)
             assert [each.handover for each in moved.standbys] == ["7"] * is_copied
+
+
+@pytest.mark.looptime
+async def test_slow_attempts_do_not_delay_the_report_of_a_lost_connection(tmp_path, monkeypatch):
+    class Sender:
+        is_copy_missing = False
+
+        def __init__(self, _handle, _node, **_dependencies):
+            pass
+
+        async def copy(self, _siblings, **_options):
+            await asyncio.sleep(40)
+            raise Disconnected("no response")
+
+    monkeypatch.setattr(schedule, "Sender", Sender)
+    handle = protected(tmp_path)
+    async with running(CopyScheduler(None, None).run(handle)):
+        await asyncio.sleep(45)
+        assert not handle.standbys
+        await asyncio.sleep(45)
+        assert handle.standbys[0].error == "no response"
