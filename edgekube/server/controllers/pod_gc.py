@@ -5,7 +5,10 @@ the oldest terminated pods when there are too many.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+
+from msgspec import to_builtins
 
 from edgekube.api.edge.pod_rollouts import only_downloads
 from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
@@ -13,6 +16,7 @@ from edgekube.api.helpers.disruption_target import disruption_status
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.quota.pods import uses_resources
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.control.object_errors import ObjectsFailed
@@ -40,7 +44,7 @@ class Plan:
     They are marked as Failed before they are deleted.
     """
     surplus: tuple[core_v1.Pod, ...]
-    """Terminated pods over the limit, unscheduled terminating pods, and abandoned download pods."""
+    """Terminated pods over the limit, and terminating pods that were never scheduled."""
     requeue_after: float | None
 
 
@@ -65,7 +69,7 @@ def plan(
     """
     orphans = []
     lost = []
-    surplus = _abandoned_downloads(pods)
+    surplus = []
     delays = []
     terminated = []
     for pod in pods:
@@ -88,23 +92,23 @@ def plan(
     return Plan(tuple(orphans), tuple(lost), tuple(surplus), min(delays, default=None))
 
 
-def _abandoned_downloads(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:
-    """Return the download pods beyond one for each pod that a quota counts.
+def abandoned_downloads(pods: Sequence[core_v1.Pod], now: float) -> list[core_v1.Pod]:
+    """Return the download pods beyond one for each pod that a quota counts at `now`, in Unix seconds.
 
-    No quota counts a download pod, and its user can change its owner or orphan the pods of its workload.
+    No quota counts a download pod. Its user can change its owner, orphan the pods of its workload, or keep it
+    with a finalizer.
     """
-    downloads = [pod for pod in pods if only_downloads(pod) and is_active(pod)]
     unused_owners = {
-        (pod.metadata.namespace, pod.metadata.uid)
-        for pod in pods
-        if pod.status.phase not in TERMINAL_PHASES and not only_downloads(pod)
+        (pod.metadata.namespace, pod.metadata.uid): pod for pod in pods if not only_downloads(pod)
     }
+    downloads = sorted(
+        filter(only_downloads, pods), key=lambda pod: (is_active(pod), pod.metadata.creation_timestamp)
+    )
     abandoned = []
-    for pod in sorted(downloads, key=lambda each: each.metadata.creation_timestamp, reverse=True):
-        owner = get_controller_of(pod)
-        if owner is not None and (pod.metadata.namespace, owner.uid) in unused_owners:
-            unused_owners.remove((pod.metadata.namespace, owner.uid))
-        else:
+    for pod in reversed(downloads):
+        reference = get_controller_of(pod)
+        owner = unused_owners.pop((pod.metadata.namespace, reference.uid), None) if reference else None
+        if owner is None or not uses_resources(to_builtins(owner), now):
             abandoned.append(pod)
     return abandoned
 
@@ -162,6 +166,7 @@ class PodGcReconciler:
             (planned.orphans, lambda pod: self._delete_orphan(pod, self._clock())),
             (planned.lost, lambda pod: self._fail_and_delete(pod, self._clock(), "node is out of service")),
             (planned.surplus, lambda pod: self._writer.delete(pod, grace=0)),
+            (abandoned_downloads(tuple(self.pods), self._clock()), self._delete_download),
         )
         for pods, delete in deletions:
             for pod in pods:
@@ -172,6 +177,18 @@ class PodGcReconciler:
         if failures:
             raise ObjectsFailed(failures, planned.requeue_after)
         return planned.requeue_after
+
+    async def _delete_download(self, pod: core_v1.Pod) -> None:
+        """Delete a download pod despite its finalizers.
+
+        A deletion that has begun keeps its grace period, in which the node hands the images to the new pod.
+        """
+        if not pod.metadata.deletion_timestamp:
+            await self._writer.delete(pod, grace=0)
+        elif pod.metadata.finalizers:
+            patch = {"metadata": {"uid": pod.metadata.uid, "finalizers": None}}
+            with suppress(NotFound, Conflict):
+                await self._client.patch(core.PODS, key_of(pod), patch)
 
     async def _delete_orphan(self, pod: core_v1.Pod, now: float) -> None:
         """Delete a pod after confirming with the API server that its node no longer exists."""

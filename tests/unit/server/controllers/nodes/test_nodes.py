@@ -194,8 +194,8 @@ def test_oldest_terminated_pods_over_the_limit_are_garbage_collected(make):
 
 
 def test_only_a_pod_that_quotas_count_keeps_a_download_pod_and_only_the_newest(make):
-    def download(name, owner, *, created=1, namespace="default"):
-        pod = make.pod(name, node="n1", phase="Pending", created=created)
+    def download(name, owner, *, created=1, namespace="default", phase="Pending"):
+        pod = make.pod(name, node="n1", phase=phase, created=created)
         metadata = msgspec.structs.replace(
             pod.metadata,
             namespace=namespace,
@@ -206,16 +206,21 @@ def test_only_a_pod_that_quotas_count_keeps_a_download_pod_and_only_the_newest(m
 
     running = make.pod("running", node="n1")
     finished = make.pod("finished", node="n1", phase="Succeeded")
+    stuck = make.pod("stuck", phase="Pending")
+    deletion = {"deletion_timestamp": "1970-01-02T00:00:00Z", "deletion_grace_period_seconds": 0}
+    stuck = msgspec.structs.replace(stuck, metadata=msgspec.structs.replace(stuck.metadata, **deletion))
     kept = download("kept", running, created=2)
     abandoned = [
         download("older", running),
+        download("failed", running, created=3, phase="Failed"),
+        download("of-a-pod-that-only-a-finalizer-keeps", stuck),
         download("of-a-finished-pod", finished),
         download("of-a-deleted-pod", make.pod("deleted")),
         download("of-a-download-pod", kept),
         download("of-another-namespace", running, created=3, namespace="other"),
     ]
-    decided = pod_gc.plan([*abandoned, kept, running, finished], {"n1"}, {}, NOW, keep=10)
-    assert {pod.metadata.name for pod in decided.surplus} == {pod.metadata.name for pod in abandoned}
+    found = pod_gc.abandoned_downloads([*abandoned, kept, running, finished, stuck], NOW)
+    assert {pod.metadata.name for pod in found} == {pod.metadata.name for pod in abandoned}
 
 
 async def test_manually_added_no_execute_taint_evicts_a_pod_when_its_toleration_expires(control_plane):

@@ -138,8 +138,9 @@ async def test_download_pod_cannot_outlive_the_pod_that_a_quota_counts(cluster):
     (download,) = filter(only_downloads, cluster.pods())
     await cluster.client.delete(fleet.resource, APP, propagation="Orphan")
     await asyncio.sleep(5)
-    await cluster.client.patch(PODS, key_of(download), {"metadata": {"ownerReferences": None}})
-    await until(lambda: not downloading(cluster), 10)
+    metadata = {"ownerReferences": None, "finalizers": ["example.com/keep"]}
+    await cluster.client.patch(PODS, key_of(download), {"metadata": metadata})
+    await until(lambda: not any(map(only_downloads, cluster.pods())), 10)
     assert running(fleet) == [OLD]
 
 
