@@ -17,12 +17,12 @@ UNSCHEDULABLE = "Unschedulable"
 """The reason of a node that keeps its pod, because the scheduler's rules allow no new one."""
 NODE_OFFLINE = "NodeOffline"
 """The reason of a node that is offline or not ready, even if it is pinned."""
+AWAITS_REPAIR = "AwaitsRepair"
+"""The reason of a node that keeps an older revision, because a later one is failing on other nodes."""
 FINAL_NODE_STATES = frozenset({"Updated", "Failed", "Offline", "Pinned"})
 """The states of the nodes for which a client of a complete rollout does not wait."""
 NODE_LOST = "NodeLost"
 """The reason of a rollout that is blocked because its revision may have harmed a node."""
-NODE_FAILING = "NodeFailing"
-"""The reason of a rollout that is blocked because an older node would get what fails on another node."""
 STALLED = "Stalled"
 """The condition of a DaemonSet or StatefulSet after a rollback. kstatus treats it as a failure."""
 MAX_NAME_LENGTH = 253
@@ -30,9 +30,7 @@ NO_USABLE_NODE = "NoUsableNode"
 """The reason of a blocked rollout whose new revision no node can test."""
 CATCH_UP_FAILED = "CatchUpFailed"
 """The reason of a rolled-back host change if a node has then failed to get the stable revision."""
-CATCH_UP_OBSTACLES = frozenset(
-    {"PolicyNotFound", "Rejected", "TooManyFailures", NODE_LOST, NODE_FAILING, "Stalled"}
-)
+CATCH_UP_OBSTACLES = frozenset({"PolicyNotFound", "Rejected", "TooManyFailures", NODE_LOST, "Stalled"})
 """The reasons of a complete rollout whose remaining nodes may need the owner's help to catch up."""
 _VOLATILE_FOLDERS = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 

@@ -132,6 +132,8 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """The ID of a boot of the node that no longer explains a crash. It is set only during an update."""
     was_down: bool = False
     """Whether the node's pod was already failing before its update."""
+    needs_repair: bool = False
+    """Whether the node's fallback has failed, and no revision has worked there for a whole soak since."""
     was_postponed: bool = False
     """Whether the maintenance window closed during a change to the machine, which may be half complete."""
     fallback_revision: str = ""

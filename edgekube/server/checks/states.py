@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from edgekube.api.edge import volume_settings
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
-from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, POLICY_ANNOTATION, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.external_cloud import PROVIDED_IP_ANNOTATION, is_instance, is_uninitialized
 from edgekube.api.helpers.persistent_volumes import storage_class_name, waits_for_first_consumer
@@ -251,7 +251,12 @@ def check_rollout(rollout: StagedRollout, _cluster: Cluster) -> Iterator[Problem
     if rollout.spec.paused and status.phase == "Paused":
         yield Problem(subject=subject, reason="RolloutPaused", message=status.message)
     failed = next((each for each in status.nodes if each.state == "Failed"), None)
-    if failed and status.phase in {"Progressing", "Complete"}:
+    older = next((each for each in status.nodes if each.reason == AWAITS_REPAIR), None)
+    if older and status.phase == "Complete":
+        yield Problem(
+            subject=subject, reason="UpdateNotApplied", message=f"Node {older.name}: {older.message}"
+        )
+    elif failed and status.phase in {"Progressing", "Complete"}:
         yield Problem(
             subject=subject, reason="UpdateNotApplied", message=f"Node {failed.name}: {failed.message}"
         )

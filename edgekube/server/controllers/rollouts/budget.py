@@ -6,9 +6,10 @@ I/O.
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
-from edgekube.api.edge.staged_rollouts import NODE_FAILING, NODE_LOST, writes_to_claim
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NODE_LOST, writes_to_claim
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.host_changes import remaining_restart_seconds
@@ -23,6 +24,41 @@ def excused_nodes(members: Mapping[str, Member]) -> set[str]:
     if all(member.was_down for member in testers.values()):
         return set()
     return {name for name, member in testers.items() if member.failure and member.was_down}
+
+
+def with_older_nodes_kept(observed: ObservedRollout, members: Mapping[str, Member]) -> dict[str, Member]:
+    """Return the members, with an obstacle for each working node that has missed a revision which now fails.
+
+    The new revision may contain the same fault, and a node that was already broken cannot stop it. An older
+    node therefore waits until the broken nodes work again. Like an offline node, it then catches up.
+    """
+    numbers = observed.workload.revisions
+    allowed = _allowed(observed, members)
+    # `hold` covers the nodes on which the current revision is failing.
+    broken = {
+        name: numbers.get(member.fallback, 0)
+        for name, member in members.items()
+        if member.needs_repair and not member.pin and member.fallback != observed.workload.revision
+    }
+    newest = sorted(broken, key=broken.__getitem__, reverse=True)
+    if len(newest) <= allowed:
+        return dict(members)
+    # This node exceeds the budget for every node that is older.
+    decisive = newest[allowed]
+    obstacle = Obstacle(
+        AWAITS_REPAIR,
+        f"The node keeps its version, because the later revision {members[decisive].fallback} has failed on "
+        f"node {decisive}. It is updated when the app has worked there for the policy's soakSeconds. If the "
+        f"fault is that node's own, run `{_command(observed, 'pin', decisive)}`.",
+    )
+
+    def is_kept(member: Member) -> bool:
+        is_due = member.is_testing and not (member.has_started or member.outage or member.must_go_back)
+        return (
+            is_due and not member.needs_repair and numbers.get(member.fallback, math.inf) < broken[decisive]
+        )
+
+    return {name: replace(each, outage=obstacle) if is_kept(each) else each for name, each in members.items()}
 
 
 def excess_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> str:
@@ -45,7 +81,7 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
         return None
     doubts = {name: member.doubt for name, member in members.items() if member.doubt}
     if not doubts or len(_failures(members)) + len(doubts) <= _allowed(observed, members):
-        return _inherited_failure(observed, members) or _unfinished_soak(observed, members)
+        return _unfinished_soak(observed, members)
     for name, doubt in doubts.items():
         is_expected = doubt == LOST and members[name].before.soaked and is_intermittent(members[name].node)
         if doubt.reason != UNHEALTHY and not (
@@ -60,43 +96,23 @@ def hold(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | Non
     return Halt("Progressing", "WaitingForNodes", f"The rollout waits for node {name}. {doubt.message}")
 
 
-def _inherited_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> Halt | None:
-    """Wait if a working node would get the change that may have broken the excused nodes.
-
-    Their excuse is that an earlier revision failed there too. That does not help a node that is still older.
-    """
-    numbers = observed.workload.revisions
-    excused = sorted(excused_nodes(members))
-    spare = _allowed(observed, members) - len(_failures(members))
-    for name, member in members.items():
-        if not member.is_testing or member.has_started or member.outage or member.was_down:
-            continue
-        own = numbers.get(member.fallback, math.inf)
-        broken = [each for each in excused if numbers.get(members[each].fallback, 0) > own]
-        if broken and len(broken) > spare:
-            message = (
-                f"No further node is updated. Node {name} has never run revision "
-                f"{members[broken[0]].fallback}, which failed on node {broken[0]} as the new one did. "
-                f"Fix the app, or pin node {broken[0]} if the fault is that node's own."
-            )
-            return Halt("Blocked", NODE_FAILING, message)
-    return None
-
-
 def _remedy(observed: ObservedRollout, member: Member) -> str:
     """Name the owner's decision, which also releases the claims of `recreation.stranded_claims`."""
     status = observed.rollout.status
     may_have_claim = not member.replicas or any(writes_to_claim(each.pod.spec) for each in member.replicas)
     if not (member.doubt == LOST and may_have_claim and status.data_revisions):
         return "To continue without that node, pin it or raise maxFailures."
-    owner = observed.workload.owner
-    target = f"{owner.kind.lower()}/{owner.metadata.name}"
-    namespace = f"-n {owner.metadata.namespace}"
     return (
         "Its pods with volumes are not replaced. To start them on another node with the new revision, run "
-        f"`edgekube rollout pin {target} {member.before.name} {namespace}`. To start the previous revision "
-        f"on their data, run `edgekube rollout abort {target} {namespace}`."
+        f"`{_command(observed, 'pin', member.before.name)}`. To start the previous revision "
+        f"on their data, run `{_command(observed, 'abort')}`."
     )
+
+
+def _command(observed: ObservedRollout, subcommand: str, *nodes: str) -> str:
+    owner = observed.workload.owner
+    target = f"{owner.kind.lower()}/{owner.metadata.name}"
+    return " ".join(("edgekube rollout", subcommand, target, *nodes, "-n", owner.metadata.namespace))
 
 
 def excess_losses(members: Mapping[str, Member], halt: Halt | None) -> frozenset[str]:

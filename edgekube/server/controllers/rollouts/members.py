@@ -92,6 +92,8 @@ class Member:
     """Whether the node's result from the previous rollout still applies."""
     was_down: bool
     """Whether the node's pod was already failing before its update."""
+    needs_repair: bool
+    """Whether the node's fallback has failed, and no revision has worked there for a whole soak since."""
     is_testing: bool
     """Whether the new revision has yet to prove itself on this node, in a wave or while catching up."""
     failure: Obstacle | None
@@ -241,6 +243,7 @@ def _member(
     may_wait = not (pin or must_go_back)
     works = not (is_offline or failure or doubt) and len(updated) == len(replicas)
     works = works and not any(map(needs_trial, updated))
+    is_down = any(each.revision == fallback and observed.is_failing(each.pod) for each in replicas)
     return Member(
         node=observed.nodes[name],
         replicas=replicas,
@@ -250,11 +253,9 @@ def _member(
         must_go_back=must_go_back,
         is_unaffected=is_unaffected,
         is_carried_over=before.carried_over and is_testing and bool(is_kept or trials or failure or doubt),
-        was_down=(
-            before.was_down
-            if has_switched or failure
-            else any(each.revision == fallback and observed.is_failing(each.pod) for each in replicas)
-        ),
+        was_down=before.was_down if has_switched or failure else is_down,
+        needs_repair=(is_down and not trials)
+        or (before.needs_repair and not _is_repaired(observed, replicas)),
         is_testing=is_testing,
         failure=failure,
         doubt=doubt,
@@ -269,6 +270,10 @@ def _member(
             else None
         ),
     )
+
+
+def _is_repaired(observed: ObservedRollout, replicas: Sequence[Replica]) -> bool:
+    return bool(replicas) and all(observed.has_soaked(each.pod) for each in replicas)
 
 
 def _fallback(

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import is_carrier
-from edgekube.api.edge.staged_rollouts import CATCH_UP_FAILED, UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, CATCH_UP_FAILED, UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     LAST_WAVE,
     NodeProgress,
@@ -104,7 +104,7 @@ def plan(observed: ObservedRollout) -> Plan:
     status = start.current_status(observed, replicas)
     replicas = start.with_continued_trials(observed, replicas, status=status)
     owed = _owed_replacements(observed, replicas, status=status)
-    members = members_of(observed, replicas, status=status, owed=owed)
+    members = budget.with_older_nodes_kept(observed, members_of(observed, replicas, status=status, owed=owed))
     if any(member.fallback == status.stable_revision for member in members.values()):
         status = replace(status, tested_revision=status.stable_revision)
     failure = budget.excess_failure(observed, members)
@@ -477,8 +477,8 @@ def _goal(
     else:
         # Going back needs no download, so it ends an outage sooner than going forward does.
         goes_back_first = member.must_go_back and bool(member.fallback) and not member.before.fallback_failed
-        rejects_pods = member.outage is not None and member.outage.reason == UNSCHEDULABLE
-        must_wait = is_halted or goes_back_first or ((is_held or rejects_pods) and not member.replicas)
+        is_closed = member.outage is not None and member.outage.reason in {UNSCHEDULABLE, AWAITS_REPAIR}
+        must_wait = is_halted or goes_back_first or ((is_held or is_closed) and not member.replicas)
         # A pod without a predecessor would change its machine at once, even outside the window.
         must_wait |= is_carrier(observed.workload.owner.metadata) and not (
             member.replicas or was_due(member.before)

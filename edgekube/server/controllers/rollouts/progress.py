@@ -77,6 +77,7 @@ def node_progress(
         if {goal.revision, *revisions} == {member.fallback}
         else _settled_boot(observed, member),
         was_down=member.was_down,
+        needs_repair=member.needs_repair,
         was_postponed=not has_soaked and _was_postponed(member),
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),

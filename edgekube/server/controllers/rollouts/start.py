@@ -240,6 +240,7 @@ def _restarted(node: NodeProgress, old: StagedRolloutStatus) -> NodeProgress:
         name=node.name,
         state="Pending",
         has_run=node.has_run,
+        needs_repair=node.needs_repair,
         fallback_revision=fallback,
         fallback_failed=node.fallback_failed,
     )

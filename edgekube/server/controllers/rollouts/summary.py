@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.staged_rollouts import NO_USABLE_NODE, NODE_OFFLINE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NO_USABLE_NODE, NODE_OFFLINE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     Phase,
@@ -118,6 +118,8 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
             "To skip the remaining waves, run `edgekube rollout promote`."
         )
         return Halt("Progressing", "WaitingForNodes", message)
+    if kept := next((node for node in members if node.reason == AWAITS_REPAIR), None):
+        return Halt("Blocked", NO_USABLE_NODE, f"Wave {wave} waits for node {kept.name}. {kept.message}")
     message = (
         f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
         "those nodes, or skip the waves with `edgekube rollout promote`."

@@ -120,3 +120,11 @@ def test_instance_is_a_problem_if_the_server_expects_no_cloud_controller(spec, e
     meta = {"annotations": {"alpha.kubernetes.io/provided-node-ip": "192.0.2.1"}}
     found = findings(states.check_unexpected_instance, core_v1.Node, metadata=meta, spec=spec)
     assert [reason for reason, _, _ in found] == expected
+
+
+@pytest.mark.parametrize(
+    ("phase", "expected"), [("Complete", [("UpdateNotApplied", "", "Node b: kept")]), ("Progressing", [])]
+)
+def test_node_that_awaits_a_repair_is_a_problem_unless_a_rollout_may_still_bring_it(phase, expected):
+    node = {"name": "b", "state": "Offline", "reason": "AwaitsRepair", "message": "kept"}
+    assert findings(states.check_rollout, StagedRollout, status={"phase": phase, "nodes": [node]}) == expected

@@ -109,40 +109,6 @@ def test_failure_counts_only_if_the_node_worked_before(was_ready, revision):
     assert plan(observe(pods, policy={"waves": CANARY}, status={"nodes": nodes})).revisions["b"] == revision
 
 
-def behind_a_broken_node(*, phase="Complete", pods=None, revision="older", **state):
-    """Plan a rollout that has not repaired node a, on which "old" fails. Node b has `revision`."""
-    nodes = (
-        NodeProgress(name="a", state="Failed", was_down=True, fallback_revision="old"),
-        NodeProgress(name="b", state="Offline", fallback_revision=revision),
-    )
-    status = {"nodes": nodes, "phase": phase, "stable_revision": "new" if phase == "Complete" else "old"}
-    pods = [pod("a", ready=False), *(pods or [announced("b", revision=revision)]), pod("c", "new")]
-    return plan(observe(pods, status=status, age=90, max_unavailable=3, **state))
-
-
-@cases("phase", {"catching up": "Complete", "in a wave": "Progressing"})
-def test_broken_node_protects_a_node_that_has_never_run_its_revision(phase):
-    planned = behind_a_broken_node(phase=phase)
-    assert (actions(planned), planned.status.reason) == ({}, "NodeFailing")
-    assert "Node b has never run revision old" in planned.status.message
-    assert actions(behind_a_broken_node(phase=phase, revision="old")) == {"b": "SWITCH"}
-
-
-@cases(
-    "state",
-    {
-        "within the budget": {"policy": {"max_failures": 1}},
-        "broken node is pinned": {"spec": {"pins": {"a": "old"}}},
-        "outdated node is pinned": {"spec": {"pins": {"b": "older"}}},
-        "outdated node is offline": {"nodes": {"b": OFFLINE}},
-        "outdated node is broken too": {"pods": [pod("b", "older", ready=False)]},
-        "outdated node has switched": {"pods": [pod("b", "new")]},
-    },
-)
-def test_broken_node_does_not_block_a_rollout_needlessly(state):
-    assert not behind_a_broken_node(**state).status.reason
-
-
 @cases(
     "old_lost_at, phase",
     {"at the same time": (5, "Progressing"), "long before": (-60, "RolledBack")},
@@ -253,3 +219,88 @@ def test_troubled_canary_gets_its_own_edit_first_unless_it_is_offline(canary, st
     state = state | {"is_same_on": lambda node, *pair: node == "a" and set(pair) == {"older", "new"}}
     result = plan(observe([pod("a"), canary], policy={"waves": CANARY}, **state))
     assert actions(result) == {updated: "DOWNLOAD"}
+
+
+BROKEN = pod("a", ready=False)
+OLDER = announced("b", revision="older")
+WAS_BROKEN = {"needs_repair": True, "was_down": True}
+CAUGHT_UP = {"phase": "Complete", "stable_revision": "new"}
+
+
+def behind(pods, *, a=(), b=(), status=(), age=90, **state):
+    """Plan a rollout in which node a has the fallback "old", and node b has missed that revision."""
+    nodes = (
+        NodeProgress(name="a", **{"state": "Pending", "fallback_revision": "old", **dict(a)}),
+        NodeProgress(name="b", **{"state": "Offline", "fallback_revision": "older", **dict(b)}),
+    )
+    return plan(observe(pods, status={"nodes": nodes, **dict(status)}, age=age, max_unavailable=3, **state))
+
+
+@cases(
+    "pods, state",
+    {
+        "before its update": ([BROKEN], {}),
+        "in its trial": ([BROKEN, successor("a")], {"a": WAS_BROKEN}),
+        "in its soak": (UPDATED, {"a": WAS_BROKEN, "age": 59}),
+        "failed again": ([BROKEN], {"a": WAS_BROKEN | {"state": "Failed"}, "status": CAUGHT_UP}),
+        "failed without a pod": ([], {"a": WAS_BROKEN | {"state": "Failed"}}),
+        "briefly ready at an edit": ([pod("a")], {"a": WAS_BROKEN, "status": {"revision": "old"}, "age": 1}),
+        "only one pod works": ([pod("a1"), pod("a2", "new", ready=False)], {"a": WAS_BROKEN}),
+        "offline": ([BROKEN], {"a": WAS_BROKEN, "nodes": {"a": OFFLINE}}),
+        "beyond the budget": ([BROKEN, pod("c", ready=False)], {"policy": {"max_failures": 1}}),
+    },
+)
+def test_broken_node_keeps_an_older_node_from_later_revisions(pods, state):
+    planned = behind([*pods, OLDER], **state)
+    assert actions(planned).get("b") != "SWITCH"
+    assert planned.status.nodes[1].reason == "AwaitsRepair"
+    assert planned.status.nodes[0].needs_repair
+
+
+@cases(
+    "pods, state",
+    {
+        "never broken": ([pod("a")], {"age": 1}),
+        "stopped for its trial": ([BROKEN, successor("a")], {}),
+        "repaired by the new revision": (UPDATED, {"a": WAS_BROKEN}),
+        "recovered by itself": ([pod("a")], {"a": WAS_BROKEN | {"state": "Failed"}}),
+        "within the budget": ([BROKEN], {"policy": {"max_failures": 1}}),
+        "pinned": ([BROKEN], {"spec": {"pins": {"a": "old"}}}),
+        "equally old": ([pod("a", "older", ready=False)], {"a": {"fallback_revision": "older"}}),
+        "one of two is equally old": (
+            [pod("a", "older", ready=False), pod("c", ready=False)],
+            {"a": {"fallback_revision": "older"}, "policy": {"max_failures": 1}},
+        ),
+        "recovering with the current revision": (
+            UPDATED,
+            {"a": WAS_BROKEN | {"fallback_revision": "new"}, "status": CAUGHT_UP, "age": 30},
+        ),
+    },
+)
+def test_older_node_is_updated_unless_too_many_later_nodes_are_broken(pods, state):
+    assert actions(behind([*pods, OLDER], **state))["b"] == "SWITCH"
+
+
+@cases(
+    "older, state",
+    {
+        "broken too": (pod("b", "older", ready=False), {}),
+        "has switched": (pod("b", "new"), {}),
+        "offline": (OLDER, {"nodes": {"b": OFFLINE}}),
+        "unaffected": (pod("b", "older"), {"status": {"phase": "RolledBack"}}),
+        "must go back": (pod("b", "bad"), {"status": {"withdrawn_revisions": ("bad",)}}),
+    },
+)
+def test_only_a_working_node_that_is_due_awaits_a_repair(older, state):
+    assert behind([BROKEN, older], **state).status.nodes[1].reason != "AwaitsRepair"
+
+
+def test_older_node_that_loses_its_pod_gets_its_own_revision_again():
+    assert behind([BROKEN], daemon_nodes=frozenset("ab")).revisions["b"] == "older"
+    assert behind([pod("a")], daemon_nodes=frozenset("ab")).revisions["b"] == "new"
+
+
+def test_wave_with_only_older_nodes_names_the_broken_node_to_pin():
+    status = behind([BROKEN, OLDER], a=WAS_BROKEN | {"state": "Failed"}).status
+    assert status.phase == "Blocked"
+    assert "`edgekube rollout pin deployment/app a -n default`" in status.message
