@@ -304,3 +304,5 @@ def test_wave_with_only_older_nodes_names_the_broken_node_to_pin():
     status = behind([BROKEN, OLDER], a=WAS_BROKEN | {"state": "Failed"}).status
     assert status.phase == "Blocked"
     assert "`edgekube rollout pin deployment/app a -n default`" in status.message
+    offline = behind([BROKEN, OLDER], a=WAS_BROKEN | {"state": "Failed"}, nodes={"b": OFFLINE}).status
+    assert "Wait until one is online" in offline.message
