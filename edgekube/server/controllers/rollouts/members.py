@@ -12,7 +12,7 @@ from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import failure_of, is_carrier, needs_trial
 from edgekube.api.edge.os_updates import read_os_updates
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
-from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NODE_OFFLINE, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -107,6 +107,11 @@ class Member:
     """The time for which all pods of the node have been ready with the new revision, or else None."""
     lacks_images: bool
     """Whether the node needs a new pod before it has downloaded the new images."""
+
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether the node keeps an older revision until other nodes work again."""
+        return self.outage is not None and self.outage.reason == AWAITS_REPAIR
 
     def is_ready_for(self, seconds: float) -> bool:
         """Return whether the new revision works on the node, and has done so for at least `seconds`."""

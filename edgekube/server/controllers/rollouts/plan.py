@@ -171,6 +171,7 @@ def plan(observed: ObservedRollout) -> Plan:
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         absent_nodes=absent_nodes(observed, members, status=status),
         replacements=owed
+        | _older_pods(members)
         | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
     )
     halt = (
@@ -243,6 +244,12 @@ def _new_replacements(
             if revision != status.stable_revision:
                 recreated.append(replica)
     return {replica.pod.metadata.name: replica.node for replica in recreated}
+
+
+def _older_pods(members: Mapping[str, Member]) -> dict[str, str]:
+    """Return the node of each pod whose replacement must not get the stable revision, which may fail."""
+    kept = (member for member in members.values() if member.awaits_repair)
+    return {replica.pod.metadata.name: replica.node for member in kept for replica in member.replicas}
 
 
 def _has_state(workload: Workload, replica: Replica, *, status: StagedRolloutStatus) -> bool:
@@ -429,6 +436,8 @@ def _candidates(
             wave=member.before.wave,
             is_preferred=name in disturbed or any(replica.is_on_trial for replica in member.replicas),
             blocks_others=name in canaries or (name in broken and len(broken) >= workload.max_unavailable),
+            needs_repair=member.needs_repair,
+            awaits_repair=member.awaits_repair,
         )
         for name, member in members.items()
         if not (member.pin or member.is_unaffected or member.is_carried_over or name in excused)

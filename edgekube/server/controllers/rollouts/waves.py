@@ -26,6 +26,9 @@ class Candidate(NamedTuple):
     """Whether the node gets a free place before other nodes do."""
     blocks_others: bool = False
     """Whether no working node can be updated before this one. It may then join a wave of any selector."""
+    needs_repair: bool = False
+    awaits_repair: bool = False
+    """Whether the node waits for those that need a repair. They may therefore join its wave."""
 
 
 def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: int) -> dict[str, str]:
@@ -59,8 +62,13 @@ def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: 
 def _fill(wave: Wave, free: Sequence[Candidate], *, size: int) -> list[Candidate]:
     """Return the members of an unfinished wave, beginning with those that have started."""
     started = [node for node in free if node.has_started]
+    awaits_repair = any(node.awaits_repair and _is_selected(wave, node) for node in free)
+
+    def may_join(node: Candidate) -> bool:
+        return node.blocks_others or (awaits_repair and node.needs_repair) or _is_selected(wave, node)
+
     others = sorted(
-        (node for node in free if not node.has_started and (node.blocks_others or _is_selected(wave, node))),
+        (node for node in free if not node.has_started and may_join(node)),
         key=lambda node: (not node.is_usable, not node.is_preferred, node.wave != wave.name, node.name),
     )
     return started + others[: max(0, size - len(started))]

@@ -1,6 +1,7 @@
 """Tests that nodes which a revision may have harmed keep it from reaching further nodes."""
 
-from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, WaveStatus
+from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, Wave, WaveStatus
+from edgekube.api.types.meta_v1 import LabelSelector
 from edgekube.server.controllers.rollouts.plan import plan
 from tests.support.rollout_states import (
     CANARY,
@@ -306,3 +307,21 @@ def test_wave_with_only_older_nodes_names_the_broken_node_to_pin():
     assert "`edgekube rollout pin deployment/app a -n default`" in status.message
     offline = behind([BROKEN, OLDER], a=WAS_BROKEN | {"state": "Failed"}, nodes={"b": OFFLINE}).status
     assert "Wait until one is online" in offline.message
+
+
+def test_replacement_of_an_older_nodes_pod_gets_that_nodes_revision():
+    assert not behind([pod("a"), OLDER], spec={"paused": True}).status.replacements
+    assert not behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements
+    replacements = behind([BROKEN, OLDER]).status.replacements
+    assert behind([BROKEN], status={"replacements": replacements}, missing=1).revisions["b"] == "older"
+
+
+@cases("state, wave", {"awaits the repair": ({}, "pilot"), "is offline": (OFFLINE, "rest")})
+def test_broken_node_joins_an_earlier_wave_that_waits_for_its_repair(state, wave):
+    def selecting(name):
+        return Wave(name=name, nodes=1, node_selector=LabelSelector(match_labels={"wave": name}))
+
+    nodes = {"b": {"labels": {"wave": "pilot"}} | state, "c": {"labels": {"wave": "canary"}}}
+    policy = {"waves": (selecting("canary"), selecting("pilot"))}
+    a, _, c = behind([BROKEN, OLDER, pod("c")], nodes=nodes, policy=policy).status.nodes
+    assert (a.wave, c.wave) == (wave, "canary")

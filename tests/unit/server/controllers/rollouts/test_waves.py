@@ -102,3 +102,19 @@ def test_empty_later_wave_gets_a_stand_in_only_if_the_earlier_waves_have_no_node
     lab = Wave(name="lab", node_selector=meta_v1.LabelSelector(match_labels={"ring": "lab"}))
     assigned = assign_waves((WAVES[0], lab, WAVES[-1]), fleet(a={"wave": wave_of_a}), current=1)
     assert "".join(assigned[name][0] for name in "abcde") == expected
+
+
+def test_only_a_broken_node_takes_the_place_of_one_that_awaits_its_repair():
+    labels = {"wave": "pilot"}
+    waves = [
+        Wave(name="pilot", nodes=2, node_selector=meta_v1.LabelSelector(match_labels=labels)),
+        Wave(name="rest"),
+    ]
+    other = Candidate(name="a", labels={}, is_usable=True, has_started=False, wave="")
+    nodes = [
+        other,
+        other._replace(name="b", needs_repair=True),
+        other._replace(name="c", labels=labels, is_usable=False, awaits_repair=True),
+        other._replace(name="d", labels=labels),
+    ]
+    assert assign_waves(waves, nodes, current=0) == {"a": "rest", "b": "pilot", "c": "rest", "d": "pilot"}
