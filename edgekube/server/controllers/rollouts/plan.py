@@ -171,7 +171,7 @@ def plan(observed: ObservedRollout) -> Plan:
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         absent_nodes=absent_nodes(observed, members, status=status),
         replacements=owed
-        | _older_pods(members)
+        | _older_pods(members, is_catch_up_held=status.phase == "Complete" and bool(halt or hold))
         | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
     )
     halt = (
@@ -246,9 +246,14 @@ def _new_replacements(
     return {replica.pod.metadata.name: replica.node for replica in recreated}
 
 
-def _older_pods(members: Mapping[str, Member]) -> dict[str, str]:
+def _older_pods(members: Mapping[str, Member], *, is_catch_up_held: bool) -> dict[str, str]:
     """Return the node of each pod whose replacement must not get the stable revision, which may fail."""
-    kept = (member for member in members.values() if member.awaits_repair)
+    kept = (
+        member
+        for member in members.values()
+        if member.awaits_repair
+        or (is_catch_up_held and not (member.has_started or member.outage or member.pin))
+    )
     return {replica.pod.metadata.name: replica.node for member in kept for replica in member.replicas}
 
 

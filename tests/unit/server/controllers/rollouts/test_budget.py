@@ -325,3 +325,23 @@ def test_broken_node_joins_an_earlier_wave_that_waits_for_its_repair(state, wave
     policy = {"waves": (selecting("canary"), selecting("pilot"))}
     a, _, c = behind([BROKEN, OLDER, pod("c")], nodes=nodes, policy=policy).status.nodes
     assert (a.wave, c.wave) == (wave, "canary")
+
+
+FAILING = pod("a", "new", ready=False)
+
+
+@cases(
+    "pods, state, expected",
+    {
+        "stable revision is failing": ([FAILING, OLDER], {}, {"b": "b"}),
+        "paused": ([*UPDATED, OLDER], {"spec": {"paused": True}}, {"b": "b"}),
+        "stable revision works": ([*UPDATED, OLDER], {}, {}),
+        "offline": ([FAILING, OLDER], {"nodes": {"b": OFFLINE}}, {}),
+        "has switched": ([FAILING, pod("b", "new")], {}, {}),
+        "pinned": ([FAILING, OLDER], {"spec": {"pins": {"b": "older"}}}, {}),
+        "paused before its wave": ([*UPDATED, OLDER], {"spec": {"paused": True}, "status": {}}, {}),
+    },
+)
+def test_deleting_a_pod_does_not_make_a_held_node_catch_up(pods, state, expected):
+    planned = behind(pods, a={"fallback_revision": "new"}, **{"status": CAUGHT_UP} | state)
+    assert planned.status.replacements == expected
