@@ -338,7 +338,7 @@ FAILING = pod("a", "new", ready=False)
         "stable revision works": ([*UPDATED, OLDER], {}, {}),
         "offline": ([FAILING, OLDER], {"nodes": {"b": OFFLINE}}, {}),
         "has switched": ([FAILING, pod("b", "new")], {}, {}),
-        "pinned": ([FAILING, OLDER], {"spec": {"pins": {"b": "older"}}}, {}),
+        "pinned": ([FAILING, OLDER], {"spec": {"paused": True, "pins": {"b": "older"}}}, {}),
         "paused before its wave": ([*UPDATED, OLDER], {"spec": {"paused": True}, "status": {}}, {}),
     },
 )
