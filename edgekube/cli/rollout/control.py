@@ -234,6 +234,8 @@ def run_promote(session: Session, options: argparse.Namespace) -> None:
     _patch(session, rollout, staged_rollouts.promote_patch(rollout))
     print(f"Revision {status.revision} of {target.name} is released to all nodes.")
     print("A node in its metered hours, or without budget, still defers a large download.")
+    if kept := next((node for node in status.nodes if node.reason == staged_rollouts.AWAITS_REPAIR), None):
+        print(f"Node {kept.name} is an exception. {kept.message}")
 
 
 def run_abort(session: Session, options: argparse.Namespace) -> None:
