@@ -52,13 +52,13 @@ class Fleet:
         }
         await self.cluster.create(ROLLOUT_POLICIES, "careful", spec=defaults | spec)
 
-    async def deploy(self, *, policy="careful", **spec):
+    async def deploy(self, *, policy="careful", tolerations=({"operator": "Exists"},), **spec):
         """Create the workload with the image `OLD`, and wait until it runs on every board.
 
-        Its pods tolerate all taints, so they stay on offline nodes and are not replaced elsewhere.
+        By default, its pods tolerate all taints, so they stay on offline nodes.
         """
         labels = {"matchLabels": {"app": "app"}}
-        pod = template("app", image=OLD, tolerations=[{"operator": "Exists"}])
+        pod = template("app", image=OLD, tolerations=list(tolerations))
         if self.kind != "DaemonSet":
             spec = {"replicas": len(self.boards), **spec}
             # The host port keeps the pods on different nodes.

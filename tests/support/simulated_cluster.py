@@ -88,11 +88,21 @@ class RecordingMachine(FakeMachine):
 
     starts: list[str] = field(default_factory=list)
     """The pod name of each container that was started, in order."""
+    crashing: set[str] = field(default_factory=set)
 
     def publish(self, container, action):
         if action == "started":
             self.starts.append(container.info.labels["edgekube.io/pod-name"])
+            if container.info.image in self.crashing:
+                asyncio.get_running_loop().call_soon(container.process.finish, 1)
         super().publish(container, action)
+
+    def crash(self, image):
+        """Make the containers with an image exit with an error, now and after each start."""
+        self.crashing.add(image)
+        for key, container in self.containers.items():
+            if container.info.image == image and container.info.phase is ContainerPhase.RUNNING:
+                self.end(key, 1)
 
 
 class Board:

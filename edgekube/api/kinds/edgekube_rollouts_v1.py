@@ -203,6 +203,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The latest revision whose rollout has completed. A rollback returns to it."""
     previous_revision: str = ""
     """The revision that was stable when this rollout started."""
+    stable_order: tuple[str, ...] = ()
+    """The revisions that have been stable, oldest first. An undo changes the order only if it completes."""
     tested_revision: str = ""
     """The latest stable revision that has worked on any node. It is the first fallback of a new node."""
     waves_deferred: bool = False

@@ -7,15 +7,25 @@ I/O.
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from edgekube.api.edge.board_annotations import CONNECTION_ANNOTATION, INTERMITTENT
 from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NODE_LOST, writes_to_claim
 from edgekube.api.intstr import scaled
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.server.controllers.rollouts.host_changes import remaining_restart_seconds
 from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member, Obstacle
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.summary import Halt
+
+
+class MissedFailure(NamedTuple):
+    """The nodes that still work because they have never got a revision which now fails."""
+
+    older_nodes: frozenset[str]
+    broken_node: str
+    """The failing node that exceeds the budget, or "" if there is no older node."""
 
 
 def excused_nodes(members: Mapping[str, Member]) -> set[str]:
@@ -26,39 +36,51 @@ def excused_nodes(members: Mapping[str, Member]) -> set[str]:
     return {name for name, member in testers.items() if member.failure and member.was_down}
 
 
-def with_older_nodes_kept(observed: ObservedRollout, members: Mapping[str, Member]) -> dict[str, Member]:
-    """Return the members, with an obstacle for each working node that has missed a revision which now fails.
+def missed_failure(
+    observed: ObservedRollout, members: Mapping[str, Member], *, status: StagedRolloutStatus
+) -> MissedFailure:
+    """Find the working nodes that have missed a stable revision which now fails on too many others."""
+    ranks = {revision: rank for rank, revision in enumerate(status.stable_order)}
+    # `hold` covers the nodes on which the current revision is failing.
+    broken = {
+        name: ranks.get(member.fallback, 0)
+        for name, member in members.items()
+        if member.needs_repair and not member.pin and member.fallback != observed.workload.revision
+    }
+    excess = sorted(broken, key=broken.__getitem__, reverse=True)[_allowed(observed, members) :]
+    older = frozenset(
+        name
+        for name, member in members.items()
+        if excess and not member.needs_repair and ranks.get(member.fallback, math.inf) < broken[excess[0]]
+    )
+    return MissedFailure(older, excess[0] if older else "")
+
+
+def with_older_nodes_kept(
+    observed: ObservedRollout, members: Mapping[str, Member], *, missed: MissedFailure
+) -> dict[str, Member]:
+    """Return the members, with an obstacle for each older node that is due for the new revision.
 
     The new revision may contain the same fault, and a node that was already broken cannot stop it. An older
     node therefore waits until the broken nodes work again. Like an offline node, it then catches up.
     """
-    numbers = observed.workload.revisions
-    allowed = _allowed(observed, members)
-    # `hold` covers the nodes on which the current revision is failing.
-    broken = {
-        name: numbers.get(member.fallback, 0)
-        for name, member in members.items()
-        if member.needs_repair and not member.pin and member.fallback != observed.workload.revision
-    }
-    newest = sorted(broken, key=broken.__getitem__, reverse=True)
-    if len(newest) <= allowed:
+    if not missed.older_nodes:
         return dict(members)
-    # This node exceeds the budget for every node that is older.
-    decisive = newest[allowed]
+    broken = missed.broken_node
     obstacle = Obstacle(
         AWAITS_REPAIR,
-        f"The node keeps its version, because the later revision {members[decisive].fallback} has failed on "
-        f"node {decisive}. It is updated when the app has worked there for the policy's soakSeconds. If the "
-        f"fault is that node's own, run `{_command(observed, 'pin', decisive)}`.",
+        f"The node keeps its version, because the later revision {members[broken].fallback} has failed on "
+        f"node {broken}. It is updated when the app has worked there for the policy's soakSeconds. If the "
+        f"fault is that node's own, run `{_command(observed, 'pin', broken)}`.",
     )
 
-    def is_kept(member: Member) -> bool:
-        is_due = member.is_testing and not (member.has_started or member.outage or member.must_go_back)
-        return (
-            is_due and not member.needs_repair and numbers.get(member.fallback, math.inf) < broken[decisive]
-        )
+    def is_due(member: Member) -> bool:
+        return member.is_testing and not (member.has_started or member.outage or member.must_go_back)
 
-    return {name: replace(each, outage=obstacle) if is_kept(each) else each for name, each in members.items()}
+    return {
+        name: replace(member, outage=obstacle) if name in missed.older_nodes and is_due(member) else member
+        for name, member in members.items()
+    }
 
 
 def excess_failure(observed: ObservedRollout, members: Mapping[str, Member]) -> str:

@@ -5,7 +5,7 @@ The functions in this module do no I/O.
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from edgekube.api.edge import pod_rollouts
@@ -147,8 +147,11 @@ def members_of(
             termination=terminated.get(name),
             is_recreating=name in owed_nodes and name in before and was_due(before[name]),
         )
-        if name in hosts or member.failure or member.doubt:
+        if name in hosts:
             members[name] = member
+        elif member.failure or member.doubt:
+            # No repair can reach a node that gets no further pod.
+            members[name] = replace(member, needs_repair=False)
     return members
 
 
@@ -291,7 +294,10 @@ def _fallback(
     """Return the last stable or pinned revision that has worked on a node."""
     stable = status.stable_revision
     usable = status.revisions.keys() - set(status.withdrawn_revisions)
-    known = next((each for each in (before.fallback_revision, status.tested_revision) if each in usable), "")
+    # A failed undo withdraws a revision that still works on the nodes that have never left it.
+    known = before.fallback_revision
+    if known not in status.revisions:
+        known = status.tested_revision if status.tested_revision in usable else ""
     working = {replica.revision for replica in replicas if observed.is_ready(replica.pod)}
     pin = observed.rollout.spec.pins.get(before.name, "")
     if pin in working & usable and pin != status.revision:

@@ -104,7 +104,9 @@ def plan(observed: ObservedRollout) -> Plan:
     status = start.current_status(observed, replicas)
     replicas = start.with_continued_trials(observed, replicas, status=status)
     owed = _owed_replacements(observed, replicas, status=status)
-    members = budget.with_older_nodes_kept(observed, members_of(observed, replicas, status=status, owed=owed))
+    members = members_of(observed, replicas, status=status, owed=owed)
+    missed = budget.missed_failure(observed, members, status=status)
+    members = budget.with_older_nodes_kept(observed, members, missed=missed)
     if any(member.fallback == status.stable_revision for member in members.values()):
         status = replace(status, tested_revision=status.stable_revision)
     failure = budget.excess_failure(observed, members)
@@ -171,7 +173,7 @@ def plan(observed: ObservedRollout) -> Plan:
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         absent_nodes=absent_nodes(observed, members, status=status),
         replacements=owed
-        | _older_pods(members, is_catch_up_held=status.phase == "Complete" and bool(halt or hold))
+        | _kept_pods(members, missed, is_catch_up_held=status.phase == "Complete" and bool(halt or hold))
         | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
     )
     halt = (
@@ -246,15 +248,30 @@ def _new_replacements(
     return {replica.pod.metadata.name: replica.node for replica in recreated}
 
 
-def _older_pods(members: Mapping[str, Member], *, is_catch_up_held: bool) -> dict[str, str]:
-    """Return the node of each pod whose replacement must not get the stable revision, which may fail."""
-    kept = (
-        member
+def _kept_pods(
+    members: Mapping[str, Member], missed: budget.MissedFailure, *, is_catch_up_held: bool
+) -> dict[str, str]:
+    """Return the node of each pod whose deletion must not bring a failing revision to an older node.
+
+    An older node's replacement needs that node's revision. A broken node must remain a member, because the
+    older nodes would not wait for it otherwise.
+    """
+
+    def is_kept(member: Member, replica: Replica) -> bool:
+        if member.pin or (member.outage and not member.awaits_repair):
+            return False
+        if member.needs_repair and missed.older_nodes:
+            return True
+        if replica.node in missed.older_nodes:
+            return replica.revision == member.fallback and not replica.is_on_trial
+        return is_catch_up_held and not member.has_started
+
+    return {
+        replica.pod.metadata.name: replica.node
         for member in members.values()
-        if member.awaits_repair
-        or (is_catch_up_held and not (member.has_started or member.outage or member.pin))
-    )
-    return {replica.pod.metadata.name: replica.node for member in kept for replica in member.replicas}
+        for replica in member.replicas
+        if is_kept(member, replica)
+    }
 
 
 def _has_state(workload: Workload, replica: Replica, *, status: StagedRolloutStatus) -> bool:

@@ -265,9 +265,7 @@ class RolloutReconciler:
         rollout = self._rollouts.get(_rollout_key(workload.owner))
         nodes = {node.metadata.name: node for node in self._nodes}
         offline = {name for name, node in nodes.items() if not is_node_ready(node)}
-        workload = memory.placements.begin(
-            workload, rollout.status.withdrawn_revisions if rollout else (), offline=offline
-        )
+        workload = memory.placements.begin(workload, _unwanted(rollout) if rollout else (), offline=offline)
         if policy_name(workload.owner):
             directions = await self._stage(workload, nodes, memory=memory)
             return dataclasses.replace(directions, offline_nodes=frozenset(offline))
@@ -661,6 +659,12 @@ def _rollout_key(owner: Owner) -> Key:
 
 def _namespace_if_updating(pod: core_v1.Pod) -> Iterable[str]:
     return (pod.metadata.namespace,) if UPDATE_ANNOTATION in pod.metadata.annotations else ()
+
+
+def _unwanted(rollout: StagedRollout) -> set[str]:
+    """Return the withdrawn revisions that are neither a node's fallback nor its pin."""
+    fallbacks = (node.fallback_revision for node in rollout.status.nodes)
+    return set(rollout.status.withdrawn_revisions).difference(fallbacks, rollout.spec.pins.values())
 
 
 def _failed_nodes(status: StagedRolloutStatus) -> set[str]:

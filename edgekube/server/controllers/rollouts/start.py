@@ -131,6 +131,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
     stable = old.stable_revision
     if stable not in workload.revisions:
         stable = _most_common_revision(observed, replicas)
+    earlier = (each for each in old.stable_order if each != stable and each in workload.revisions)
     status = replace(
         old,
         workload_kind=workload.owner.kind,
@@ -140,6 +141,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         policy=policy_name(workload.owner),
         revision=workload.revision,
         stable_revision=stable,
+        stable_order=(*earlier, stable),
         revisions=dict(workload.revisions),
         attempt=rollout.spec.attempt,
         images=images_of(workload, workload.revision),

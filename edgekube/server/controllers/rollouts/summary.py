@@ -112,14 +112,14 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
         if any(node.reason == "Soaking" for node in members):
             message += " The updated pods must stay ready for the policy's soakSeconds."
         return Halt("Progressing", "", message)
+    if kept := next((node for node in members if node.reason == AWAITS_REPAIR), None):
+        return Halt("Blocked", NO_USABLE_NODE, f"Wave {wave} waits for node {kept.name}. {kept.message}")
     if any(node.reason == NODE_OFFLINE and node.name in evidence.intermittent for node in members):
         message = (
             f"Wave {wave} continues when one of its nodes is online. "
             "To skip the remaining waves, run `edgekube rollout promote`."
         )
         return Halt("Progressing", "WaitingForNodes", message)
-    if kept := next((node for node in members if node.reason == AWAITS_REPAIR), None):
-        return Halt("Blocked", NO_USABLE_NODE, f"Wave {wave} waits for node {kept.name}. {kept.message}")
     message = (
         f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
         "those nodes, or skip the waves with `edgekube rollout promote`."

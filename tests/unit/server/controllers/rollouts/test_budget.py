@@ -234,7 +234,8 @@ def behind(pods, *, a=(), b=(), status=(), age=90, **state):
         NodeProgress(name="a", **{"state": "Pending", "fallback_revision": "old", **dict(a)}),
         NodeProgress(name="b", **{"state": "Offline", "fallback_revision": "older", **dict(b)}),
     )
-    return plan(observe(pods, status={"nodes": nodes, **dict(status)}, age=age, max_unavailable=3, **state))
+    status = {"nodes": nodes, "stable_order": ("older", "old"), **dict(status)}
+    return plan(observe(pods, status=status, age=age, max_unavailable=3, **state))
 
 
 @cases(
@@ -244,7 +245,10 @@ def behind(pods, *, a=(), b=(), status=(), age=90, **state):
         "in its trial": ([BROKEN, successor("a")], {"a": WAS_BROKEN}),
         "in its soak": (UPDATED, {"a": WAS_BROKEN, "age": 59}),
         "failed again": ([BROKEN], {"a": WAS_BROKEN | {"state": "Failed"}, "status": CAUGHT_UP}),
-        "failed without a pod": ([], {"a": WAS_BROKEN | {"state": "Failed"}}),
+        "its pod is created again": (
+            [],
+            {"a": WAS_BROKEN, "status": {"replacements": {"a": "a"}}, "missing": 1},
+        ),
         "briefly ready at an edit": ([pod("a")], {"a": WAS_BROKEN, "status": {"revision": "old"}, "age": 1}),
         "only one pod works": ([pod("a1"), pod("a2", "new", ready=False)], {"a": WAS_BROKEN}),
         "offline": ([BROKEN], {"a": WAS_BROKEN, "nodes": {"a": OFFLINE}}),
@@ -265,6 +269,11 @@ def test_broken_node_keeps_an_older_node_from_later_revisions(pods, state):
         "stopped for its trial": ([BROKEN, successor("a")], {}),
         "repaired by the new revision": (UPDATED, {"a": WAS_BROKEN}),
         "recovered by itself": ([pod("a")], {"a": WAS_BROKEN | {"state": "Failed"}}),
+        "no longer runs the app": ([], {"a": WAS_BROKEN | {"state": "Failed"}}),
+        "broken by a revision that was never stable": (
+            [BROKEN],
+            {"status": {"stable_order": ("older",), "stable_revision": "older"}},
+        ),
         "within the budget": ([BROKEN], {"policy": {"max_failures": 1}}),
         "pinned": ([BROKEN], {"spec": {"pins": {"a": "old"}}}),
         "equally old": ([pod("a", "older", ready=False)], {"a": {"fallback_revision": "older"}}),
@@ -309,9 +318,23 @@ def test_wave_with_only_older_nodes_names_the_broken_node_to_pin():
     assert "Wait until one is online" in offline.message
 
 
+def test_broken_shop_that_is_switched_off_does_not_hide_the_older_node():
+    status = behind([BROKEN, OLDER], a=WAS_BROKEN, nodes={"a": SHOP}).status
+    assert (status.phase, status.reason) == ("Blocked", "NoUsableNode")
+
+
+def test_order_of_the_stable_revisions_ends_with_the_present_one_and_omits_deleted_ones():
+    status = behind([BROKEN], status={"stable_order": ("deleted", "old", "older")}).status
+    assert status.stable_order == ("older", "old")
+
+
 def test_replacement_of_an_older_nodes_pod_gets_that_nodes_revision():
     assert not behind([pod("a"), OLDER], spec={"paused": True}).status.replacements
-    assert not behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements
+    assert behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements == {"a": "a"}
+    assert behind([BROKEN, OLDER], a=WAS_BROKEN, nodes={"a": OFFLINE}).status.replacements == {"b": "b"}
+    assert behind([BROKEN, OLDER, successor("b")]).status.replacements == {"a": "a"}
+    assert behind([BROKEN, pod("b", "new")]).status.replacements == {"a": "a"}
+    assert not behind([BROKEN]).status.replacements
     replacements = behind([BROKEN, OLDER]).status.replacements
     assert behind([BROKEN], status={"replacements": replacements}, missing=1).revisions["b"] == "older"
 
