@@ -158,12 +158,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         not (old.replacements or workload.has_excluded_pods or _is_recreating(workload, old) or is_stranded)
         and _needs_new_revision(workload, replicas, status=old)
     )
-    # A node that has not caught up may keep its revision, even if a return to that one is called off.
-    is_fallback = old.revision in {
-        *(node.fallback_revision for node in old.nodes),
-        *old.absent_nodes.values(),
-    }
-    is_undone = stable == workload.revision and old.phase != "Complete" and not is_fallback
+    is_undone = stable == workload.revision and old.phase != "Complete"
     withdrawn = {*old.withdrawn_revisions, old.revision} if is_undone else set(old.withdrawn_revisions)
     known = {*workload.revisions, *(replica.revision for replica in replicas)}
     is_edit = not is_needless and old.attempt == rollout.spec.attempt

@@ -233,3 +233,15 @@ def test_revision_without_waves_fails_if_no_node_can_pull_it(tested, has_failed)
     pulling = pod("a", "new", waiting="ImagePullBackOff", conditions=[cause])
     state = {"before": {"fallback_revision": "old"}, "status": COMPLETE | {"tested_revision": tested}}
     assert bool(member([pulling], age=90, **state).failure) is has_failed
+
+
+@cases(
+    "state, expected",
+    {
+        "own fallback": ({"before": {"fallback_revision": "older"}}, "older"),
+        "worked only elsewhere": ({}, ""),
+    },
+)
+def test_withdrawn_revision_is_a_fallback_only_where_it_has_worked(state, expected):
+    status = {"tested_revision": "older", "withdrawn_revisions": ("older",)}
+    assert member([], status=status, **state).fallback == expected
