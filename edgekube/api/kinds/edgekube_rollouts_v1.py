@@ -234,6 +234,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
 
     The new pod prefers that node, and gets the revision that the node must run.
     """
+    local_replacements: dict[str, str] = msgspec.field(default_factory=dict)
+    """Like replacements, but the new pod gets the stable revision if its node no longer accepts it."""
     returning_pods: tuple[str, ...] = ()
     """The entries of replacements that are rolled back on their node, although it is cordoned or tainted."""
     data_revisions: dict[str, str] = msgspec.field(default_factory=dict)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
+from edgekube.api.edge.staged_rollouts import PREVIOUS_POD_ANNOTATION
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.controller_refs import get_controller_of
 from edgekube.server.controllers.deployment import replica_counts
@@ -129,7 +130,7 @@ def plan_scaling(
         return replica_set_plan.new_pod(by_revision[revision])
 
     create = [
-        directions.replacement(name, build)
+        _replacing(directions.replacement(name, build), name)
         for name, node in owed
         if name not in terminating or node in offline
     ]
@@ -146,6 +147,11 @@ def plan_scaling(
         if counts[rs.metadata.uid] or desired_replicas(rs)
     }
     return Scaling(create, planned.delete, sizes, planned.requeue_after)
+
+
+def _replacing(pod: core_v1.Pod, name: str) -> core_v1.Pod:
+    annotations = {**pod.metadata.annotations, PREVIOUS_POD_ANNOTATION: name}
+    return replace(pod, metadata=replace(pod.metadata, annotations=annotations))
 
 
 def _counted(pods: Sequence[core_v1.Pod]) -> list[core_v1.Pod]:

@@ -4,7 +4,6 @@ The same budget applies to the waves and to the nodes that catch up later. The f
 I/O.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
@@ -19,13 +18,16 @@ from edgekube.server.controllers.rollouts.members import LOST, UNHEALTHY, Member
 from edgekube.server.controllers.rollouts.observed import ObservedRollout
 from edgekube.server.controllers.rollouts.summary import Halt
 
+_NEVER_STABLE = -1
+"""The rank of a fallback that a node got only through a pin."""
+
 
 class MissedFailure(NamedTuple):
     """The nodes that still work because they have never got a revision which now fails."""
 
     older_nodes: frozenset[str]
     broken_node: str
-    """The failing node that exceeds the budget, or "" if there is no older node."""
+    """The failing node that exceeds the budget, or "" if there is none."""
 
 
 def excused_nodes(members: Mapping[str, Member]) -> set[str]:
@@ -43,17 +45,19 @@ def missed_failure(
     ranks = {revision: rank for rank, revision in enumerate(status.stable_order)}
     # `hold` covers the nodes on which the current revision is failing.
     broken = {
-        name: ranks.get(member.fallback, 0)
+        name: ranks.get(member.fallback, _NEVER_STABLE)
         for name, member in members.items()
         if member.needs_repair and not member.pin and member.fallback != observed.workload.revision
     }
     excess = sorted(broken, key=broken.__getitem__, reverse=True)[_allowed(observed, members) :]
+    if not excess:
+        return MissedFailure(frozenset(), "")
     older = frozenset(
         name
         for name, member in members.items()
-        if excess and not member.needs_repair and ranks.get(member.fallback, math.inf) < broken[excess[0]]
+        if not member.needs_repair and ranks.get(member.fallback, _NEVER_STABLE) < broken[excess[0]]
     )
-    return MissedFailure(older, excess[0] if older else "")
+    return MissedFailure(older, excess[0])
 
 
 def with_older_nodes_kept(

@@ -234,11 +234,9 @@ def _member(
     if is_testing and has_switched and failure is None:
         lost = None if before.proven else absence
         doubt = lost if absence else _doubt(observed, updated, trials=trials, before=before)
-    elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_failing, updated)):
-        doubt = Obstacle(UNHEALTHY, "Its pod is failing.")
-    elif status.phase == "Complete" and not (pin or failure) and any(map(observed.is_unready, updated)):
-        # After an outage, the server cannot distinguish a broken pod from one that is starting.
-        doubt = Obstacle(UNHEALTHY, "Its pod is not ready.")
+    elif status.phase == "Complete" and not (pin or failure):
+        is_replaced = before.needs_repair and not (replicas or is_offline or is_catching_up)
+        doubt = _late_doubt(observed, updated, is_replaced=is_replaced)
     is_kept = bool(replicas) and all(
         workload.is_same_on(name, each.revision, status.revision) for each in replicas
     )
@@ -296,7 +294,8 @@ def _fallback(
     usable = status.revisions.keys() - set(status.withdrawn_revisions)
     # A failed undo withdraws a revision that still works on the nodes that have never left it.
     known = before.fallback_revision
-    if known not in status.revisions:
+    is_failing = any(each.revision == known and observed.is_failing(each.pod) for each in replicas)
+    if known not in (usable if is_failing else status.revisions):
         known = status.tested_revision if status.tested_revision in usable else ""
     working = {replica.revision for replica in replicas if observed.is_ready(replica.pod)}
     pin = observed.rollout.spec.pins.get(before.name, "")
@@ -399,6 +398,20 @@ def _doubt(
             return Obstacle(UNHEALTHY, f"Pod {pod.metadata.name} is not ready.")
         if health.crashed_at is not None and not before.proven:
             return Obstacle(UNHEALTHY, f"A container of pod {pod.metadata.name} has restarted.")
+    return None
+
+
+def _late_doubt(
+    observed: ObservedRollout, updated: Sequence[core_v1.Pod], *, is_replaced: bool
+) -> Obstacle | None:
+    """Return the sign of trouble with the revision of a complete rollout."""
+    if is_replaced:
+        return Obstacle(UNHEALTHY, "Its failing pod is being replaced.")
+    if any(map(observed.is_failing, updated)):
+        return Obstacle(UNHEALTHY, "Its pod is failing.")
+    if any(map(observed.is_unready, updated)):
+        # After an outage, the server cannot distinguish a broken pod from one that is starting.
+        return Obstacle(UNHEALTHY, "Its pod is not ready.")
     return None
 
 

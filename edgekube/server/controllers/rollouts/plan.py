@@ -29,7 +29,14 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
 )
 from edgekube.api.types import apps_v1
 from edgekube.server.controllers.nodes.health import is_node_ready
-from edgekube.server.controllers.rollouts import budget, downgrades, host_changes, start, summary
+from edgekube.server.controllers.rollouts import (
+    budget,
+    downgrades,
+    host_changes,
+    replacements,
+    start,
+    summary,
+)
 from edgekube.server.controllers.rollouts.members import (
     REBOOTING,
     SUSPENDED,
@@ -43,7 +50,6 @@ from edgekube.server.controllers.rollouts.observed import (
     ObservedRollout,
     attempt_id,
     is_in_progress,
-    is_newer,
 )
 from edgekube.server.controllers.rollouts.progress import is_soak_over, node_progress
 from edgekube.server.controllers.rollouts.recreation import data_revision
@@ -103,7 +109,7 @@ def plan(observed: ObservedRollout) -> Plan:
     replicas = replicas_of(observed.workload)
     status = start.current_status(observed, replicas)
     replicas = start.with_continued_trials(observed, replicas, status=status)
-    owed = _owed_replacements(observed, replicas, status=status)
+    owed = replacements.owed_pods(observed, replicas, status=status)
     members = members_of(observed, replicas, status=status, owed=owed)
     missed = budget.missed_failure(observed, members, status=status)
     members = budget.with_older_nodes_kept(observed, members, missed=missed)
@@ -172,9 +178,17 @@ def plan(observed: ObservedRollout) -> Plan:
         status,
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
         absent_nodes=absent_nodes(observed, members, status=status),
-        replacements=owed
-        | _kept_pods(members, missed, is_catch_up_held=status.phase == "Complete" and bool(halt or hold))
-        | _new_replacements(observed, replicas, steps=steps, goals=goals, status=status, protected=protected),
+    )
+    status = replacements.with_replacements(
+        status,
+        owed,
+        inherited=replacements.pods_with_state(
+            observed, replicas, status=status, goals=goals, protected=protected
+        ),
+        steps=steps,
+        members=members,
+        older_nodes=missed.older_nodes,
+        is_catch_up_held=status.phase == "Complete" and bool(halt or hold),
     )
     halt = (
         halt or _rejection(observed) or hold or _unschedulable(status.nodes) or _stall(observed, status.nodes)
@@ -212,76 +226,6 @@ def active_nodes(nodes: Sequence[NodeProgress]) -> tuple[NodeProgress, ...]:
     }
     states = {"Downloading", "Waiting", "Switching", "Reverting"}
     return tuple(node for node in nodes if node.state in states and node.reason not in patient)
-
-
-def _owed_replacements(
-    observed: ObservedRollout, replicas: Sequence[Replica], *, status: StagedRolloutStatus
-) -> dict[str, str]:
-    """Return the entries of `status.replacements` whose pod is gone and has not been created again."""
-    workload = observed.workload
-    names = {replica.pod.metadata.name for replica in replicas}
-    gone = {name: node for name, node in status.replacements.items() if name not in names}
-    if workload.daemon_nodes is None:
-        return gone if workload.missing > 0 else {}
-    empty = workload.daemon_nodes - {replica.node for replica in replicas}
-    return {name: node for name, node in gone.items() if node in empty}
-
-
-def _new_replacements(
-    observed: ObservedRollout,
-    replicas: Sequence[Replica],
-    *,
-    steps: Sequence[Step],
-    goals: Mapping[str, Goal],
-    status: StagedRolloutStatus,
-    protected: Collection[str],
-) -> dict[str, str]:
-    """Return the node of each pod whose replacement must get the revision of that node."""
-    recreated = [step.replica for step in steps if step.action is Action.RECREATE]
-    # A database must not change its version only because its pod was deleted by hand.
-    for replica in replicas:
-        if replica.node in goals and _has_state(observed.workload, replica, status=status):
-            is_kept = replica.pod.metadata.uid in protected
-            revision = replica.revision if is_kept else goals[replica.node].revision
-            if revision != status.stable_revision:
-                recreated.append(replica)
-    return {replica.pod.metadata.name: replica.node for replica in recreated}
-
-
-def _kept_pods(
-    members: Mapping[str, Member], missed: budget.MissedFailure, *, is_catch_up_held: bool
-) -> dict[str, str]:
-    """Return the node of each pod whose deletion must not bring a failing revision to an older node.
-
-    An older node's replacement needs that node's revision. A broken node must remain a member, because the
-    older nodes would not wait for it otherwise.
-    """
-
-    def is_kept(member: Member, replica: Replica) -> bool:
-        if member.pin or (member.outage and not member.awaits_repair):
-            return False
-        if member.needs_repair and missed.older_nodes:
-            return True
-        if replica.node in missed.older_nodes:
-            return replica.revision == member.fallback and not replica.is_on_trial
-        return is_catch_up_held and not member.has_started
-
-    return {
-        replica.pod.metadata.name: replica.node
-        for member in members.values()
-        for replica in member.replicas
-        if is_kept(member, replica)
-    }
-
-
-def _has_state(workload: Workload, replica: Replica, *, status: StagedRolloutStatus) -> bool:
-    """Return whether a pod's replacement should inherit its node. `recreation` covers the data in claims."""
-    if isinstance(workload.owner, apps_v1.Deployment):
-        is_unfinished = is_newer(status, replica.revision, than=status.stable_revision)
-        return (is_unfinished or replica.revision == workload.revision) and any(
-            each.host_path for each in replica.pod.spec.volumes
-        )
-    return isinstance(workload.owner, apps_v1.StatefulSet)
 
 
 def _end_early(

@@ -252,6 +252,7 @@ def behind(pods, *, a=(), b=(), status=(), age=90, **state):
         "briefly ready at an edit": ([pod("a")], {"a": WAS_BROKEN, "status": {"revision": "old"}, "age": 1}),
         "only one pod works": ([pod("a1"), pod("a2", "new", ready=False)], {"a": WAS_BROKEN}),
         "offline": ([BROKEN], {"a": WAS_BROKEN, "nodes": {"a": OFFLINE}}),
+        "the older revision was only pinned": ([BROKEN], {"status": {"stable_order": ("old",)}}),
         "beyond the budget": ([BROKEN, pod("c", ready=False)], {"policy": {"max_failures": 1}}),
     },
 )
@@ -330,11 +331,9 @@ def test_order_of_the_stable_revisions_ends_with_the_present_one_and_omits_delet
 
 def test_replacement_of_an_older_nodes_pod_gets_that_nodes_revision():
     assert not behind([pod("a"), OLDER], spec={"paused": True}).status.replacements
-    assert behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements == {"a": "a"}
-    assert behind([BROKEN, OLDER], a=WAS_BROKEN, nodes={"a": OFFLINE}).status.replacements == {"b": "b"}
-    assert behind([BROKEN, OLDER, successor("b")]).status.replacements == {"a": "a"}
-    assert behind([BROKEN, pod("b", "new")]).status.replacements == {"a": "a"}
-    assert not behind([BROKEN]).status.replacements
+    assert not behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements
+    assert not behind([BROKEN, OLDER, successor("b")]).status.replacements
+    assert not behind([BROKEN, pod("b", "new")]).status.replacements
     replacements = behind([BROKEN, OLDER]).status.replacements
     assert behind([BROKEN], status={"replacements": replacements}, missing=1).revisions["b"] == "older"
 

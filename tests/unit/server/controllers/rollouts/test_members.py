@@ -236,12 +236,28 @@ def test_revision_without_waves_fails_if_no_node_can_pull_it(tested, has_failed)
 
 
 @cases(
-    "state, expected",
+    "pods, fallback, expected",
     {
-        "own fallback": ({"before": {"fallback_revision": "older"}}, "older"),
-        "worked only elsewhere": ({}, ""),
+        "still works": ([pod("a", "older"), pod("a2", "new", ready=False)], "older", "older"),
+        "fails here too": ([pod("a", "older", ready=False)], "older", ""),
+        "worked only elsewhere": ([], "", ""),
     },
 )
-def test_withdrawn_revision_is_a_fallback_only_where_it_has_worked(state, expected):
+def test_withdrawn_revision_is_a_fallback_only_where_it_works(pods, fallback, expected):
     status = {"tested_revision": "older", "withdrawn_revisions": ("older",)}
-    assert member([], status=status, **state).fallback == expected
+    assert member(pods, before={"fallback_revision": fallback}, status=status, age=90).fallback == expected
+
+
+@cases(
+    "pods, before, state, expected",
+    {
+        "deleted": ([], {}, {}, True),
+        "was working": ([], {"needs_repair": False}, {}, False),
+        "failed with an older revision": ([], {"fallback_revision": "old"}, {}, False),
+        "offline": ([], {}, DISCONNECTED, False),
+        "ready again": ([NEW], {}, {}, False),
+    },
+)
+def test_deleting_a_failing_pod_does_not_end_the_doubt(pods, before, state, expected):
+    before = {"state": "Updated", "needs_repair": True, "fallback_revision": "new"} | before
+    assert bool(member(pods, before=before, status=COMPLETE, **state).doubt) is expected
