@@ -149,7 +149,12 @@ class DeploymentReconciler:
         if directions.rollout is None:
             return Staging(is_held=bool(directions.held)), directions.requeue_after
         scaling = staged.plan_scaling(
-            deployment, sets, pods=self._pods(sets), directions=directions, now=self._clock()
+            deployment,
+            sets,
+            pods=self._pods(sets),
+            pods_before=workload.pods,
+            directions=directions,
+            now=self._clock(),
         )
         retry = await self._scale(
             deployment,

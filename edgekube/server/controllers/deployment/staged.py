@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
-from edgekube.api.edge.staged_rollouts import PREVIOUS_POD_ANNOTATION
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, PREVIOUS_POD_ANNOTATION
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.controller_refs import get_controller_of
 from edgekube.server.controllers.deployment import replica_counts
@@ -102,6 +102,7 @@ def plan_scaling(
     sets: Sequence[apps_v1.ReplicaSet],
     *,
     pods: Sequence[core_v1.Pod],
+    pods_before: Sequence[core_v1.Pod],
     directions: Directions,
     now: float,
 ) -> Scaling:
@@ -109,6 +110,9 @@ def plan_scaling(
 
     A pod that replaces another one waits until that pod is gone, and gets the revision of its node. Other new
     pods get the stable revision, unless a newer one has written to their volumes.
+
+    `pods_before` are the pods from which `directions` were computed. If one of them has been deleted since,
+    no pod is created, because only the next reconcile knows what its replacement needs.
     """
     assert directions.rollout is not None
     status = directions.rollout.status
@@ -119,9 +123,11 @@ def plan_scaling(
     planned = replica_set_plan.plan(whole, replicas, replicas, now)
     active = {pod.metadata.name for pod in pods if is_active(pod)}
     terminating = {pod.metadata.name for pod in pods if pod.metadata.deletion_timestamp}
-    offline = (
-        set() if is_recreate(deployment) else {node.name for node in status.nodes if node.state == "Offline"}
-    )
+    offline = {
+        node.name
+        for node in status.nodes
+        if node.state == "Offline" and node.reason != AWAITS_REPAIR and not is_recreate(deployment)
+    }
     owed = [(name, node) for name, node in status.replacements.items() if name not in active][
         : planned.create
     ]
@@ -135,7 +141,8 @@ def plan_scaling(
         if name not in terminating or node in offline
     ]
     create += [directions.replacement("", build)] * (planned.create - len(owed))
-    create = list(filter(directions.may_create, create))
+    is_current = all(pod.metadata.name in active for pod in pods_before if is_active(pod))
+    create = list(filter(directions.may_create, create)) if is_current else []
     deleted = {pod.metadata.uid for pod in planned.delete}
     counts = Counter(
         _owner_uid(pod) for pod in (*_counted(replicas), *create) if pod.metadata.uid not in deleted

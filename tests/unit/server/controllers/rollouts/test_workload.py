@@ -124,11 +124,36 @@ def test_deployment_creates_a_new_pod_only_for_its_wave_and_after_the_old_one_ha
         owner(replicas=2, strategy={"type": strategy}),
         sets,
         pods=pods,
+        pods_before=pods,
         directions=Directions(rollout=rollout, revisions={"a": "new"}),
         now=0,
     )
     assert [(each.spec.containers[0].image, intended_node(each)) for each in scaling.create] == expected
     assert not scaling.delete
+
+
+@cases(
+    "reason, was_terminating, count",
+    {
+        "offline": ("NodeOffline", True, 1),
+        "online, but waiting for a repair": ("AwaitsRepair", True, 0),
+        "deleted after the rollout's plan": ("NodeOffline", False, 0),
+    },
+)
+def test_terminating_pod_is_replaced_early_only_if_the_plan_has_given_up_its_node(
+    make, reason, was_terminating, count
+):
+    terminating = pod("a", deletion_timestamp=TIME)
+    rollout = observe([], status=stored("a", "Offline", reason=reason) | {"replacements": {"a": "a"}}).rollout
+    scaling = deployment.plan_scaling(
+        owner(replicas=1, strategy={"type": "RollingUpdate"}),
+        [make.replica_set("old", image="app:old")],
+        pods=[terminating],
+        pods_before=[terminating if was_terminating else pod("a")],
+        directions=Directions(rollout=rollout),
+        now=0,
+    )
+    assert len(scaling.create) == count
 
 
 @pytest.mark.parametrize(("deleted", "expected"), [({}, "a"), ({"deletion_timestamp": TIME}, "a-next")])
