@@ -333,6 +333,7 @@ def test_replacement_of_an_older_nodes_pod_gets_that_nodes_revision():
     assert not behind([pod("a"), OLDER], spec={"paused": True}).status.replacements
     assert not behind([BROKEN, OLDER], nodes={"b": OFFLINE}).status.replacements
     assert not behind([BROKEN, OLDER, successor("b")]).status.replacements
+    assert not behind([BROKEN, OLDER], spec={"pins": {"b": "older"}}).status.replacements
     assert not behind([BROKEN, pod("b", "new")]).status.replacements
     replacements = behind([BROKEN, OLDER]).status.replacements
     assert behind([BROKEN], status={"replacements": replacements}, missing=1).revisions["b"] == "older"

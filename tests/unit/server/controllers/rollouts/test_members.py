@@ -240,6 +240,7 @@ def test_revision_without_waves_fails_if_no_node_can_pull_it(tested, has_failed)
     {
         "still works": ([pod("a", "older"), pod("a2", "new", ready=False)], "older", "older"),
         "fails here too": ([pod("a", "older", ready=False)], "older", ""),
+        "its pod is being replaced": ([], "older", "older"),
         "worked only elsewhere": ([], "", ""),
     },
 )
