@@ -139,12 +139,14 @@ def plan(observed: ObservedRollout) -> Plan:
         for member in members.values()
         for replica in member.replicas
     )
+    # Such a pod ignores a cordon or a taint, which only a rollback may do.
+    returning = {node for name, node in owed.items() if name in status.returning_pods}
     goals = {
         name: _goal(
             observed,
             member,
             status=status,
-            is_open=assigned.get(name) in opened,
+            is_open=assigned.get(name) in opened and name not in returning,
             is_halted=bool(halt),
             is_held=bool(hold) or is_catching_up or _lacks_capacity(observed.workload, member, busy=busy),
         )

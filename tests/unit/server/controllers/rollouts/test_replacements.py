@@ -75,3 +75,9 @@ def test_older_revision_leaves_its_node_only_without_that_nodes_files(first, vol
     pods = [first, pod("b", "older", spec=with_volumes(*volumes))]
     status = plan(observe(pods, status=stored, age=90, owner=owner(kind))).status
     assert (set(status.replacements), set(status.local_replacements)) == (set(anywhere), set(local))
+
+
+@cases("returning, revision", {"rollback on a closed node": (("a",), "old"), "other pod": ((), "new")})
+def test_only_the_fallback_may_use_the_exception_for_a_closed_node(returning, revision):
+    stored = {"replacements": {"a": "a"}, "returning_pods": returning}
+    assert plan(observe([], status=stored, missing=1, max_unavailable=2)).revisions == {"a": revision}
