@@ -37,7 +37,10 @@ async def find_failure(world, eventually):
     kinds = kinds or {SETTINGS}
     if any(machine.failed_updates for machine in fleet.machines):
         kinds.add(UPDATES)
-    for kind in sorted(kinds):
+    for index, kind in enumerate(sorted(kinds)):
+        # The previous repair may wait for the maintenance window, so it gets as much time as the last one.
+        if index and not await eventually(lambda: fleet.phase in FINAL_PHASES, hold=4):
+            return f"The phase is {fleet.phase} after a good change. {fleet.rollout.status.message}"
         try:
             await fleet.submit(kind, keys=SETTING_KEYS)
         except NotApplicable:
