@@ -82,9 +82,10 @@ def submit(
         profile: The content of a network profile.
     """
     _create_carrier(session)
-    latest, stable = _stable_template(session)
-    request = msgspec.json.decode(stable["metadata"]["annotations"][ANNOTATION], type=Request)
-    _await_pods(session, change, must_be_ready=not request.changes)
+    latest, stable, templates = _read_templates(session)
+    request = _request_of(stable)
+    # After any change, a pod may fail because it cannot undo that one. This change may then be the repair.
+    _await_pods(session, change, must_be_ready=not any(_request_of(each).changes for each in templates))
     image = (
         _push(session, change.id, packages=packages) if packages else stable["spec"]["containers"][0]["image"]
     )
@@ -133,8 +134,12 @@ def _create_carrier(session: Session) -> None:
             session.client.send("POST", path, body)
 
 
-def _stable_template(session: Session) -> tuple[str, dict[str, Any]]:
-    """Return the carrier's latest request and its stable template. Raise UsageError during a rollout."""
+def _read_templates(session: Session) -> tuple[str, dict[str, Any], list[dict[str, Any]]]:
+    """Return the carrier's latest request, its stable template, and the templates of all revisions.
+
+    Raises:
+        UsageError: A rollout is in progress.
+    """
     target = workloads.read(session, CARRIER)
     if target.rollout is None:
         raise UsageError(f"{CARRIER} names no RolloutPolicy, so it would change all nodes at once")
@@ -146,7 +151,12 @@ def _stable_template(session: Session) -> tuple[str, dict[str, Any]]:
         )
     templates = {each.hash: each.template for each in workloads.revisions_of(session, target)}
     meta = target.workload.spec.template.metadata
-    return meta.annotations.get(ANNOTATION, "") if meta else "", templates[status.stable_revision]
+    latest = meta.annotations.get(ANNOTATION, "") if meta else ""
+    return latest, templates[status.stable_revision], list(templates.values())
+
+
+def _request_of(template: Mapping[str, Any]) -> Request:
+    return msgspec.json.decode(template["metadata"]["annotations"][ANNOTATION], type=Request)
 
 
 def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.host_changes import NAME, failure_of, is_carrier
+from edgekube.api.edge.host_changes import failure_of, is_carrier
 from edgekube.api.edge.node_conditions import AGENT_PROBLEM_PREFIX, NODE_NOT_READY
 from edgekube.api.edge.pod_readiness import outage_of
 from edgekube.api.edge.pod_rollouts import (
@@ -257,7 +257,8 @@ def _host_failure(pod: core_v1.Pod, cause: str) -> Problem:
         reason="RolloutBlocked",
         message=f"Node {pod.spec.node_name} cannot apply a change: {cause}",
         since=pod.metadata.creation_timestamp,
-        values={"rollout": rollout_name("DaemonSet", NAME)},
+        variant="HostChange",
+        values={"pod": pod.metadata.name},
         nodes=(pod.spec.node_name,),
     )
 

@@ -212,6 +212,13 @@ ENTRIES = {
         "Show the rollout:",
         command="kubectl -n {namespace} describe stagedrollout {rollout}",
         docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
+        variants={
+            "HostChange": Fix(
+                "The node does not try again by itself. Start a change that replaces this one, or remove the "
+                "cause and try again:",
+                "kubectl -n {namespace} delete {target}",
+            )
+        },
     ),
     "InitContainerWaiting": Entry(
         summary="is waiting for an init container",

@@ -61,6 +61,22 @@ async def test_profile_reaches_only_its_node_and_is_dropped_after_an_abort(clust
     assert [each.data for each in secrets if "edgekube.io/for-node" in each.metadata.annotations] == [{}]
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_failing_carrier_refuses_only_the_first_change(cluster, edgekube, monkeypatch, is_first):
+    """After an abort, the carrier may fail because of its undo, and the next change is the repair."""
+
+    def is_met_unless_ready(item, name):
+        return not (name == "Ready" and "containers" in item["spec"])
+
+    if not is_first:
+        await edgekube("node", "config", "max-pods=4")
+        await edgekube("rollout", "abort", host_changes.CARRIER)
+    monkeypatch.setattr(host_changes, "_has_condition", is_met_unless_ready)
+    monkeypatch.setattr(host_changes, "START_SECONDS", 0.5 if is_first else 20)
+    with pytest.raises(UsageError, match="does not run on pi-1") if is_first else nullcontext():
+        await edgekube("node", "config", "max-pods=5")
+
+
 async def test_unsafe_changes_are_refused_before_any_write(cluster, edgekube, tmp_path):
     async def refused(reason, *words):
         with pytest.raises(UsageError, match=reason):

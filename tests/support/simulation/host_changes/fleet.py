@@ -128,7 +128,7 @@ class Fleet:
             return False
         ready = set(self._world.server.ready(NAME))
         online = {each.name for each in self.machines if each.condition()[0] == "True"}
-        return bool(self.stable.changes or (ready and online <= ready))
+        return bool(self.submitted_at or (ready and online <= ready))
 
     async def _add(self, change):
         self.submitted_at[change.id] = now()

@@ -882,7 +882,9 @@ def test_failed_host_change_names_the_node_and_the_machines_own_reason():
     last["terminated"]["message"] = "No key."
     carrier = pod(restartCount=1, state=running(1), lastState=last)
     carrier["metadata"] |= {"namespace": "kube-system", "annotations": {"edgekube.io/host-changes": "{}"}}
-    assert "Node n1 cannot apply a change: No key." in diagnose(carrier).message
+    problem = diagnose(carrier)
+    assert "Node n1 cannot apply a change: No key." in problem.message
+    assert f"delete pod/{carrier['metadata']['name']}" in problem.command
 
 
 def test_crash_loop_shows_the_exit_code_and_the_error_that_the_agent_has_found():
