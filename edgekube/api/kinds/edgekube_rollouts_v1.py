@@ -227,6 +227,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The progress of each wave, in order."""
     nodes: tuple[NodeProgress, ...] = ()
     """The progress of each node, sorted by name."""
+    former_waves: dict[str, str] = msgspec.field(default_factory=dict)
+    """The finished wave of each node that has left the waves, by node name. It returns to that wave."""
     absent_nodes: dict[str, str] = msgspec.field(default_factory=dict)
     """The fallback revision of each tainted node that has lost a DaemonSet's pod, by node name."""
     replacements: dict[str, str] = msgspec.field(default_factory=dict)

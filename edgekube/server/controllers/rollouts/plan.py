@@ -127,8 +127,10 @@ def plan(observed: ObservedRollout) -> Plan:
     early = {
         name for name, member in members.items() if member.before.wave in later and _has_guest(member, status)
     }
+    former = {name: wave for name, wave in status.former_waves.items() if wave in finished}
+    former |= {node.name: node.wave for node in status.nodes if node.wave in finished}
     assigned = host_changes.assign_with_servers(
-        waves, _candidates(observed, members, early=early), current=current
+        waves, _candidates(observed, members, early=early, former=former), current=current
     )
     opened = {wave.name for wave in waves[: current + 1]}
     usable = {name for name, member in members.items() if member.outage is None}
@@ -179,6 +181,11 @@ def plan(observed: ObservedRollout) -> Plan:
     status = replace(
         status,
         nodes=tuple(replace(node, wave=assigned.get(node.name, "")) for node in nodes),
+        former_waves={
+            name: wave
+            for name, wave in former.items()
+            if name in observed.nodes and name not in assigned and is_in_progress(status)
+        },
         absent_nodes=absent_nodes(observed, members, status=status),
     )
     status = replacements.with_replacements(
@@ -379,11 +386,16 @@ def _has_guest(member: Member, status: StagedRolloutStatus) -> bool:
 
 
 def _candidates(
-    observed: ObservedRollout, members: Mapping[str, Member], *, early: Collection[str]
+    observed: ObservedRollout,
+    members: Mapping[str, Member],
+    *,
+    early: Collection[str],
+    former: Mapping[str, str],
 ) -> list[Candidate]:
     """Return the nodes to assign to waves, and prefer those whose pods are already disturbed.
 
     The broken pods of a StatefulSet can use up `maxUnavailable`, so that no ready pod could test their fix.
+    `former` has the members of the finished waves. One that returns must not count for a second wave.
     """
     workload = observed.workload
     excused = budget.excused_nodes(members)
@@ -401,7 +413,7 @@ def _candidates(
             labels=member.node.metadata.labels,
             is_usable=member.outage is None,
             has_started=member.has_started and name not in early,
-            wave=member.before.wave,
+            wave=former.get(name, member.before.wave),
             is_preferred=name in disturbed or any(replica.is_on_trial for replica in member.replicas),
             blocks_others=name in canaries or (name in broken and len(broken) >= workload.max_unavailable),
             needs_repair=member.needs_repair,

@@ -763,6 +763,35 @@ def test_nodes_catch_up_without_waves(status, updated):
     assert actions(result) == dict.fromkeys(updated, "DOWNLOAD")
 
 
+@cases(
+    "pods, spec",
+    {"its pod is deleted": ([], {}), "it is pinned": ([pod("a", "new")], {"pins": {"a": "new"}})},
+)
+def test_member_of_a_finished_wave_cannot_return_as_the_success_of_a_later_one(pods, spec):
+    state = {"policy": {"waves": CANARY}, "nodes": {"b": OFFLINE}, "age": 60}
+    status = CANARY_PASSED
+    for _ in range(2):
+        status = asdict(planned([*pods, pod("b")], status=status, spec=spec, **state).status)
+    assert status["former_waves"] == {"a": "canary"}
+    after = planned([pod("a", "new"), pod("b")], status=status, **state).status
+    assert [each.wave for each in after.nodes] == ["canary", "rest"]
+    assert (after.phase, after.former_waves) == ("Blocked", {})
+
+
+@cases(
+    "changes",
+    {
+        "the wave has not finished": {"waves": (WaveStatus(name="canary", phase="Soaking"),)},
+        "the rollout has ended": ROLLED_BACK,
+        "another rollout begins": {"revision": "older"},
+        "the node is deleted": {"nodes": (), "former_waves": {"gone": "canary"}},
+    },
+)
+def test_former_wave_is_forgotten(changes):
+    status = CANARY_PASSED | changes
+    assert not planned([pod("b")], policy={"waves": CANARY}, status=status).status.former_waves
+
+
 def test_rollout_ends_if_only_finished_waves_remain():
     waves = (WaveStatus(name="rest", phase="Complete"), WaveStatus(name="server/b", phase="Updating"))
     assert planned([pod("a", "new")], status={"waves": waves}, age=60).status.phase == "Complete"
