@@ -334,7 +334,10 @@ def pinned_node_keeps_its_revision(world, app, run):
 
 @invariant(When.PERIODICALLY, needs_policy=True)
 def failure_is_undone(world, app):
-    is_withheld = any(claim.volume and claim.volume.spec.review for claim in app.ledger.claims)
+    is_withheld = any(
+        (claim.volume and claim.volume.spec.review) or (claim.summary and claim.summary.status == "Missing")
+        for claim in app.ledger.claims
+    )
     confirmed_at = now() - world.duration(("confirmed", app.name), not is_withheld)
     for node in world.hosts(app) if app.stable.is_good else ():
         run = evidence.ongoing_failure(app, node.name)
@@ -349,17 +352,19 @@ def failure_is_undone(world, app):
             # A server that was restored must assume that the node has booted too.
             limit += BOOT_SECONDS
         failed_at = run.failed_at
-        if node.last_fault("full-disk") > run.started_at or (app.storage and app.moved_at > failed_at):
+        pods = app.bound_pods(node.name)
+        was_drained = node.last_fault("restricted") > failed_at and run.pod_uid not in pods
+        has_moved = was_drained or (app.storage and app.moved_at > failed_at)
+        if has_moved or node.last_fault("full-disk") > run.started_at:
             # The node had no pod for a while. An evicted pod is replaced only after a growing delay, as in
-            # Kubernetes. A pod with a volume may have waited for the end of a drain, or left and returned.
-            pods = app.bound_pods(node.name)
+            # Kubernetes. Another pod may have waited for the end of a drain, or left and returned.
             bound_at = now() - world.duration(("bound", *sorted(pods)), pods)
             failed_at = next(
                 (each.failed_at for each in app.runs if each.culprit and each.pod_uid in pods), bound_at
             )
         is_running = any(each.is_running and each.node == node.name for each in app.runs)
-        if node.last_fault("restore") > 0 and not is_running:
-            # After a restore of the server, no version may start until the volume's data is confirmed.
+        if node.last_fault("restore", "blank-disk") > 0 and not is_running:
+            # After a restore of the server or the loss of a disk, no version may start without its data.
             failed_at = max(failed_at, confirmed_at)
         timeout = {Effect.UNREADY: app.policy.ready_timeout, Effect.CRASH: CRASH_SECONDS}.get(
             behavior.effect, 0

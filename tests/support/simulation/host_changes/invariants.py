@@ -111,8 +111,17 @@ def host_rollback_has_a_cause(_world, fleet):
     """A single power cut is no cause."""
     failures = [each for machine in fleet.machines for each in machine.trials if each.has_failed]
     has_failed = len(failures) > 1 or any(not each.was_interrupted for each in failures)
-    if fleet.phase == "RolledBack" and not has_failed and fleet.aborted_at < 0:
+    if fleet.phase == "RolledBack" and not has_failed and fleet.aborted_at < 0 and not _keeps_booting(fleet):
         yield fleet.rollout.status.message
+
+
+def _keeps_booting(fleet):
+    """Return whether the rollout blames the boots of a machine that has lost power more than once."""
+    return any(
+        f"Node {each.name} failed: The node rebooted" in fleet.rollout.status.message
+        and len(each.boots) - len(each.reboots) > 1
+        for each in fleet.machines
+    )
 
 
 @invariant(When.HOSTS_READ)

@@ -55,6 +55,7 @@ class Machine(Node):
         installed: The ID of the change that has provided the package, and each setting.
         patched_at: When the last successful installation of security updates began.
         flaws: The flaw that each change has on this machine, by ID.
+        boots: The times of all boots after the first.
         reboots: The times of the planned reboots.
         failed_updates: The status of the last security updates, if they have failed.
     """
@@ -65,6 +66,7 @@ class Machine(Node):
         self.patched_at = -math.inf
         self.flaws = {}
         self.trials = []
+        self.boots = []
         self.reboots = []
         self.needs_reboot = False
         self.failed_updates = None
@@ -115,6 +117,7 @@ class Machine(Node):
         await super().power_off()
 
     def power_on(self):
+        self.boots.append(now())
         self.needs_reboot = False
         is_resumed = self.state in {REBOOTING, "checking"} and self.status.kind == UPDATES
         if self.is_changing and not is_resumed:
