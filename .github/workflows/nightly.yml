@@ -26,7 +26,7 @@ jobs:
           - system-test SUITE=kubernetes
           - system-test SUITE=network
           - system-test SUITE=security
-          - system-test SUITE=simulation
+          - system-test SUITE=simulation SEED=${{ github.run_id }}
           - system-test SUITE=status
           - system-test SUITE=stories
           - system-test SUITE=volumes
