@@ -783,7 +783,7 @@ def test_member_of_a_finished_wave_cannot_return_as_the_success_of_a_later_one(p
     {
         "the wave has not finished": {"waves": (WaveStatus(name="canary", phase="Soaking"),)},
         "the rollout has ended": ROLLED_BACK,
-        "another rollout begins": {"revision": "older"},
+        "another rollout begins": {"revision": "older", "former_waves": {"c": "canary"}},
         "the node is deleted": {"nodes": (), "former_waves": {"gone": "canary"}},
     },
 )
