@@ -122,11 +122,11 @@ async def test_each_node_gets_its_own_revision_after_all_pods_were_deleted(clust
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet"])
-async def test_drain_does_not_start_the_older_revision_on_the_files_of_another_node(cluster, kind):
+async def test_drain_does_not_start_the_older_revision_on_the_files_of_another_node(cluster, kind, tmp_path):
     fleet = Fleet(cluster, kind)
     await fleet.add_boards(3)
     await fleet.create_policy(soakSeconds=20)
-    volumes = [{"name": "data", "hostPath": {"path": "/srv/data"}}]
+    volumes = [{"name": "data", "hostPath": {"path": str(tmp_path / "data")}}]
     pod = template("app", image=OLD, tolerations=OUTAGES, volumes=volumes)
     pod["spec"]["containers"][0]["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
     spec = {"selector": {"matchLabels": {"app": "app"}}, "template": pod, "replicas": 3}
