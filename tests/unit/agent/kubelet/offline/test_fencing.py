@@ -87,6 +87,14 @@ async def test_lease_counts_from_the_request_and_leaves_time_to_stop_the_pod(tmp
         assert (tmp_path / "db").exists()
 
 
+async def test_valid_lease_is_checked_only_after_a_renewal(tmp_path):
+    node = Node(tmp_path)
+    node.worker.resume = Mock()
+    async with running(node.fence.run()):
+        await asyncio.sleep(60)
+    assert node.worker.resume.call_count == node.renew.await_count == 3
+
+
 @pytest.mark.parametrize(("remaining", "is_stopped"), [(26, False), (24, True), (None, False)])
 async def test_restart_of_the_agent_neither_extends_a_lease_nor_stops_a_pod(tmp_path, remaining, is_stopped):
     if remaining:

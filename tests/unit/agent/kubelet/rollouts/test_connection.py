@@ -1,6 +1,7 @@
 """Tests trials during which the node loses its connection to the server. Time is virtual."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -9,6 +10,7 @@ from edgekube.agent.kubelet.rollouts.connection import ConnectionChecks
 from edgekube.agent.kubelet.rollouts.plan import Connection
 from edgekube.api.edge.pod_rollouts import SWITCHED
 from tests.support.kubelet.updates import NEW, OLD, announcing, app_pod, on_trial, replacing
+from tests.support.tasks import running
 
 pytestmark = pytest.mark.looptime
 
@@ -29,8 +31,8 @@ async def test_version_fails_when_going_back_has_twice_restored_the_connection(n
     await begin(node, lambda: NEW not in node.machine.running(), **method)
     await node.until(lambda: "UpdateRolledBack" in node.reporter.reasons(), 200)
     await node.runs_only(OLD, 5)
-    assert sum(NEW in running for running in node.machine.history) == 2
-    assert all(OLD in running for running in node.machine.history) is ("overlap" in method)
+    assert sum(NEW in images for images in node.machine.history) == 2
+    assert all(OLD in images for images in node.machine.history) is ("overlap" in method)
 
 
 async def test_outages_that_outlast_the_trial_are_no_failure(node):
@@ -48,11 +50,11 @@ async def test_outages_that_outlast_the_trial_are_no_failure(node):
     await node.reach(uid, SWITCHED, "Committed")
 
 
-@pytest.mark.parametrize(("checks_connection", "running"), [(True, OLD), (False, NEW)])
-async def test_only_a_rollback_begins_without_the_server(node, checks_connection, running):
+@pytest.mark.parametrize(("checks_connection", "image"), [(True, OLD), (False, NEW)])
+async def test_only_a_rollback_begins_without_the_server(node, checks_connection, image):
     await begin(node, lambda: False, checks_connection=checks_connection)
     await asyncio.sleep(15)
-    assert node.machine.running() == {running}
+    assert node.machine.running() == {image}
 
 
 @pytest.mark.parametrize(
@@ -74,6 +76,19 @@ async def test_results_from_before_a_long_gap_do_not_count(is_up, after_ten_seco
             assert await observe_after(1) == pytest.approx(after_ten_seconds, abs=0.1)
     finally:
         task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("is_up", "is_urgent", "requests"), [(True, True, 60), (True, False, 6), (False, True, 6)]
+)
+async def test_checks_are_frequent_only_while_a_connected_node_waits_for_one(is_up, is_urgent, requests):
+    reaches_server = AsyncMock(return_value=is_up)
+    checks = ConnectionChecks(reaches_server, lambda: None)
+    async with running(checks.run()):
+        for _ in range(600):
+            checks.observe(asyncio.get_running_loop().time(), is_urgent=is_urgent)
+            await asyncio.sleep(0.1)
+    assert reaches_server.await_count == pytest.approx(requests, rel=0.1)
 
 
 async def test_slow_reconnection_counts_against_the_version(node):
