@@ -53,15 +53,17 @@ def test_link_that_a_power_cut_has_emptied_counts_as_missing(tmp_path):
     assert not ImageStorage(tmp_path).has("a", digest)
 
 
-def test_silently_damaged_layer_is_found_when_its_verification_has_expired(tmp_path):
-    now = 0.0
+def test_layer_is_read_again_only_when_its_verification_has_expired(tmp_path):
+    now = THREE_HOURS
     storage = ImageStorage(tmp_path, clock=lambda: now)
     digest, blob, _ = store_layer(tmp_path, "a", b"layer")
     assert storage.has("a", digest)
     before = blob.stat()
     blob.write_bytes(b"lAyer")
     os.utime(blob, ns=(before.st_atime_ns, before.st_mtime_ns))
-    now = THREE_HOURS
+    now += 60
+    assert storage.has("a", digest)
+    now += THREE_HOURS
     assert not storage.has("a", digest)
     assert not blob.exists()
 
