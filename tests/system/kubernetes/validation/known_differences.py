@@ -71,10 +71,6 @@ SEQUENCE_DIFFERENCES = {
     "A status write does not check the unchanged spec again only to warn about it.": (
         r"/status \.warnings: .*(failed rule|Forbidden: too long)",
     ),
-    "kube-apiserver first tries a patch on its cached object, and keeps the warnings if that was outdated.": (
-        r"PATCH \S+ \.warnings: \[[^,]*failed rule[^,]*\] != \[\]",
-        r'PATCH \S+ \.warnings: .* != \[\] \S+ "\w+" not found$',
-    ),
     "In OpenAPI, kube-apiserver uses a list kind that was requested but not accepted.": (
         r"/openapi/\S+ \.schemas\.\S+\.(Things|\w+List): ",
     ),

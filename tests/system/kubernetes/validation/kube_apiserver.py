@@ -75,6 +75,8 @@ def kube_apiserver(folder):
         "--service-cluster-ip-range=10.43.0.0/16",
         "--authorization-mode=RBAC",
         "--allow-privileged",
+        # With the cache, a patch is first tried on an outdated object, so its warnings depend on timing.
+        "--watch-cache=false",
         "--feature-gates=" + ",".join(f"{gate}=true" for gate in FEATURE_GATES),
     ]
     with contextlib.ExitStack() as stack:

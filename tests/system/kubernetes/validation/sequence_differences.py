@@ -81,9 +81,6 @@ def _compare_objects(kubernetes, edgekube):
     has_same_owners = True
     has_scaled = False
     for expected, found in zip(kubernetes, edgekube, strict=False):
-        if "events" in expected.body and "too old resource version" in str(expected.body):
-            # kube-apiserver started its watch cache only after it had served the list.
-            continue
         differences = _differences(expected, found)
         text = "\n".join(map(str, differences))
         is_apply = expected.step.content_type == APPLY

@@ -86,13 +86,8 @@ class _Client:
         headers = {"Accept": accept, "Content-Type": step.content_type}
         data = None if step.body is None else json.dumps(step.body)
         url = f"{step.path}?{step.query}"
-        # kube-apiserver responds with 429 while it fills a watch cache.
-        for _ in range(20):
-            async with self._session.request(step.method, url, data=data, headers=headers) as response:
-                text = await response.text()
-            if response.status != 429:
-                break
-            await asyncio.sleep(0.5)
+        async with self._session.request(step.method, url, data=data, headers=headers) as response:
+            text = await response.text()
         if response.ok and "watch=" in step.query:
             body = {"events": [json.loads(line) for line in text.splitlines()]}
         else:
