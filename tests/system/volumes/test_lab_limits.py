@@ -18,6 +18,9 @@ pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
 MEGABYTE = 1_000_000
 TOLERANCE = 1.2
 WRITE = "dd if=/dev/zero bs=1M count=40 of"
+WRITE_LARGE = "dd if=/dev/zero bs=1M count=600 conv=fsync of"
+UNCACHED_MEGABYTES = 90
+"""The part of the large file that cannot fit into 512 MiB, whichever pages the kernel chooses to keep."""
 MOUNT = "mount $(losetup --find --show --direct-io=on image) inner"
 CREATE_IMAGE = f"mkdir inner; truncate -s 4G image; mkfs.btrfs -q image; {MOUNT}"
 
@@ -55,13 +58,13 @@ def test_limits_cover_writeback_nested_images_and_the_page_cache_and_survive_a_p
     shell = shell_of(lab, "client1")
     try:
         lab.start(["client1"])
-        shell(f"{CREATE_IMAGE}; {WRITE}=old; {WRITE}=inner/old; truncate -s 600M sparse")
+        shell(f"{CREATE_IMAGE}; {WRITE}=old; {WRITE}=inner/old; {WRITE_LARGE}=large")
         lab.limits("client1", "on")
         for folder in (".", "inner"):
             assert_slow(disk, shell, f"cat {folder}/old > /dev/null")
             assert_slow(disk, shell, f"{WRITE}={folder}/new; sync -f {folder}")
-        # Reading the sparse file displaces the other file from the page cache.
-        assert_slow(disk, shell, "cat sparse sparse old > /dev/null", megabytes=20)
+        assert_slow(disk, shell, "cat large > /dev/null", megabytes=600)
+        assert_slow(disk, shell, "cat large > /dev/null", megabytes=UNCACHED_MEGABYTES)
 
         shell(f"{WRITE}=inner/unsynced")
         lab.power("client1", "off")
@@ -100,6 +103,5 @@ def test_new_pod_shares_the_limits_of_its_node(tmp_path):
             cluster.kubectl("exec", "app", "--", "sh", "-ec", f"sleep 0.3; cd /card; {script}", timeout=400)
 
         assert_slow(disk, shell, f"{WRITE}=direct oflag=direct & {WRITE}=buffered; sync -f .; wait")
-        # This file is larger than the memory, so its start is no longer cached afterward.
-        assert_slow(disk, shell, "dd if=/dev/zero of=inner/large bs=1M count=600 conv=fsync", megabytes=600)
-        assert_slow(disk, shell, "dd if=inner/large of=/dev/null bs=1M count=100")
+        assert_slow(disk, shell, f"{WRITE_LARGE}=inner/large", megabytes=600)
+        assert_slow(disk, shell, "dd if=inner/large of=/dev/null bs=1M", megabytes=UNCACHED_MEGABYTES)
