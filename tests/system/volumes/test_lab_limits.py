@@ -18,9 +18,6 @@ pytestmark = [pytest.mark.volumes, pytest.mark.timeout(900)]
 MEGABYTE = 1_000_000
 TOLERANCE = 1.2
 WRITE = "dd if=/dev/zero bs=1M count=40 of"
-WRITE_LARGE = "dd if=/dev/zero bs=1M count=600 conv=fsync of"
-UNCACHED_MEGABYTES = 90
-"""The part of the large file that cannot fit into 512 MiB, whichever pages the kernel chooses to keep."""
 MOUNT = "mount $(losetup --find --show --direct-io=on image) inner"
 CREATE_IMAGE = f"mkdir inner; truncate -s 4G image; mkfs.btrfs -q image; {MOUNT}"
 
@@ -47,6 +44,23 @@ def assert_slow(disk, shell, script, *, megabytes=40):
     assert write_rate < 10 * TOLERANCE
 
 
+def assert_little_memory(cgroup, shell, folder):
+    """Check that a file of 1 GiB fills the machine's page cache, but only up to the memory of the board."""
+    # A sparse file is read within seconds, before a host that evicts idle pages could hide a missing limit.
+    shell(f"truncate -s 1G {folder}/sparse; dd if={folder}/sparse of=/dev/null bs=1M")
+    cached_bytes = page_cache_bytes(cgroup)
+    print(f"{cached_bytes >> 20} MiB in the page cache after reading {folder}/sparse")
+    assert 128 << 20 < cached_bytes <= 512 << 20
+    shell(f"rm {folder}/sparse")
+    assert page_cache_bytes(cgroup) < cached_bytes / 2
+
+
+def page_cache_bytes(cgroup):
+    lines = (Cgroups().folder("memory", cgroup) / "memory.stat").read_text().splitlines()
+    counters = dict(line.split() for line in lines)
+    return int(counters["total_cache" if Cgroups().version == 1 else "file"])
+
+
 def limited_devices(lab, machine):
     files = (V1_READ_LIMITS, V1_WRITE_LIMITS, Cgroups().root / f"{lab.options.name}-{machine}/io.max")
     return {line.split()[0] for file in files if file.exists() for line in file.read_text().splitlines()}
@@ -58,13 +72,12 @@ def test_limits_cover_writeback_nested_images_and_the_page_cache_and_survive_a_p
     shell = shell_of(lab, "client1")
     try:
         lab.start(["client1"])
-        shell(f"{CREATE_IMAGE}; {WRITE}=old; {WRITE}=inner/old; {WRITE_LARGE}=large")
+        shell(f"{CREATE_IMAGE}; {WRITE}=old; {WRITE}=inner/old")
         lab.limits("client1", "on")
         for folder in (".", "inner"):
             assert_slow(disk, shell, f"cat {folder}/old > /dev/null")
             assert_slow(disk, shell, f"{WRITE}={folder}/new; sync -f {folder}")
-        assert_slow(disk, shell, "cat large > /dev/null", megabytes=600)
-        assert_slow(disk, shell, "cat large > /dev/null", megabytes=UNCACHED_MEGABYTES)
+            assert_little_memory(f"{lab.options.name}-client1", shell, folder)
 
         shell(f"{WRITE}=inner/unsynced")
         lab.power("client1", "off")
@@ -103,5 +116,5 @@ def test_new_pod_shares_the_limits_of_its_node(tmp_path):
             cluster.kubectl("exec", "app", "--", "sh", "-ec", f"sleep 0.3; cd /card; {script}", timeout=400)
 
         assert_slow(disk, shell, f"{WRITE}=direct oflag=direct & {WRITE}=buffered; sync -f .; wait")
-        assert_slow(disk, shell, f"{WRITE_LARGE}=inner/large", megabytes=600)
-        assert_slow(disk, shell, "dd if=inner/large of=/dev/null bs=1M", megabytes=UNCACHED_MEGABYTES)
+        assert_little_memory(f"{cluster.lab.options.name}-node1", shell, "inner")
+        assert_slow(disk, shell, "dd if=/dev/zero of=inner/large bs=1M count=600 conv=fsync", megabytes=600)
