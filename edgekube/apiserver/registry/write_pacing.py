@@ -53,7 +53,6 @@ class WritePacing:
         self._running: Counter[WriteQueue] = Counter()
         self._finished = Signal()
         self._locks: WeakValueDictionary[WriteQueue, asyncio.Lock] = WeakValueDictionary()
-        self._waits: dict[WriteQueue, asyncio.Task[None]] = {}
 
     @asynccontextmanager
     async def writing(self, queue: WriteQueue, size_bytes: int) -> AsyncIterator[None]:
@@ -84,17 +83,8 @@ class WritePacing:
         async with self._locks.setdefault(queue, asyncio.Lock()):
             if self._window_bytes[queue] >= WINDOW_BYTES:
                 await self._finished.until(lambda: queue not in self._running)
-                if queue not in self._waits:
-                    self._waits[queue] = asyncio.create_task(self._open_window(queue), name="write-pacing")
-                # The wait outlasts a client that gives up. Otherwise, each retry would start it again.
-                await asyncio.shield(self._waits[queue])
+                await self._wait_for_servers(queue.namespace)
+                del self._window_bytes[queue]
             if len(self._window_bytes) > MAX_WINDOWS:
                 self._window_bytes.clear()
             self._window_bytes[queue] += size_bytes + WRITE_OVERHEAD_BYTES
-
-    async def _open_window(self, queue: WriteQueue) -> None:
-        try:
-            await self._wait_for_servers(queue.namespace)
-            del self._window_bytes[queue]
-        finally:
-            del self._waits[queue]

@@ -53,23 +53,6 @@ async def test_full_window_delays_only_its_namespace_until_the_servers_have_caug
     await write(pacing, "shop")
 
 
-async def test_clients_that_give_up_do_not_restart_the_wait_for_the_servers():
-    waits = []
-
-    async def wait_for_servers(namespace):
-        waits.append(namespace)
-        await asyncio.sleep(3)
-
-    pacing = WritePacing(wait_for_servers)
-    await write(pacing, "shop", 2 << 20)
-    with pytest.raises(TimeoutError):
-        async with time_limit(2):
-            await write(pacing, "shop")
-    async with time_limit(2):
-        await write(pacing, "shop")
-    assert waits == ["shop"]
-
-
 async def test_deletion_counts_the_old_object_but_eviction_of_an_event_never_waits(monkeypatch):
     monkeypatch.setattr(
         "edgekube.apiserver.registry.storage.EventRetention.add", lambda *_: {Key("shop", "old"): 1}
