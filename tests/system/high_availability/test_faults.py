@@ -133,7 +133,11 @@ def test_three_server_cluster_stays_consistent_and_available_under_randomly_time
         f"{len(history.leader_terms['the operator'])} renewals of the operator's Lease"
     )
     for client, times in history.response_times.items():
-        print(f"longest gap, {client}: {longest_gap(times)[0]:.1f} s")
+        seconds, start = longest_gap(times)
+        print(f"longest gap, {client}: {seconds:.1f} s")
+        for at, server, error in workload.failures[client]:
+            if start <= at <= start + seconds:
+                print(f"  after {at - start:.1f} s, {server or 'the virtual IP'}: {error:.120}")
     assert history.increments and all(history.leader_terms.values()) and len(history.leader_terms) == 2
     assert not violations(history), "\n".join(violations(history))
     assert [each for each in rounds if each[1] and each[1] > (2 if each[0] == "stopped" else 5)] == []

@@ -5,6 +5,7 @@ import json
 import os
 import threading
 import uuid
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from itertools import cycle
@@ -34,6 +35,8 @@ class Workload:
         self.control_plane = control_plane
         self.history = History()
         self.log_breaks = []
+        self.failures = defaultdict(list)
+        """The time, the server and the error of each failed request, by the name of its client."""
         self.log_lines = self.history.response_times["logs -f"]
         self._writers_end = threading.Event()
         self._end = threading.Event()
@@ -92,17 +95,18 @@ class Workload:
             if "mark" in item["data"]
         ]
 
-    def _repeat(self, step, servers, pause, timeout=2, end=None):
+    def _repeat(self, step, servers, pause, timeout=2, end=None, client=""):
         """Call `step` repeatedly until `end` is set, and switch to the next server after a failure."""
         end = end or self._end
         server_cycle = cycle(servers)
         while not end.is_set():
-            with (
-                contextlib.closing(self.control_plane.connect(next(server_cycle), timeout)) as connection,
-                contextlib.suppress(*FAILURES),
-            ):
-                while not end.wait(pause):
-                    step(connection)
+            server = next(server_cycle)
+            with contextlib.closing(self.control_plane.connect(server, timeout)) as connection:
+                try:
+                    while not end.wait(pause):
+                        step(connection)
+                except FAILURES as error:
+                    self.failures[client].append((monotonic(), server, str(error)))
 
     def _write(self, client, servers):
         history = self.history
@@ -127,7 +131,8 @@ class Workload:
             history.revisions.append(revision_of(written))
 
         response_times.append(monotonic())
-        self._repeat(step, servers, float(os.environ.get("WRITE_PAUSE", "0.3")), end=self._writers_end)
+        pause = float(os.environ.get("WRITE_PAUSE", "0.3"))
+        self._repeat(step, servers, pause, end=self._writers_end, client=client)
         response_times.append(monotonic())
 
     def _watch(self, servers):
