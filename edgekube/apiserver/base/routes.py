@@ -44,8 +44,9 @@ class Audience(Enum):
 class Route:
     """An HTTP method and path with its handler and the permission that it requires.
 
-    A route has no timeout and needs no flow control seat. Its handler is canceled if the client disconnects.
-    The bodies of its requests and responses are never written to the audit log.
+    A route has no timeout and needs no flow control seat. If the client disconnects, the handler of a GET is
+    canceled, and any other one continues until it ends or the server stops. The bodies of a route's requests
+    and responses are never written to the audit log.
     """
 
     method: str
@@ -55,6 +56,11 @@ class Route:
     """Serves an authorized request. It may raise StatusError or StoreUnavailable."""
     allow: Audience | AccessRequest
     """The users who may call the route, or the permission that the authorizers must grant."""
+    is_cancelable: bool = False
+    """Whether the handler is canceled if the client disconnects, whatever the method is.
+
+    Use it for a long transfer that its user may want to stop, and for work that anonymous clients can start.
+    """
 
     def authorize(self, request: Request, authorization: AuthorizerChain) -> None:
         """Raise Forbidden unless the request's user may call this route."""

@@ -24,9 +24,7 @@ from edgekube.apiserver.authn.impersonation import impersonated_user, is_imperso
 from edgekube.apiserver.base.metrics import RequestMetrics
 from edgekube.apiserver.base.offload import owner_of
 from edgekube.apiserver.base.request import Events, Request, Response
-from edgekube.apiserver.base.routes import (
-    Audience,
-)
+from edgekube.apiserver.base.routes import Audience, Route
 from edgekube.apiserver.base.user import ANONYMOUS, DASHBOARD_USER_NAME, UNKNOWN_USER, User
 from edgekube.apiserver.cache.watch_stream import close
 from edgekube.apiserver.endpoints.handler import ApiHandler
@@ -103,6 +101,7 @@ class HttpServer:
         self._url_parts = SourceBuckets(TokenBucket(URL_PARTS_PER_SECOND, URL_PARTS_BURST))
         self._watching: set[asyncio.Transport] = set()
         self._writes: set[asyncio.Task[Response]] = set()
+        self._route_writes: set[asyncio.Task[Response]] = set()
         self.limits = ConnectionLimits()
         self.relayed_clients: dict[tuple[str, int], str] = {}
         """The client's real address for the source address and port of each relayed connection."""
@@ -120,19 +119,26 @@ class HttpServer:
             lingering_time=LINGER_SECONDS,
             access_log=None,
             logger=_protocol_log(),
-            # A watch must end when its client disconnects. `_answer` protects writes from the cancellation.
+            # A watch must end when its client disconnects. Writes run in tasks that are not canceled.
             handler_cancellation=True,
             # kube-apiserver does not decompress bodies either. aiohttp would inflate even a rejected one.
             auto_decompress=False,
         )
 
     async def close(self) -> None:
-        """Wait for the API write requests in progress to finish, then close all connections."""
+        """Wait for the API write requests in progress to finish, then close all connections.
+
+        The handlers of routes are canceled, because they can take minutes.
+        """
         self.protocols.pre_shutdown()
         if self._writes:
             await asyncio.wait(self._writes)
         self.end_watches()
         await self.protocols.shutdown(SHUTDOWN_SECONDS)
+        for task in self._route_writes:
+            task.cancel()
+        if self._route_writes:
+            await asyncio.wait(self._route_writes)
 
     def end_watches(self) -> None:
         """Close the connections of all watches, for example when the datastore is unreachable."""
@@ -195,8 +201,8 @@ class HttpServer:
             request = replace(request, body=await self._read_body(raw, head, user=user, slots=slots))
         except StatusError as error:
             return await self._send_body(raw, self._handler.filters.reject(request, error), user=user)
-        if self._handler.routes.find(head.method, head.path) is not None:
-            return await self._send_body(raw, await self._handler.answer(request), user=user)
+        if (route := self._handler.routes.find(head.method, head.path)) is not None:
+            return await self._send_body(raw, await self._answer_route(route, request, slots), user=user)
         with self.reauthorizer.tracking(raw.transport, head, expires=user.expires):
             return await self._serve_api(raw, head, request=request, slots=slots)
 
@@ -267,18 +273,33 @@ class HttpServer:
         return await self._send_watch(raw, response, events=response.events)
 
     async def _answer(self, request: Request, slots: ExitStack) -> Response:
-        """Call the API handler.
-
-        A write request runs to completion even if the client disconnects or the request times out.
-        Its body stays in memory until then, so it takes over the upload slot in `slots`.
-        """
         if request.method in READ_METHODS:
             return await self._handler.answer(request)
+        return await self._write(request, slots, tasks=self._writes, timeout_seconds=REQUEST_TIMEOUT_SECONDS)
+
+    async def _answer_route(self, route: Route, request: Request, slots: ExitStack) -> Response:
+        if request.method in READ_METHODS or route.is_cancelable:
+            return await self._handler.answer(request)
+        return await self._write(request, slots, tasks=self._route_writes, timeout_seconds=None)
+
+    async def _write(
+        self,
+        request: Request,
+        slots: ExitStack,
+        *,
+        tasks: set[asyncio.Task[Response]],
+        timeout_seconds: float | None,
+    ) -> Response:
+        """Call the API handler in a task, which is a member of `tasks` while it runs.
+
+        The task continues even if the client disconnects or the request times out.
+        The body stays in memory until it ends, so it takes over the upload slot in `slots`.
+        """
         task = asyncio.create_task(self._handler.answer(request))
-        self._writes.add(task)
-        task.add_done_callback(self._writes.discard)
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
         try:
-            done, _ = await asyncio.wait((task,), timeout=REQUEST_TIMEOUT_SECONDS)
+            done, _ = await asyncio.wait((task,), timeout=timeout_seconds)
         finally:
             if not task.done():
                 kept = slots.pop_all()

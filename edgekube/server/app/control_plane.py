@@ -235,7 +235,7 @@ class ControlPlane:
         """Return the routes that every server has."""
         for_administrators = partial(Route, allow=Audience.ADMINISTRATORS)
         return (
-            Route("POST", JOIN_PATH, handler=self.joining.route, allow=Audience.EVERYONE),
+            Route("POST", JOIN_PATH, handler=self.joining.route, allow=Audience.EVERYONE, is_cancelable=True),
             Route("GET", AUTHORITY_PATH, handler=self._show_authority, allow=Audience.EVERYONE),
             for_administrators("GET", ENCRYPTION_PATH, handler=encryption.handle_status),
             for_administrators("POST", ENCRYPTION_PATH, handler=encryption.handle_rotation),

@@ -34,6 +34,10 @@ if TYPE_CHECKING:
     from edgekube.server.backups.components import Components
 
 Handler = Callable[[Request], Awaitable[object]]
+TRANSFERS = frozenset(
+    {backups.CONFIGURATION_PATH, backups.SERVER_BACKUP_PATH, backups.VERIFY_PATH, backups.DELETE_PATH}
+)
+"""The paths whose work at the destination can take hours. It stops when the user interrupts the command."""
 
 
 class BackupService:
@@ -162,7 +166,13 @@ class BackupService:
             ("POST", backups.RECOVER_PATH): self._recover,
         }
         return [
-            Route(method, path, handler=partial(self._respond, handler), allow=Audience.ADMINISTRATORS)
+            Route(
+                method,
+                path,
+                handler=partial(self._respond, handler),
+                allow=Audience.ADMINISTRATORS,
+                is_cancelable=path in TRANSFERS,
+            )
             for (method, path), handler in handlers.items()
         ]
 

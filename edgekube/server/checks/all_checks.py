@@ -152,6 +152,7 @@ class ObjectChecks:
             each(
                 NODES, states.check_cloud_node if self._external_cloud else states.check_unexpected_instance
             ),
+            each(NAMESPACES, states.check_namespace),
             each(DEPLOYMENTS, states.check_deployment),
             each(STATEFUL_SETS, states.check_update_strategy),
             each(DAEMON_SETS, states.check_update_strategy),

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from edgekube.api.edge import volume_settings
+from edgekube.api.edge.backups import UNFINISHED_RESTORE
 from edgekube.api.edge.board_annotations import JOIN_USER, NAME_ANNOTATION
 from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, POLICY_ANNOTATION, UNSCHEDULABLE
@@ -95,6 +96,13 @@ def check_claim_copies(claim: core_v1.PersistentVolumeClaim, cluster: Cluster) -
     is_requested = claim.metadata.annotations.get(key, "1") != "1" and claim.status.phase == "Bound"
     if is_requested and cluster.of(LOCAL_VOLUMES).get(Key("", claim.spec.volume_name)) is None:
         yield Problem(reason="AnnotationIgnored", message=f"{key} applies only to local-path volumes.")
+
+
+def check_namespace(namespace: core_v1.Namespace, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if the restore of a deleted namespace has failed or was interrupted."""
+    if UNFINISHED_RESTORE in namespace.metadata.annotations:
+        message = "Objects can be missing, and the backups that are made now cannot restore the namespace."
+        yield Problem(reason="NamespaceNotRestored", message=message)
 
 
 def check_volume(volume: core_v1.PersistentVolume, cluster: Cluster) -> Iterator[Problem]:

@@ -74,5 +74,5 @@ def server_routes(
         Route("GET", SERVERS_PATH, handler=describe, allow=Audience.ADMINISTRATORS),
         Route("POST", f"{SERVERS_PATH}/tokens", handler=create_token, allow=Audience.ADMINISTRATORS),
         Route("POST", f"{SERVERS_PATH}/leave", handler=leave, allow=Audience.ADMINISTRATORS),
-        Route("POST", f"{SERVERS_PATH}/join", handler=join, allow=Audience.EVERYONE),
+        Route("POST", f"{SERVERS_PATH}/join", handler=join, allow=Audience.EVERYONE, is_cancelable=True),
     )

@@ -23,6 +23,17 @@ provisioner: edgekube.io/local-path
 volumeBindingMode: WaitForFirstConsumer
 parameters: {copies: "2"}
 """
+REFUSE_SERVICES = """
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: refuse}
+webhooks:
+  - name: refuse.example.com
+    clientConfig: {url: "https://127.0.0.1:1"}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [services]}]
+    sideEffects: None
+    admissionReviewVersions: [v1]
+"""
 # The first line of the log shows what the container found when it started.
 APP = """
 apiVersion: v1
@@ -116,8 +127,8 @@ class Shop:
         self.kubectl("delete", *arguments)
         wait(lambda: all("retention" in each["spec"] for each in self.volumes()), "the data is retained")
 
-    def restore(self):
-        return self.edgekube("backup", "restore", "--all", "-n", self.name, "--yes")
+    def restore(self, *, check=True):
+        return self.edgekube("backup", "restore", "--all", "-n", self.name, "--yes", check=check)
 
 
 def test_deleted_claims_and_their_namespace_return_without_a_backup(cluster, tmp_path):
@@ -136,7 +147,14 @@ def test_deleted_claims_and_their_namespace_return_without_a_backup(cluster, tmp
     service = shop.kubectl("get", "service/db", "-o=jsonpath={.spec}")
     blobs = stored_blobs(cluster.paths)
     shop.delete("namespace", shop.name)
-    assert shop.restore().count("the retained data") == 2
+    cluster.kubectl("apply", "-f", "-", stdin=REFUSE_SERVICES)
+    printed = shop.restore(check=False)
+    assert "the restore is incomplete" in printed
+    assert printed.count("the retained data") == 2
+    cluster.kubectl("delete", "-f", "-", stdin=REFUSE_SERVICES)
+    remedy = f"edgekube backup restore --all --namespace {shop.name}"
+    wait(lambda: remedy in shop.edgekube("status", check=False), "the unfinished restore is reported")
+    shop.restore()
     shop.expect_first_start("second")
     assert shop.kubectl("get", "service/db", "-o=jsonpath={.spec}") == service
     assert stored_blobs(cluster.paths) == blobs

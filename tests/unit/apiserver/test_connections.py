@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from edgekube.api.errors import TooManyRequests
 from edgekube.apiserver.base.request import Response
+from edgekube.apiserver.base.routes import Audience, Route
 from edgekube.apiserver.base.user import ANONYMOUS, User
 from edgekube.apiserver.serving.bodies import UPLOADS_PER_USER, BodyReader
 from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS, ConnectionLimits
@@ -188,6 +189,32 @@ async def test_api_server_finishes_a_started_write_after_client_disconnects_or_r
             await api.server.http.close()
         names = {item["metadata"]["name"] for item in (await api.get(MAPS))["items"]}
     assert names == {"a", "b"}
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "outlasts_client"),
+    [("POST", {}, True), ("DELETE", {}, True), ("GET", {}, False), ("POST", {"is_cancelable": True}, False)],
+)
+async def test_route_that_changes_something_outlasts_its_client_but_not_the_server(
+    api, connect, method, options, outlasts_client
+):
+    running = asyncio.Queue()
+
+    async def handle(_request):
+        running.put_nowait(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    api.server.routes.add(Route(method, "/job", handler=handle, allow=Audience.ADMINISTRATORS, **options))
+    client = await connect()
+    client.writer.write(request(method, "/job"))
+    job = await running.get()
+    (connection,) = api.server.http.protocols.connections
+    serving = connection._task_handler
+    client.writer.transport.abort()
+    await asyncio.wait([serving])
+    assert job.done() != outlasts_client
+    await api.server.http.close()
+    assert job.done()
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost", request("GET", "/version")])

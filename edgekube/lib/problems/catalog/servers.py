@@ -96,8 +96,8 @@ ENTRIES = {
         severity="Warning",
         summary="delays writes because another server is too slow",
         remedy=(
-            "Check the load, the disk and the network of that server, or stop the program that writes so "
-            "much in that namespace. List the states of all servers:"
+            "Check the load, the disk and the network of the other server, or stop the program that writes "
+            "so much in that namespace. List the states of all servers:"
         ),
         command="sudo edgekube admin etcd list",
         docs="server.md#one-of-several-servers-fails",

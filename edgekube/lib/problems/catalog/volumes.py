@@ -77,6 +77,12 @@ ENTRIES = {
         command="edgekube backup restore {name} -n {namespace} --backup {backup}",
         docs="volumes.md#only-some-volumes-of-a-pod-were-restored",
     ),
+    "NamespaceNotRestored": Entry(
+        summary="has a restore that has not finished",
+        remedy="Repeat the restore. Add `--before` and `--to` if you used them the first time:",
+        command="edgekube backup restore --all --namespace {name}",
+        docs="volumes.md#the-restore-of-a-namespace-has-not-finished",
+    ),
     "DataNotPrepared": Entry(
         summary="cannot be prepared",
         remedy="Fix the cause on the volume's node, which keeps retrying.",

@@ -1,5 +1,6 @@
 """Creates the objects of a deleted claim or namespace again. An interrupted recovery can be repeated."""
 
+import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -50,6 +51,7 @@ class Recoverer:
         self._client = client
         self._sources = sources
         self._scheme = scheme
+        self._restoring = asyncio.Lock()
 
     async def recover_claim(self, request: RecoveryRequest) -> Recovery:
         """Bind a retained volume to a new claim with its earlier name."""
@@ -63,6 +65,11 @@ class Recoverer:
 
     async def recover_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
         """Create a deleted namespace with its objects. The nodes download backups after this has returned."""
+        # A restore outlasts its client, so it may still run when the user repeats the command.
+        async with self._restoring:
+            return await self._restore_namespace(request, listed)
+
+    async def _restore_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
         await self._require_deleted(request.namespace)
         before = math.inf if request.before is None else request.before
         source = await self._sources.find(request.namespace, listed.items, before=before)

@@ -1,5 +1,6 @@
 """Deletes protected claims and their namespace under all controllers, and restores them."""
 
+import asyncio
 import base64
 import random
 
@@ -15,6 +16,7 @@ from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
 from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.checks.states import check_namespace
 from edgekube.server.controllers import saved_namespaces
 
 CLAIMS = core.PERSISTENT_VOLUME_CLAIMS
@@ -76,6 +78,10 @@ class Shop:
             return not await self.plane.list(resource, fields=f"metadata.name={name}")
 
         await self.plane.eventually(is_gone)
+
+    async def problems(self):
+        namespace = await self.client.get(core.NAMESPACES, Key("", "shop"))
+        return [each.reason for each in check_namespace(namespace, None)]
 
     async def delete(self):
         await self.client.delete(core.NAMESPACES, Key("", "shop"))
@@ -145,6 +151,7 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     monkeypatch.setattr(shop.client, "create", refuse_claims)
     assert "webhook" in (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures[0]
     assert not await shop.plane.list(STATEFUL_SETS)
+    assert await shop.problems() == ["NamespaceNotRestored"]
 
     monkeypatch.setattr(shop.client, "create", create)
     result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
@@ -154,6 +161,16 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     assert (claim.spec.volume_name, claim.metadata.owner_references[0].uid) == (name, workload.metadata.uid)
     assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
     assert not await saved_namespaces.list_saved(shop.client, "shop")
+    assert await shop.problems() == []
+
+
+async def test_repeated_restore_waits_for_the_one_that_still_runs(shop):
+    await shop.install()
+    await shop.delete()
+    restores = (shop.recoverer.recover_namespace(REQUEST, BackupList()) for _ in range(2))
+    first, second = await asyncio.gather(*restores, return_exceptions=True)
+    assert first.failures == ()
+    assert str(second) == "the namespace shop exists"
 
 
 async def test_role_returns_only_to_the_user_who_had_it(shop):
