@@ -129,8 +129,22 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
         confirm(options, f"The present users of the namespace {namespace} will get access to this data.")
     else:
         confirm(options, f"The namespace {namespace} will be created from {planned.source}.")
+    try:
+        _restore(session, request, known_warnings=planned.warnings, timeout_seconds=options.timeout)
+    except KeyboardInterrupt:
+        warn(
+            "the restore continues without this command. Repeat it only if `edgekube status` says so. After "
+            "the restore has finished, the same command would replace the data with that of a backup."
+        )
+        raise
+
+
+def _restore(
+    session: Session, request: RecoveryRequest, *, known_warnings: Sequence[str], timeout_seconds: float
+) -> None:
+    namespace = request.namespace
     result = _send(session, request)
-    for warning in sorted(set(result.warnings).difference(planned.warnings)):
+    for warning in sorted(set(result.warnings).difference(known_warnings)):
         warn(warning)
     if result.failures:
         raise VolumeError(
@@ -140,7 +154,7 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
         print(f"{namespace}: restored {result.object_count} objects from {result.source}", flush=True)
     failures = []
     for claim in result.claims:
-        if failure := _wait_for_data(session, claim.volume, timeout_seconds=options.timeout):
+        if failure := _wait_for_data(session, claim.volume, timeout_seconds=timeout_seconds):
             failures.append(f"{namespace}/{claim.name}: {failure}")
         else:
             print(f"{namespace}/{claim.name}: restored", flush=True)

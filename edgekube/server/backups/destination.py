@@ -82,6 +82,8 @@ class Repositories:
             if volume := next((each.volume for each in await self.records() if each.volume), ""):
                 await self.of(volume).check_key()
             await self.server.create()
+        else:
+            await self.server.finish_creation()
 
     async def require_prepared(self) -> None:
         """Raise an error if the destination is empty, so that backups never fill an unused mount point."""

@@ -140,7 +140,15 @@ class Repository:
             await self.clear(folder)
         await self.files.delete(f"{self.path}/config", missing_ok=True)
         await self.restic("init")
-        # This key lets an administrator read the repository without edgekube.
+        await self._add_master_key()
+
+    async def finish_creation(self) -> None:
+        """Add the second key if `create` was interrupted after the first one."""
+        if len(await self.names("keys")) == 1:
+            await self._add_master_key()
+
+    async def _add_master_key(self) -> None:
+        """Let an administrator read the repository without edgekube."""
         await self.restic("key", "add", stdin=f"{self._key}\n".encode())
         await self.files.sync()
 

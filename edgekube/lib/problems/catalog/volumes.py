@@ -79,7 +79,7 @@ ENTRIES = {
     ),
     "NamespaceNotRestored": Entry(
         summary="has a restore that has not finished",
-        remedy="Repeat the restore. Add `--before` and `--to` if you used them the first time:",
+        remedy="If the restore is no longer running, repeat it with the same `--before` and `--to`:",
         command="edgekube backup restore --all --namespace {name}",
         docs="volumes.md#the-restore-of-a-namespace-has-not-finished",
     ),

@@ -56,8 +56,11 @@ def objects_in(snapshot: bytes, key: str, *, namespace: str) -> list[JsonObject]
     selected += (each for each in records if each.key.startswith(accounts))
     cipher = ValueCipher(content.keys)
     objects = [decode_json(cipher.decrypt(each.key, each.value) or b"") for each in selected]
-    meta = objects[0]["metadata"]
-    return [] if "deletionTimestamp" in meta or UNFINISHED_RESTORE in meta.get("annotations", {}) else objects
+    return [] if "deletionTimestamp" in objects[0]["metadata"] or _is_half_restored(objects) else objects
+
+
+def _is_half_restored(objects: Sequence[JsonObject]) -> bool:
+    return UNFINISHED_RESTORE in objects[0]["metadata"].get("annotations", {})
 
 
 class Sources:
@@ -69,14 +72,22 @@ class Sources:
         self._snapshots = snapshots
 
     async def find(self, namespace: str, backups: Sequence[Backup], *, before: float) -> Source:
-        """Return the newest state of a namespace up to a Unix time. Raise NotFound if there is none."""
+        """Return the newest state of a namespace up to a Unix time. Raise NotFound if there is none.
+
+        A namespace that was deleted before its restore had finished is the last choice.
+        """
         warnings: list[str] = []
+        incomplete: list[Source] = []
         for saved in await list_saved(self._client, namespace):
             description = f"its state at the deletion at {saved.creation_timestamp}"
             try:
                 if parse_time(saved.creation_timestamp) <= before:
                     objects = await load_saved(self._client, saved.labels[UID_LABEL])
-                    return Source(description=description, objects=objects, is_final=True, warnings=warnings)
+                    found = Source(description=description, objects=objects, is_final=True, warnings=warnings)
+                    if not _is_half_restored(objects):
+                        return found
+                    warnings.append(f"{description} is incomplete, because a restore had not finished")
+                    incomplete.append(found)
             except MalformedData as error:
                 warnings.append(f"cannot read {description}: {error}")
         candidates = (each for each in backups if not each.volume and parse_time(each.time) <= before)
@@ -87,6 +98,8 @@ class Sources:
                     return Source(description=description, objects=objects, warnings=warnings)
             except (BackupError, StoreError, MalformedData, OSError) as error:
                 warnings.append(f"cannot read {description}: {error}")
+        if incomplete:
+            return incomplete[0]
         raise NotFound(
             "\n".join((f'namespace "{namespace}" not found in the cluster or a backup', *warnings))
         )

@@ -20,6 +20,9 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.resource import Key
 from edgekube.lib.process.programs import run_program
 from edgekube.server.backups import destination
+from edgekube.server.backups.repository import Repository
+from edgekube.server.backups.settings import BackupError
+from tests.support.backups import KEY, restic
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
@@ -39,6 +42,23 @@ async def test_server_refuses_an_invalid_configuration(server):
         _, status = await server.request("PUT", CONFIGURATION_PATH, json=server.configuration(**change))
         assert message in status["message"]
     assert await server.call("GET", CONFIGURATION_PATH) == {}
+
+
+@pytest.mark.extended
+async def test_master_key_opens_the_repository_after_an_interrupted_configuration(server, monkeypatch):
+    run_restic = Repository.restic
+
+    async def stop_after_init(repository, *arguments, **options):
+        if arguments == ("key", "add"):
+            raise BackupError("interrupted")
+        return await run_restic(repository, *arguments, **options)
+
+    monkeypatch.setattr(Repository, "restic", stop_after_init)
+    _, status = await server.request("PUT", CONFIGURATION_PATH, json=server.configuration())
+    assert "interrupted" in status["message"]
+    monkeypatch.setattr(Repository, "restic", run_restic)
+    await server.configure()
+    await restic(server.destination / "server", KEY, "cat", "config", "--no-lock")
 
 
 @pytest.mark.extended

@@ -1,9 +1,13 @@
-"""Tests which retained volume `edgekube backup restore` selects."""
+"""Tests which retained volume `edgekube backup restore` selects, and what it tells the user."""
+
+from argparse import Namespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from edgekube.cli.backup.deleted import select_retained
+from edgekube.api.errors import NotFound
+from edgekube.cli.backup.deleted import restore_deleted, select_retained
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.volume.requests import Claim
 from tests.support.controllers.local_volumes import TIME, volume
@@ -22,3 +26,12 @@ def test_claim_that_was_deleted_twice_must_be_selected_by_its_volume():
 def test_restore_into_a_new_claim_mentions_the_retained_data(capsys):
     assert select_retained("db", [FIRST], claims=[Claim("shop", "db", "new")], namespace="shop") is None
     assert "edgekube backup restore pvc-1" in capsys.readouterr().err
+
+
+def test_interrupted_restore_of_a_namespace_warns_against_repeating_it(capsys):
+    session = Mock(namespace="shop")
+    session.get.side_effect = NotFound("deleted")
+    session.client.send.side_effect = [{"source": "a backup"}, KeyboardInterrupt]
+    with pytest.raises(KeyboardInterrupt):
+        restore_deleted(session, Namespace(all=True, before=None, to=None, yes=True, timeout=0))
+    assert "the restore continues without this command" in capsys.readouterr().err

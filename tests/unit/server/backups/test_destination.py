@@ -169,6 +169,16 @@ async def test_lost_repository_of_the_server_is_replaced_only_with_the_key_of_th
     assert "init" in disk.log
 
 
+async def test_interrupted_creation_of_the_servers_repository_is_completed(monkeypatch):
+    disk = MemoryDestination(monkeypatch)
+    await disk.repositories.prepare()
+    assert disk.log == ["cat config --no-lock", "key add", "sync"]
+    disk.add("server/keys", b"the administrator's key")
+    disk.log.clear()
+    await disk.repositories.prepare()
+    assert disk.log == ["cat config --no-lock"]
+
+
 async def test_only_a_failure_to_open_marks_the_destination_as_unavailable(monkeypatch):
     disk = MemoryDestination(monkeypatch)
     for files, is_available in ((disk.files, True), ({}, False)):

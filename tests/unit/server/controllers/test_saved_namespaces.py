@@ -164,6 +164,34 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     assert await shop.problems() == []
 
 
+@pytest.mark.parametrize("has_complete_state", [True, False])
+async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(
+    shop, monkeypatch, has_complete_state
+):
+    await shop.install()
+    await shop.delete()
+    (complete,) = await saved_namespaces.list_saved(shop.client, "shop")
+    create = shop.client.create
+
+    async def refuse_workloads(resource, obj, **options):
+        if resource.kind == STATEFUL_SETS.kind:
+            raise Forbidden("refused by a webhook")
+        return await create(resource, obj, **options)
+
+    monkeypatch.setattr(shop.client, "create", refuse_workloads)
+    assert (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures
+    monkeypatch.setattr(shop.client, "create", create)
+    await shop.bound_claim()
+    await shop.delete()
+    if not has_complete_state:
+        await saved_namespaces.delete_saved(shop.client, complete.labels[saved_namespaces.UID_LABEL])
+
+    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    (warning,) = result.warnings
+    assert "is incomplete, because a restore had not finished" in warning
+    assert bool(await shop.plane.list(STATEFUL_SETS)) == has_complete_state
+
+
 async def test_repeated_restore_waits_for_the_one_that_still_runs(shop):
     await shop.install()
     await shop.delete()
