@@ -5,7 +5,7 @@ import re
 import socket
 import subprocess
 import sys
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from unittest.mock import Mock
 
 import msgspec
@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from edgekube.api.edge.backups import BackupConfiguration
+from edgekube.api.errors import Expired
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICES
 from edgekube.api.resource import Key
@@ -75,6 +76,17 @@ def unprovoked_failures(monkeypatch):
     return failures
 
 
+async def wait_for_cached_pod(client, labels):
+    """Wait until a watch shows a pod. A restarted cache ends all watches once, after its first list."""
+    async with time_limit(30):
+        for _ in range(2):
+            with suppress(Expired):
+                async with aclosing(client.watch(PODS, labels=labels)) as events:
+                    await anext(events)
+                    return
+    pytest.fail("the watch has expired twice")
+
+
 async def check_workload(server, name):
     """Check that a Deployment's pod is scheduled, watched, served over HTTP and garbage collected."""
     client = server.plane.manager
@@ -92,6 +104,7 @@ async def check_workload(server, name):
     }
     template = {"metadata": {"labels": labels}, "spec": pod}
     await create(DEPLOYMENTS, spec={"selector": {"matchLabels": labels}, "template": template})
+    await wait_for_cached_pod(client, f"app={name}")
     async with time_limit(30), aclosing(client.watch(PODS, labels=f"app={name}")) as events:
         while not (await anext(events)).object.spec.node_name:
             pass
