@@ -1,4 +1,4 @@
-"""Tests which retained volume `edgekube backup restore` selects, and what it tells the user."""
+"""Tests which retained volume `edgekube backup restore` selects, and which warnings it prints."""
 
 from argparse import Namespace
 from unittest.mock import Mock

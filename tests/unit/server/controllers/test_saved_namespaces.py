@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import random
+from unittest.mock import patch
 
 import pytest
 
@@ -79,6 +80,18 @@ class Shop:
 
         await self.plane.eventually(is_gone)
 
+    async def restore_without(self, refused):
+        """Restore the namespace while the server refuses all new objects of one resource."""
+        create = self.client.create
+
+        async def refuse(resource, obj, **options):
+            if resource.kind == refused.kind:
+                raise Forbidden("refused by a webhook")
+            return await create(resource, obj, **options)
+
+        with patch.object(self.client, "create", refuse):
+            return await self.recoverer.recover_namespace(REQUEST, BackupList())
+
     async def problems(self):
         namespace = await self.client.get(core.NAMESPACES, Key("", "shop"))
         return [each.reason for each in check_namespace(namespace, None)]
@@ -136,24 +149,13 @@ async def test_new_namespace_with_the_same_name_gets_nothing_of_the_deleted_one(
     await shop.until_gone(core.SECRETS, saved.name)
 
 
-async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can_be_repeated(
-    shop, monkeypatch
-):
+async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can_be_repeated(shop):
     name = (await shop.install()).spec.volume_name
     await shop.delete()
-    create = shop.client.create
-
-    async def refuse_claims(resource, obj, **options):
-        if resource.kind == CLAIMS.kind:
-            raise Forbidden("refused by a webhook")
-        return await create(resource, obj, **options)
-
-    monkeypatch.setattr(shop.client, "create", refuse_claims)
-    assert "webhook" in (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures[0]
+    assert "webhook" in (await shop.restore_without(CLAIMS)).failures[0]
     assert not await shop.plane.list(STATEFUL_SETS)
     assert await shop.problems() == ["NamespaceNotRestored"]
 
-    monkeypatch.setattr(shop.client, "create", create)
     result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
     assert (result.failures, result.warnings) == ((), ())
     claim = await shop.bound_claim()
@@ -165,22 +167,11 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
 
 
 @pytest.mark.parametrize("has_complete_state", [True, False])
-async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(
-    shop, monkeypatch, has_complete_state
-):
+async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(shop, has_complete_state):
     await shop.install()
     await shop.delete()
     (complete,) = await saved_namespaces.list_saved(shop.client, "shop")
-    create = shop.client.create
-
-    async def refuse_workloads(resource, obj, **options):
-        if resource.kind == STATEFUL_SETS.kind:
-            raise Forbidden("refused by a webhook")
-        return await create(resource, obj, **options)
-
-    monkeypatch.setattr(shop.client, "create", refuse_workloads)
-    assert (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures
-    monkeypatch.setattr(shop.client, "create", create)
+    assert (await shop.restore_without(STATEFUL_SETS)).failures
     await shop.bound_claim()
     await shop.delete()
     if not has_complete_state:
