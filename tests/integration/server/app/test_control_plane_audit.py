@@ -33,6 +33,15 @@ PUBLIC = {
 """The routes that need no credentials."""
 FOR_ALL_USERS = {f"POST {PREFIX}/dashboard-link", f"GET {PREFIX}/cluster-name"}
 """The routes that any authenticated user may call. All remaining routes are for administrators."""
+CANCELABLE = {
+    f"POST {PREFIX}/join",
+    f"POST {PREFIX}/servers/join",
+    f"PUT {PREFIX}/backups/configuration",
+    f"POST {PREFIX}/backups/server",
+    f"POST {PREFIX}/backups/verify",
+    f"POST {PREFIX}/backups/delete",
+}
+"""The writes that stop when their client disconnects: those of anonymous clients, and long transfers."""
 KUBERNETES = (
     "GET /metrics",
     "GET /api/v1/secrets",
@@ -61,6 +70,9 @@ async def walk_routes(server):
     routes = list(table)
     table.add(*(replace(route, handler=succeed) for route in routes))
     names = [f"{route.method} {route.path}" for route in routes]
+    for name, route in zip(names, routes, strict=True):
+        if route.method != "GET":
+            assert route.is_cancelable == (name in CANCELABLE), name
     for name in (*names, *KUBERNETES):
         for_anonymous = 200 if name in PUBLIC else 403
         for_users = 200 if name in PUBLIC | FOR_ALL_USERS else 403
