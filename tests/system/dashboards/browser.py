@@ -69,12 +69,13 @@ async def visit(browser, url, *, failing_requests=False):
         raise
     finally:
         await context.close()
-    assert [
+    unexpected = [
         text
         for text in console_messages
         if not (failing_requests and text.startswith("Failed to load resource"))
-    ] == []
-    assert hosts == {urlsplit(url).netloc}
+    ]
+    assert not unexpected, unexpected
+    assert hosts == {urlsplit(url).netloc}, hosts
 
 
 async def navigate(page, path, heading):

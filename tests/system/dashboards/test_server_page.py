@@ -35,6 +35,9 @@ def cluster(tmp_path_factory):
 async def browser(cluster, tmp_path):
     # The test of join requests switches this machine off.
     cluster.lab.power("client1", "on")
+    # Chromium aborts its requests when an address changes, and IPv6 confirms an address only after a second.
+    unconfirmed = ("ip", "-6", "address", "show", "tentative")
+    eventually(lambda: not cluster.lab.run("client1", unconfirmed).stdout)
     enter = ("nsenter", f"--net=/proc/{cluster.lab.machine('client1').handle.pid}/ns/net")
     async with chromium(tmp_path, enter=enter) as found:
         yield found
