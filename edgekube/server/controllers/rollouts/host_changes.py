@@ -4,7 +4,7 @@ They apply only to the carrier that `edgekube.api.edge.host_changes` describes. 
 do no I/O.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from edgekube.api.edge.host_changes import PACKAGE, Request, is_carrier, request_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
@@ -64,6 +64,19 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     shared = [wave for wave in waves if not wave.name.startswith(SERVER_WAVE)]
     others = [node for node in nodes if node.name not in servers]
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
+
+
+def postponed_nodes(members: Mapping[str, Member], *, later_waves: Collection[str]) -> set[str]:
+    """Return the nodes of the open waves whose change waits, half complete, for the next window.
+
+    Such a node runs its old pod again, but its machine keeps the security updates. If another node took its
+    place in the wave, both would have updates that no reboot has proven.
+    """
+    return {
+        name
+        for name, member in members.items()
+        if member.before.was_postponed and member.before.wave not in later_waves
+    }
 
 
 def catches_up_after_rollback(

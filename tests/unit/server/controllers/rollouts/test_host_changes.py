@@ -35,7 +35,11 @@ from tests.support.rollout_states import (
 )
 
 DEFERRED = {"type": f"{CONTAINER_CAUSE_PREFIX}main", "status": "True", "reason": "ImagePullDeferred"}
+DISK_FULL = {"conditions": [{"type": "DiskPressure", "status": "True"}]}
 SERVER = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
+SELECTED_CANARY = Wave(
+    name="canary", nodes=1, node_selector=meta_v1.LabelSelector(match_labels={"canary": "yes"})
+)
 
 
 def observed(pods, kind="settings", *, namespace="kube-system", **state):
@@ -209,6 +213,39 @@ def test_postponed_canary_is_not_replaced_even_before_it_reports_the_need_for_a_
         result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status)))
         status = result.status
     assert (status.reason, actions(result)) == ("NodeLost", {})
+
+
+def nodes_in_canary_wave(pods, *, postponed_in, **state):
+    """Plan security updates after the window has closed before the reboot of node c."""
+    state = observed(pods, "updates", **{"nodes": {}} | state)
+    waiting = NodeProgress(name="c", state="Waiting", wave=postponed_in, was_postponed=True)
+    status = replace(plan(state).status, nodes=(waiting,))
+    result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status)))
+    return [node.name for node in result.status.nodes if node.wave == "canary"]
+
+
+@pytest.mark.parametrize(
+    ("pods", "state"),
+    [
+        pytest.param(
+            [pod("b"), successor("b", revision="old", update_id="old-0"), pod("c")],
+            {},
+            id="preferred-node-returns",
+        ),
+        pytest.param([pod("b"), pod("c")], {"nodes": {"c": DISK_FULL}}, id="disk-fills"),
+        pytest.param(
+            [pod("b"), pod("c")],
+            {"nodes": {"b": {"labels": {"canary": "yes"}}}, "policy": {"waves": (SELECTED_CANARY,)}},
+            id="label-moves",
+        ),
+    ],
+)
+def test_postponed_canary_keeps_its_place_while_it_is_online(pods, state):
+    assert nodes_in_canary_wave(pods, postponed_in="canary", **state) == ["c"]
+
+
+def test_node_that_was_postponed_in_a_later_wave_does_not_become_a_canary():
+    assert nodes_in_canary_wave([pod("b"), pod("c")], postponed_in="rest") == ["b"]
 
 
 def test_only_a_carrier_that_had_a_trial_proves_security_updates():
