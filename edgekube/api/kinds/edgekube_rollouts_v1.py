@@ -134,8 +134,8 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     """Whether the node's pod was already failing before its update."""
     needs_repair: bool = False
     """Whether the node's fallback has failed, and no revision has worked there for a whole soak since."""
-    was_postponed: bool = False
-    """Whether the maintenance window closed during a change to the machine, which may be half complete."""
+    has_begun: bool = False
+    """Whether a change to the machine may have begun, and has neither passed its soak nor failed."""
     fallback_revision: str = ""
     """The last stable revision that worked on this node. The node returns to it after a failure."""
     fallback_failed: bool = False

@@ -4,9 +4,9 @@ They apply only to the carrier that `edgekube.api.edge.host_changes` describes. 
 do no I/O.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
-from edgekube.api.edge.host_changes import PACKAGE, Request, is_carrier, request_of
+from edgekube.api.edge.host_changes import PACKAGE, UPDATES, Request, is_carrier, request_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.helpers.node_labels import CONTROL_PLANE_LABELS
@@ -53,7 +53,7 @@ def with_server_waves(
     if len(servers) == len(affected):
         return servers
     workload = observed.workload
-    is_upgrade = _packages(workload, status.revision) - _packages(workload, status.previous_revision)
+    is_upgrade = _adds(workload, status.revision, kind=PACKAGE, since=status.previous_revision)
     return [*servers, *waves] if is_upgrade else [*waves, *servers]
 
 
@@ -66,17 +66,15 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
 
 
-def postponed_nodes(members: Mapping[str, Member], *, later_waves: Collection[str]) -> set[str]:
-    """Return the nodes of the open waves whose change waits, half complete, for the next window.
+def inherits_unproven_updates(workload: Workload, old: StagedRolloutStatus) -> bool:
+    """Return whether a new rollout installs security updates after those of `old` have passed no wave.
 
-    Such a node runs its old pod again, but its machine keeps the security updates. If another node took its
-    place in the wave, both would have updates that no reboot has proven.
+    They cannot be undone, so the machines that have begun to install them must go first again.
     """
-    return {
-        name
-        for name, member in members.items()
-        if member.before.was_postponed and member.before.wave not in later_waves
-    }
+    return not any(wave.phase == "Complete" for wave in old.waves) and all(
+        _adds(workload, revision, kind=UPDATES, since=old.stable_revision)
+        for revision in (old.revision, workload.revision)
+    )
 
 
 def catches_up_after_rollback(
@@ -135,6 +133,11 @@ def remaining_restart_seconds(observed: ObservedRollout, member: Member) -> floa
     return max(0.0, RESTART_SECONDS - elapsed)
 
 
-def _packages(workload: Workload, revision: str) -> set[str]:
+def _adds(workload: Workload, revision: str, *, kind: str, since: str) -> bool:
+    """Return whether a revision has a change of one kind that the revision `since` lacks."""
+    return bool(_change_ids(workload, revision, kind=kind) - _change_ids(workload, since, kind=kind))
+
+
+def _change_ids(workload: Workload, revision: str, *, kind: str) -> set[str]:
     request = request_of(workload.template_of(revision).metadata) if revision in workload.revisions else None
-    return {each.id for each in (request or Request()).changes if each.kind == PACKAGE}
+    return {each.id for each in (request or Request()).changes if each.kind == kind}

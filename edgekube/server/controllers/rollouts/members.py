@@ -357,7 +357,7 @@ def _has_left_before_reboot(observed: ObservedRollout, before: NodeProgress) -> 
     return (
         is_carrier(observed.workload.owner.metadata)
         and before.state in {"Downloading", "Waiting", "Switching"}
-        and (before.was_postponed or bool(report.reboot_required))
+        and (before.has_begun or bool(report.reboot_required))
     )
 
 

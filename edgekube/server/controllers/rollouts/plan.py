@@ -127,12 +127,10 @@ def plan(observed: ObservedRollout) -> Plan:
     early = {
         name for name, member in members.items() if member.before.wave in later and _has_guest(member, status)
     }
-    started = {name for name, member in members.items() if member.has_started} - early
-    started |= host_changes.postponed_nodes(members, later_waves=later)
     former = {name: wave for name, wave in status.former_waves.items() if wave in finished}
     former |= {node.name: node.wave for node in status.nodes if node.wave in finished}
     assigned = host_changes.assign_with_servers(
-        waves, _candidates(observed, members, started=started, former=former), current=current
+        waves, _candidates(observed, members, early=early, former=former), current=current
     )
     opened = {wave.name for wave in waves[: current + 1]}
     usable = {name for name, member in members.items() if member.outage is None}
@@ -391,13 +389,12 @@ def _candidates(
     observed: ObservedRollout,
     members: Mapping[str, Member],
     *,
-    started: Collection[str],
+    early: Collection[str],
     former: Mapping[str, str],
 ) -> list[Candidate]:
     """Return the nodes to assign to waves, and prefer those whose pods are already disturbed.
 
     The broken pods of a StatefulSet can use up `maxUnavailable`, so that no ready pod could test their fix.
-    `started` has the nodes that keep their place in the current wave.
     `former` has the members of the finished waves. One that returns must not count for a second wave.
     """
     workload = observed.workload
@@ -415,8 +412,9 @@ def _candidates(
             name=name,
             labels=member.node.metadata.labels,
             is_usable=member.outage is None,
-            has_started=name in started,
+            has_started=member.has_started and name not in early,
             wave=former.get(name, member.before.wave),
+            has_begun=member.before.has_begun,
             is_preferred=name in disturbed or any(replica.is_on_trial for replica in member.replicas),
             blocks_others=name in canaries or (name in broken and len(broken) >= workload.max_unavailable),
             needs_repair=member.needs_repair,

@@ -5,7 +5,7 @@ The functions in this module do no I/O.
 
 from collections.abc import Mapping
 
-from edgekube.api.edge.host_changes import is_postponed
+from edgekube.api.edge.host_changes import is_carrier
 from edgekube.api.edge.pod_rollouts import DOWNLOAD_BLOCKED, DOWNLOAD_FAILED, ROLLED_BACK
 from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, UNSCHEDULABLE
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -78,7 +78,7 @@ def node_progress(
         else _settled_boot(observed, member),
         was_down=member.was_down,
         needs_repair=member.needs_repair,
-        was_postponed=not has_soaked and _was_postponed(member),
+        has_begun=not (has_soaked or member.failure) and _has_begun(observed, member, decision=decision),
         fallback_revision=member.fallback,
         fallback_failed=member.must_go_back and (is_stuck or member.before.fallback_failed),
     )
@@ -89,9 +89,14 @@ def is_soak_over(observed: ObservedRollout, member: Member) -> bool:
     return member.is_testing and member.is_ready_for(observed.soak_seconds)
 
 
-def _was_postponed(member: Member) -> bool:
-    pods = (pod for replica in member.replicas for pod in (replica.pod, *replica.successors))
-    return member.before.was_postponed or any(map(is_postponed, pods))
+def _has_begun(observed: ObservedRollout, member: Member, *, decision: Decision) -> bool:
+    """Return whether a machine may have a part of its change, which outlasts the pod that has applied it."""
+    is_switching = decision.state == "Switching" and decision.reason != "Canceling"
+    return member.before.has_begun or (
+        is_carrier(observed.workload.owner.metadata)
+        and member.is_testing
+        and (member.has_started or is_switching)
+    )
 
 
 def _settled_boot(observed: ObservedRollout, member: Member) -> str:

@@ -679,13 +679,13 @@ def _decisions(status: StagedRolloutStatus) -> object:
         status.replacements.values()
     )
     going_back = {node.name for node in status.nodes if node.reason == NOT_DOWNLOADED.reason}
-    # The same plan deletes the postponed pod, which is the only evidence.
-    postponed = {node.name for node in status.nodes if node.was_postponed}
+    # The pod that changes a machine can be evicted before the next plan has seen it.
+    begun = {node.name for node in status.nodes if node.has_begun}
     return (
         replace(status, message="", waves=(), nodes=()),
         finished,
         recreating,
         going_back,
-        postponed,
+        begun,
         _failed_nodes(status),
     )

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.staged_rollouts import writes_to_claim, writes_to_host
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
-from edgekube.server.controllers.rollouts import summary
+from edgekube.server.controllers.rollouts import host_changes, summary
 from edgekube.server.controllers.rollouts.health import is_pull_delayed
 from edgekube.server.controllers.rollouts.members import LOST
 from edgekube.server.controllers.rollouts.observed import ObservedRollout, attempt_id, is_in_progress
@@ -170,6 +170,15 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         if replica.revision == old.revision
         or (replica.trial and replica.trial.id == attempt_id(old, old.revision))
     }
+    nodes = [
+        _after_edit(workload, node, old=old, is_updated=node.name in updated, keeps_images=keeps_images)
+        if is_edit
+        else _restarted(node, old)
+        for node in old.nodes
+    ]
+    if host_changes.inherits_unproven_updates(workload, old):
+        begun = {node.name for node in old.nodes if node.has_begun}
+        nodes = [replace(node, has_begun=node.name in begun) for node in nodes]
     status = replace(
         status,
         repeats=old.repeats + (workload.revision in old.revisions and workload.revision != stable),
@@ -185,12 +194,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         else old.data_revisions,
         started_at=observed.timestamp,
         waves=(),
-        nodes=tuple(
-            _after_edit(workload, node, old=old, is_updated=node.name in updated, keeps_images=keeps_images)
-            if is_edit
-            else _restarted(node, old)
-            for node in old.nodes
-        ),
+        nodes=tuple(nodes),
     )
     if (
         keeps_images

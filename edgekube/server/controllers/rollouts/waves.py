@@ -22,6 +22,8 @@ class Candidate(NamedTuple):
     """Whether the node runs the new revision, is switching to it, or has failed to."""
     wave: str
     """The wave that the node was assigned to before, or ""."""
+    has_begun: bool = False
+    """Whether its machine may have a part of the change. It then comes first, even if it is not usable."""
     is_preferred: bool = False
     """Whether the node gets a free place before other nodes do."""
     blocks_others: bool = False
@@ -62,16 +64,20 @@ def assign_waves(waves: Sequence[Wave], nodes: Sequence[Candidate], *, current: 
 def _fill(wave: Wave, free: Sequence[Candidate], *, size: int) -> list[Candidate]:
     """Return the members of an unfinished wave, beginning with those that have started."""
     started = [node for node in free if node.has_started]
+    begun = [node for node in free if node.has_begun and not node.has_started]
     awaits_repair = any(node.awaits_repair and _is_selected(wave, node) for node in free)
 
     def may_join(node: Candidate) -> bool:
         return node.blocks_others or (awaits_repair and node.needs_repair) or _is_selected(wave, node)
 
-    others = sorted(
-        (node for node in free if not node.has_started and may_join(node)),
-        key=lambda node: (not node.is_usable, not node.is_preferred, node.wave != wave.name, node.name),
-    )
-    return started + others[: max(0, size - len(started))]
+    def preference(node: Candidate) -> tuple[bool, bool, bool, str]:
+        return not node.is_usable, not node.is_preferred, node.wave != wave.name, node.name
+
+    others = [node for node in free if not (node.has_started or node.has_begun) and may_join(node)]
+    waiting = sorted(begun, key=preference) + sorted(others, key=preference)
+    # A wave whose selector no longer matches any node must not get a stand-in beside a node that has begun.
+    places = max(size, 1) if begun else size
+    return started + waiting[: max(0, places - len(started))]
 
 
 def _with_stand_in(
@@ -82,7 +88,9 @@ def _with_stand_in(
     The stand-in replaces a member that has not started, so the wave grows only if it is empty. It comes from
     the earliest possible wave, because owners put their most important nodes last.
     """
-    if any(node.is_usable for node in members) or (members and members[-1].has_started):
+    if any(node.is_usable for node in members) or any(
+        node.has_started or node.has_begun for node in members[-1:]
+    ):
         return members
 
     def preference(node: Candidate) -> tuple[list[bool], bool, str]:

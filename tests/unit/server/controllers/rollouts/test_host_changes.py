@@ -35,6 +35,7 @@ from tests.support.rollout_states import (
 )
 
 DEFERRED = {"type": f"{CONTAINER_CAUSE_PREFIX}main", "status": "True", "reason": "ImagePullDeferred"}
+CANARY_LABEL = {"labels": {"canary": "yes"}}
 DISK_FULL = {"conditions": [{"type": "DiskPressure", "status": "True"}]}
 SERVER = {"labels": {"node-role.kubernetes.io/control-plane": "true"}}
 SELECTED_CANARY = Wave(
@@ -215,37 +216,69 @@ def test_postponed_canary_is_not_replaced_even_before_it_reports_the_need_for_a_
     assert (status.reason, actions(result)) == ("NodeLost", {})
 
 
-def nodes_in_canary_wave(pods, *, postponed_in, **state):
-    """Plan security updates after the window has closed before the reboot of node c."""
-    state = observed(pods, "updates", **{"nodes": {}} | state)
-    waiting = NodeProgress(name="c", state="Waiting", wave=postponed_in, was_postponed=True)
-    status = replace(plan(state).status, nodes=(waiting,))
-    result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status)))
-    return [node.name for node in result.status.nodes if node.wave == "canary"]
+def status_after_start(pods, kind="updates", **state):
+    """Return the status after the label has made node c the canary."""
+    labeled = {"nodes": {"c": CANARY_LABEL}, "policy": {"waves": (SELECTED_CANARY,)}}
+    return plan(observed([pod("b"), *pods], kind, **labeled | state)).status
+
+
+def first_wave(status, pods=(), kind="updates", **state):
+    """Return the nodes of the first wave, when no pod shows any more that node c has begun its change."""
+    state = observed(pods or [pod("b"), pod("c")], kind, **{"nodes": {}} | state)
+    result = plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status))).status
+    return [node.name for node in result.nodes if node.wave == result.waves[0].name]
+
+
+STARTS = {
+    "switch-planned": [announced("c")],
+    "on-trial": [announced("c"), successor("c")],
+    "postponed": [carrier(announced("c", "OutsideWindow")), carrier(successor("c", "Trial"), exit_code=75)],
+}
+LABEL_MOVED = {"nodes": {"b": CANARY_LABEL}, "policy": {"waves": (SELECTED_CANARY,)}}
+DISTURBANCES = {
+    "preferred-node-returns": {
+        "pods": [pod("b"), successor("b", revision="old", update_id="old-0"), pod("c")]
+    },
+    "disk-fills": {"nodes": {"c": DISK_FULL}},
+    "label-moves": LABEL_MOVED,
+    "label-is-removed-while-disk-is-full": {
+        "nodes": {"c": DISK_FULL},
+        "policy": {"waves": (replace(SELECTED_CANARY, nodes="50%"),)},
+    },
+    "wave-is-inserted": {"policy": {"waves": (Wave(name="lab", nodes=1), SELECTED_CANARY)}},
+}
+
+
+@pytest.mark.parametrize("kind", ["updates", "settings"])
+@pytest.mark.parametrize("start", STARTS)
+@pytest.mark.parametrize("disturbance", DISTURBANCES)
+def test_canary_that_has_begun_its_change_keeps_its_place(kind, start, disturbance):
+    status = status_after_start(STARTS[start], kind)
+    assert first_wave(status, kind=kind, **DISTURBANCES[disturbance]) == ["c"]
+
+
+def test_canary_that_has_only_downloaded_its_change_is_replaced():
+    assert first_wave(status_after_start([pod("c")]), **LABEL_MOVED) == ["b"]
+
+
+def test_nodes_that_have_begun_do_not_enlarge_a_wave():
+    nodes = tuple(NodeProgress(name=name, state="Waiting", wave="rest", has_begun=True) for name in "bc")
+    assert first_wave(replace(status_after_start([pod("c")]), nodes=nodes)) == ["b"]
 
 
 @pytest.mark.parametrize(
-    ("pods", "state"),
-    [
-        pytest.param(
-            [pod("b"), successor("b", revision="old", update_id="old-0"), pod("c")],
-            {},
-            id="preferred-node-returns",
-        ),
-        pytest.param([pod("b"), pod("c")], {"nodes": {"c": DISK_FULL}}, id="disk-fills"),
-        pytest.param(
-            [pod("b"), pod("c")],
-            {"nodes": {"b": {"labels": {"canary": "yes"}}}, "policy": {"waves": (SELECTED_CANARY,)}},
-            id="label-moves",
-        ),
-    ],
+    ("kind", "finished", "expected"),
+    [("updates", (), "c"), ("updates", ("canary",), "b"), ("settings", (), "b")],
 )
-def test_postponed_canary_keeps_its_place_while_it_is_online(pods, state):
-    assert nodes_in_canary_wave(pods, postponed_in="canary", **state) == ["c"]
+def test_retry_begins_with_the_node_that_has_unproven_updates(kind, finished, expected):
+    waves = tuple(WaveStatus(name=name, phase="Complete") for name in finished)
+    aborted = replace(status_after_start(STARTS["postponed"], kind), phase="RolledBack", waves=waves)
+    assert first_wave(aborted, kind=kind, spec={"attempt": 1}, **LABEL_MOVED) == [expected]
 
 
-def test_node_that_was_postponed_in_a_later_wave_does_not_become_a_canary():
-    assert nodes_in_canary_wave([pod("b"), pod("c")], postponed_in="rest") == ["b"]
+def test_owner_can_choose_another_canary_after_a_failure():
+    failed = status_after_start([announced("c"), carrier(successor("c", "RolledBack"), exit_code=1)])
+    assert first_wave(failed, spec={"attempt": 1}, **LABEL_MOVED) == ["b"]
 
 
 def test_only_a_carrier_that_had_a_trial_proves_security_updates():

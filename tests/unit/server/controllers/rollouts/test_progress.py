@@ -81,9 +81,9 @@ def test_boot_is_recorded_when_it_no_longer_excuses_a_restart(age, boot):
 @pytest.mark.parametrize(
     ("before", "age", "after"), [(True, 59, True), (True, 60, False), (False, 59, False)]
 )
-def test_postponed_trial_is_remembered_until_the_node_has_soaked(before, age, after):
-    status = stored("a", "Updated", was_postponed=before)
-    assert progress(observe([pod("a", "new")], status=status, age=age)).was_postponed is after
+def test_host_change_is_remembered_until_the_node_has_soaked(before, age, after):
+    status = stored("a", "Updated", has_begun=before)
+    assert progress(observe([pod("a", "new")], status=status, age=age)).has_begun is after
 
 
 @pytest.mark.parametrize(("pin", "reason"), [("old", ""), ("typo", "UnknownRevision"), ("new", "Requested")])

@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from edgekube.api.edge.host_changes import NAME, NAMESPACE
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.errors import Cause, Conflict, Forbidden, ServiceUnavailable
 from edgekube.api.kinds import core_v1 as core
@@ -26,7 +27,6 @@ from tests.support.controllers.offline_context import offline_context, record_wr
 from tests.support.rollout_states import (
     NO_TRIALS,
     announced,
-    carrier,
     node,
     observe,
     owner,
@@ -88,13 +88,25 @@ async def test_no_pod_changes_unless_the_status_was_stored(rollout):
         "failed node": ([announced("a", "DownloadFailed"), pod("b")], 2),
         "finished wave": ([pod("a", "new"), pod("b", "new")], 2),
         "pod to recreate": ([pod("a", waiting="ErrImagePull"), pod("b")], 2),
-        "running host change": ([*PODS[:2], carrier(successor("a", "Trial"))], 1),
-        "postponed host change": ([*PODS[:2], carrier(successor("a", "Trial"), exit_code=75)], 2),
     },
 )
 async def test_only_progress_is_stored_with_a_delay(rollout, pods, writes):
     await rollout.reconcile(PODS)
     await rollout.reconcile([*pods, pod("c")])
+    assert rollout.writer.update.call_count == writes
+
+
+@cases("reason, writes", {"download": ("Downloading", 1), "switch": ("Downloaded", 2)})
+async def test_start_of_a_host_change_is_stored_at_once(rollout, reason, writes):
+    namespace = core_v1.Namespace(metadata=meta_v1.ObjectMeta(name=NAMESPACE))
+    policy = RolloutPolicy(
+        metadata=meta_v1.ObjectMeta(name="careful", namespace=NAMESPACE), spec=RolloutPolicySpec()
+    )
+    rollout.informers.of(core.NAMESPACES).set(namespace)
+    rollout.informers.of(ROLLOUT_POLICIES).set(policy)
+    host_changes = replace(owner(), metadata=replace(owner().metadata, namespace=NAMESPACE, name=NAME))
+    await rollout.reconcile(PODS, owner=host_changes)
+    await rollout.reconcile([announced("a", reason), *PODS[1:]], owner=host_changes)
     assert rollout.writer.update.call_count == writes
 
 
