@@ -231,6 +231,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The finished wave of each node that has left the waves, by node name. It returns to that wave."""
     absent_nodes: dict[str, str] = msgspec.field(default_factory=dict)
     """The fallback revision of each tainted node that has lost a DaemonSet's pod, by node name."""
+    unproven_nodes: tuple[str, ...] = ()
+    """The nodes that began security updates which then passed no wave. They get the next ones first."""
     replacements: dict[str, str] = msgspec.field(default_factory=dict)
     """The node of each pod that may have to be created again, by pod name.
 

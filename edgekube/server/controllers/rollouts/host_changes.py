@@ -6,6 +6,8 @@ do no I/O.
 
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from edgekube.api.edge.host_changes import PACKAGE, UPDATES, Request, is_carrier, request_of
 from edgekube.api.edge.pod_rollouts import ROLLED_BACK
 from edgekube.api.helpers.conditions import find_condition
@@ -66,15 +68,23 @@ def assign_with_servers(waves: Sequence[Wave], nodes: Sequence[Candidate], *, cu
     return servers | assign_waves(shared, others, current=sum(wave in shared for wave in waves[:current]))
 
 
-def inherits_unproven_updates(workload: Workload, old: StagedRolloutStatus) -> bool:
-    """Return whether a new rollout installs security updates after those of `old` have passed no wave.
+def with_unproven_nodes(
+    workload: Workload, status: StagedRolloutStatus, *, old: StagedRolloutStatus
+) -> StagedRolloutStatus:
+    """Return the status of a new rollout, with the nodes whose security updates have passed no wave.
 
-    They cannot be undone, so the machines that have begun to install them must go first again.
+    These updates cannot be undone. Their nodes are therefore remembered through any other change, and go
+    first in the next rollout that installs security updates. `old` is the status of the previous rollout.
     """
-    return not any(wave.phase == "Complete" for wave in old.waves) and all(
-        _adds(workload, revision, kind=UPDATES, since=old.stable_revision)
-        for revision in (old.revision, workload.revision)
+    has_passed = any(wave.phase == "Complete" for wave in old.waves)
+    is_unproven = not has_passed and _adds(workload, old.revision, kind=UPDATES, since=old.stable_revision)
+    unproven = tuple(
+        node.name for node in old.nodes if node.name in old.unproven_nodes or (is_unproven and node.has_begun)
     )
+    if not _adds(workload, status.revision, kind=UPDATES, since=old.stable_revision):
+        return replace(status, unproven_nodes=unproven)
+    nodes = tuple(replace(node, has_begun=True) if node.name in unproven else node for node in status.nodes)
+    return replace(status, nodes=nodes, unproven_nodes=())
 
 
 def catches_up_after_rollback(

@@ -92,10 +92,10 @@ def is_soak_over(observed: ObservedRollout, member: Member) -> bool:
 def _has_begun(observed: ObservedRollout, member: Member, *, decision: Decision) -> bool:
     """Return whether a machine may have a part of its change, which outlasts the pod that has applied it."""
     is_switching = decision.state == "Switching" and decision.reason != "Canceling"
+    # The start of a node that has an outage can be a guess, which must end when the node returns.
+    has_started = member.has_started and not member.outage
     return member.before.has_begun or (
-        is_carrier(observed.workload.owner.metadata)
-        and member.is_testing
-        and (member.has_started or is_switching)
+        is_carrier(observed.workload.owner.metadata) and member.is_testing and (has_started or is_switching)
     )
 
 

@@ -170,15 +170,6 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         if replica.revision == old.revision
         or (replica.trial and replica.trial.id == attempt_id(old, old.revision))
     }
-    nodes = [
-        _after_edit(workload, node, old=old, is_updated=node.name in updated, keeps_images=keeps_images)
-        if is_edit
-        else _restarted(node, old)
-        for node in old.nodes
-    ]
-    if host_changes.inherits_unproven_updates(workload, old):
-        begun = {node.name for node in old.nodes if node.has_begun}
-        nodes = [replace(node, has_begun=node.name in begun) for node in nodes]
     status = replace(
         status,
         repeats=old.repeats + (workload.revision in old.revisions and workload.revision != stable),
@@ -194,8 +185,14 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         else old.data_revisions,
         started_at=observed.timestamp,
         waves=(),
-        nodes=tuple(nodes),
+        nodes=tuple(
+            _after_edit(workload, node, old=old, is_updated=node.name in updated, keeps_images=keeps_images)
+            if is_edit
+            else _restarted(node, old)
+            for node in old.nodes
+        ),
     )
+    status = host_changes.with_unproven_nodes(workload, status, old=old)
     if (
         keeps_images
         and old.reason == "Aborted"

@@ -276,6 +276,27 @@ def test_retry_begins_with_the_node_that_has_unproven_updates(kind, finished, ex
     assert first_wave(aborted, kind=kind, spec={"attempt": 1}, **LABEL_MOVED) == [expected]
 
 
+def test_unproven_updates_are_remembered_until_the_next_ones_start():
+    def after(status, **state):
+        state = observed([pod("b"), pod("c")], "updates", **LABEL_MOVED | state)
+        return plan(dataclasses.replace(state, rollout=replace(state.rollout, status=status))).status
+
+    undone = after(status_after_start(STARTS["postponed"]), revision="old")
+    other_change = after(undone, revision="older")
+    assert [node.name for node in other_change.nodes if node.wave == "canary"] == ["b"]
+    repeated = after(other_change)
+    assert [node.name for node in repeated.nodes if node.wave == "canary"] == ["c"]
+    assert repeated.unproven_nodes == ()
+
+
+def test_unrelated_need_for_a_reboot_does_not_keep_a_node_in_its_wave():
+    report = {"annotations": {OS_UPDATES_ANNOTATION: '{"rebootRequired": true}'}}
+    waiting = stored("c", "Waiting", wave="canary")
+    offline = status_after_start([pod("c")], nodes={"c": CANARY_LABEL | OFFLINE | report}, status=waiting)
+    assert offline.reason == "NodeLost"
+    assert first_wave(offline, **LABEL_MOVED) == ["b"]
+
+
 def test_owner_can_choose_another_canary_after_a_failure():
     failed = status_after_start([announced("c"), carrier(successor("c", "RolledBack"), exit_code=1)])
     assert first_wave(failed, spec={"attempt": 1}, **LABEL_MOVED) == ["b"]
