@@ -289,6 +289,25 @@ def test_unproven_updates_are_remembered_until_the_next_ones_start():
     assert repeated.unproven_nodes == ()
 
 
+def test_node_that_has_begun_another_kind_of_change_does_not_get_updates_first():
+    assert first_wave(replace(status_after_start(STARTS["on-trial"]), revision="older"), **LABEL_MOVED) == [
+        "b"
+    ]
+
+
+def test_canary_that_cancels_an_earlier_trial_has_not_begun():
+    status = status_after_start([pod("c"), successor("c", revision="old", update_id="old-0")])
+    assert [(node.reason, node.has_begun) for node in status.nodes if node.name == "c"] == [
+        ("Canceling", False)
+    ]
+
+
+def test_node_that_starts_with_the_stable_revision_has_not_begun():
+    complete = {"phase": "Complete", "stable_revision": "new", "tested_revision": "new"}
+    (node,) = plan(observed([pod("b", "new")], nodes={}, status=complete)).status.nodes
+    assert not node.has_begun
+
+
 def test_unrelated_need_for_a_reboot_does_not_keep_a_node_in_its_wave():
     report = {"annotations": {OS_UPDATES_ANNOTATION: '{"rebootRequired": true}'}}
     waiting = stored("c", "Waiting", wave="canary")

@@ -118,3 +118,15 @@ def test_only_a_broken_node_takes_the_place_of_one_that_awaits_its_repair():
         other._replace(name="d", labels=labels),
     ]
     assert assign_waves(waves, nodes, current=0) == {"a": "rest", "b": "pilot", "c": "rest", "d": "pilot"}
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_node_that_has_begun_takes_only_one_place(has_started):
+    nodes = fleet(a={"has_begun": True, "has_started": has_started})
+    assigned = assign_waves((Wave(name="canary", nodes=2), Wave(name="rest")), nodes, current=0)
+    assert [name for name, wave in assigned.items() if wave == "canary"] == ["a", "b"]
+
+
+def test_wave_without_places_stays_empty_if_no_node_has_begun():
+    waves = (Wave(name="canary", nodes=1), Wave(name="empty", nodes=0), Wave(name="rest"))
+    assert "empty" not in assign_waves(waves, fleet(), current=0).values()
