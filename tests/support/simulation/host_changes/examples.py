@@ -47,6 +47,12 @@ HOST_EXAMPLES = {
         (0, "patch_hosts"), (4.5, "power_cut"), size=1, seconds=400, closed_seconds=(120, 720)
     ),
     "window-closes-during-installation": _example((0, "patch_hosts"), size=2, closed_seconds=(60, 720)),
+    "other-canary-before-reboot": _example(
+        (0, "patch_hosts"), (90, "choose_other_canary"), size=2, closed_seconds=(60, 720)
+    ),
+    "canary-evicted-before-reboot": _example(
+        (0, "patch_hosts"), (90, "fill_disk_of_canary"), size=2, seconds=100, closed_seconds=(60, 720)
+    ),
     "node-joins-after-updates": _example((0, "join_after_updates"), size=2, closed_seconds=(180, 720)),
     "updates-fail-on-node-that-joins": _example((0, "join_after_updates"), size=2, effect=Effect.CRASH),
     "refused-package-after-abort": _example(

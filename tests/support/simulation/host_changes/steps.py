@@ -2,16 +2,17 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 from edgekube.api.edge.host_changes import PACKAGE, SETTINGS, UPDATES
 from edgekube.api.edge.staged_rollouts import abort_patch, resume_patch
 from edgekube.api.kinds.core_v1 import NODES
-from edgekube.api.kinds.edgekube_rollouts_v1 import STAGED_ROLLOUTS
+from edgekube.api.kinds.edgekube_rollouts_v1 import ROLLOUT_POLICIES, STAGED_ROLLOUTS
 from edgekube.api.resource import Key
 from edgekube.install.host_changes.manifests import EXCLUSION_LABEL
 from tests.support.simulation.determinism import now
-from tests.support.simulation.faults import cut_power
-from tests.support.simulation.host_changes.fleet import FINAL_PHASES, ROLLOUT_KEY
+from tests.support.simulation.faults import cut_power, full_disk
+from tests.support.simulation.host_changes.fleet import FINAL_PHASES, KEY, ROLLOUT_KEY
 from tests.support.simulation.host_changes.machine import STATES, Flaw
 from tests.support.simulation.scenario import NotApplicable, StepKinds, require
 from tests.support.simulation.versions import DISCONNECTING, Effect
@@ -44,6 +45,12 @@ async def _wait_for(find):
         require(now() < deadline)
         await asyncio.sleep(1)
     return found
+
+
+async def _machine_before_reboot(world):
+    """Return a machine that has installed its security updates, but has not rebooted yet."""
+    machine, *_ = await _wait_for(lambda: [each for each in world.fleet.machines if each.needs_reboot])
+    return machine
 
 
 @HOST_STEPS.add(weight=3, is_release=True)
@@ -143,3 +150,21 @@ async def join_after_updates(world, step):
     world.nodes[step.node].flaws = dict.fromkeys(fleet.submitted_at, _flaw(step.behavior))
     fleet.machines.append(world.nodes[step.node])
     await label(None)
+
+
+@HOST_STEPS.add(weight=0)
+async def choose_other_canary(world, step):
+    """Make the first wave select another node, while its canary waits for the reboot after its updates."""
+    await _machine_before_reboot(world)
+    waves = [{"name": "canary", "nodes": 1, "nodeSelector": {"matchLabels": {"canary": "true"}}}]
+    async with world.owner(f"chooses {step.node} as the canary") as client:
+        await client.patch(NODES, Key("", step.node), {"metadata": {"labels": {"canary": "true"}}})
+        await client.patch(ROLLOUT_POLICIES, KEY, {"spec": {"waves": waves}})
+
+
+@HOST_STEPS.add(weight=0)
+async def fill_disk_of_canary(world, step):
+    """Evict the carrier of a canary that waits for the reboot after its updates."""
+    canary = await _machine_before_reboot(world)
+    world.fleet.disturb()
+    await full_disk(world, replace(step, nodes=(canary.name,)))
