@@ -79,6 +79,7 @@ class Cluster:
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
+            await process.communicate()
         return process.returncode, out.decode()
 
     async def run(self, *command, code=0, **more):

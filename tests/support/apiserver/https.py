@@ -56,6 +56,7 @@ class Cluster:
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
+            await process.communicate()
         text = (out + err).decode()
         assert process.returncode == code, text
         return text
