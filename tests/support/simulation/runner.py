@@ -116,6 +116,8 @@ async def _perform_steps(world, oracle):
         try:
             await STEP_GROUPS[group][step.kind].perform(world, step)
         except NotApplicable:
+            if world.scenario.name:
+                oracle.fail("example_runs_its_steps", f"The step {step.kind} did not apply.")
             return
         world.counts[group, step.kind] += 1
 
