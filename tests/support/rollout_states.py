@@ -28,8 +28,38 @@ WINDOW = MaintenanceWindow(hours="02:00-03:00")
 CANARY = (Wave(name="canary", nodes=1),)
 TIMES = {"ready_timeout_seconds": 90, "min_ready_seconds": 10}
 OFFLINE = {"ready": False}
+FIRST_REVISION = {"phase": "Complete", "stable_revision": "new", "tested_revision": ""}
+"""The stored status of a new workload, whose revision has no waves."""
 NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
 """A change for which pods must be recreated."""
+_COMPLETE = {
+    "phase": "Complete",
+    "revision": "new",
+    "testedRevision": "new",
+    "needsPods": True,
+    "configObstacle": "",
+    "reason": "",
+    "message": "It is stable.",
+    "nodes": [],
+}
+_LATE = {"nodes": [{"name": "barn", "state": "Downloading"}]}
+_UNTESTED = _COMPLETE | {"testedRevision": ""}
+COMPLETE_STATUSES = {
+    "done": (_COMPLETE, "Complete", "It is stable."),
+    "has never worked": (_UNTESTED, "Progressing", "has not worked on any node yet"),
+    "needs no pods": (_UNTESTED | {"needsPods": False}, "Complete", "It is stable."),
+    "missing ConfigMap": (_COMPLETE | {"configObstacle": "It is missing."}, "Blocked", "It is missing."),
+    "has just soaked": (
+        _UNTESTED | {"nodes": [{"name": "barn", "state": "Updated", "soaked": True}]},
+        "Complete",
+        "It is stable.",
+    ),
+    "node catches up": (_COMPLETE | _LATE, "Progressing", "Node barn is downloading."),
+    "node cannot catch up": (_COMPLETE | _LATE | {"reason": "Stalled"}, "Blocked", "Node barn is"),
+    "node is offline": (_COMPLETE | {"nodes": [{"name": "barn", "state": "Offline"}]}, "Complete", "stable"),
+    "failed while catching up": (_COMPLETE | {"reason": "TooManyFailures"}, "Failed", "It is stable."),
+}
+"""Statuses whose waves are complete, with the phase and a part of the message that each view must show."""
 
 
 def node(name, *, ready=True, taints=(), boot_id="", conditions=(), **metadata):

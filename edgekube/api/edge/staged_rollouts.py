@@ -1,11 +1,11 @@
-"""Names the objects of a staged rollout, and builds the merge patches that control a StagedRollout.
+"""Names the objects of a staged rollout, interprets its status, and builds the merge patches that control it.
 
 The command line sends these patches, and other clients can send the same ones.
 """
 
 from hashlib import sha256
 
-from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
+from edgekube.api.kinds.edgekube_rollouts_v1 import ReportedPhase, StagedRollout, StagedRolloutStatus
 from edgekube.api.types import core_v1
 from edgekube.lib.json_types import JsonObject
 
@@ -43,6 +43,39 @@ def rollout_name(workload_kind: str, workload_name: str) -> str:
     if len(name) <= MAX_NAME_LENGTH:
         return name
     return name[: MAX_NAME_LENGTH - 10] + sha256(name.encode()).hexdigest()[:10]
+
+
+def update_state(status: StagedRolloutStatus) -> tuple[ReportedPhase, str]:
+    """Return how far the nodes have got with their update, and a message. Their pods need not be ready."""
+    if status.config_obstacle:
+        return "Blocked", status.config_obstacle
+    if status.phase != "Complete":
+        return status.phase or "Progressing", status.message
+    if status.reason == "TooManyFailures":
+        return "Failed", status.message
+    # A revision is stable before it runs everywhere, for example after `undo` or `unpin`.
+    if late := next((node for node in status.nodes if node.state not in FINAL_NODE_STATES), None):
+        message = f"{status.message} Node {late.name} is {late.state.lower()}. {late.message}"
+        return "Blocked" if status.reason else "Progressing", message.rstrip()
+    return "Complete", status.message
+
+
+def is_untested(status: StagedRolloutStatus) -> bool:
+    """Return whether a workload needs pods, and its current revision has not worked on any node."""
+    has_worked = status.tested_revision == status.revision or any(node.soaked for node in status.nodes)
+    return status.needs_pods and not has_worked
+
+
+def reported_state(status: StagedRolloutStatus) -> tuple[ReportedPhase, str]:
+    """Return the phase and the message for kubectl and MQTT. The web page's rollout.js has the same rules.
+
+    A revision without waves, such as the first one, has the stored phase Complete before any pod starts.
+    """
+    phase, message = update_state(status)
+    if phase == "Complete" and is_untested(status):
+        advice = "If this lasts, run: edgekube status"
+        return "Progressing", f"Revision {status.revision} has not worked on any node yet. {advice}"
+    return phase, message
 
 
 def writes_to_claim(spec: core_v1.PodSpec) -> bool:

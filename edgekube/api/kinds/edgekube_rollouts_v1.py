@@ -13,6 +13,8 @@ from edgekube.api.resource import Resource
 from edgekube.api.types import meta_v1
 
 Phase = Literal["Progressing", "Paused", "Blocked", "Complete", "RolledBack"]
+ReportedPhase = Literal[Phase, "Failed"]
+"""The phase that users see. It also covers the work that remains after the last wave."""
 WavePhase = Literal["Pending", "Updating", "Soaking", "Complete", "RolledBack"]
 NodeState = Literal[
     "Pending", "Downloading", "Waiting", "Switching", "Updated", "Failed", "Reverting", "Offline", "Pinned"
@@ -188,7 +190,10 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     policy: str = ""
     """The name of the RolloutPolicy."""
     phase: Literal[Phase, ""] = ""
-    """Progressing, Paused, Blocked, Complete or RolledBack. It is empty until the first status is written."""
+    """Progressing, Paused, Blocked, Complete or RolledBack. It is empty until the first status is written.
+
+    Complete means that no wave remains. The column PHASE of kubectl get also covers the pods.
+    """
     reason: str = ""
     """The reason for the phase, in CamelCase."""
     message: str = ""
@@ -207,6 +212,8 @@ class StagedRolloutStatus(_Value, frozen=True, kw_only=True):
     """The revisions that have been stable, oldest first. An undo changes the order only if it completes."""
     tested_revision: str = ""
     """The latest stable revision that has worked on any node. It is the first fallback of a new node."""
+    needs_pods: bool = False
+    """Whether the workload has replicas or selects a node. Its revision must then work on some node."""
     waves_deferred: bool = False
     """Whether the revision was released without pods. Its waves start when the workload needs several."""
     withdrawn_revisions: tuple[str, ...] = ()

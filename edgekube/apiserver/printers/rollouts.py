@@ -3,7 +3,10 @@
 from datetime import datetime
 from typing import Any
 
-from edgekube.api.kinds.edgekube_rollouts_v1 import LAST_WAVE, RolloutPolicySpec
+import msgspec
+
+from edgekube.api.edge.staged_rollouts import reported_state
+from edgekube.api.kinds.edgekube_rollouts_v1 import LAST_WAVE, RolloutPolicySpec, StagedRolloutStatus
 from edgekube.apiserver.printers.base import AGE, NONE, Printer, age, columns, integer, name
 from edgekube.lib.json_types import JsonObject
 
@@ -25,20 +28,20 @@ def policy_cells(policy: JsonObject, now: datetime) -> list[Any]:
 
 def rollout_cells(rollout: JsonObject, now: datetime) -> list[Any]:
     """Return the table row for a StagedRollout."""
-    status = rollout.get("status", {})
-    nodes = status.get("nodes", ())
-    states = [node.get("state") for node in nodes]
-    unfinished = (wave.get("name") for wave in status.get("waves", ()) if wave.get("phase") != "Complete")
+    status = msgspec.convert(rollout.get("status", {}), StagedRolloutStatus)
+    phase, message = reported_state(status)
+    states = [node.state for node in status.nodes]
+    updated = sum(node.revision == status.revision and node.reason != "NotReady" for node in status.nodes)
     return [
         name(rollout),
-        status.get("phase", NONE),
-        next(unfinished, NONE),
-        f"{sum(node.get('revision') == status.get('revision') for node in nodes)}/{len(nodes)}",
+        phase if status.phase else NONE,
+        next((wave.name for wave in status.waves if wave.phase != "Complete"), NONE),
+        f"{updated}/{len(status.nodes)}",
         states.count("Failed"),
         states.count("Offline"),
         age(rollout, now),
-        status.get("policy", NONE),
-        status.get("message", ""),
+        status.policy or NONE,
+        message,
     ]
 
 

@@ -13,7 +13,7 @@ import msgspec
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_rollouts import only_downloads, replacement_of
 from edgekube.api.edge.problems import ListedProblem
-from edgekube.api.edge.staged_rollouts import FINAL_NODE_STATES, NODE_OFFLINE
+from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, update_state
 from edgekube.api.errors import Forbidden, StatusError
 from edgekube.api.helpers import selectors
 from edgekube.api.helpers.conditions import has_condition
@@ -88,7 +88,7 @@ def state_of(target: Target, evidence: Evidence) -> tuple[str, str]:
     """Return the phase of a workload's rollout, and a sentence that explains it."""
     workload = target.workload
     if target.rollout and not _awaits_pods(target.rollout.status, workload, pods=evidence.pods):
-        return _staged_state(target.rollout.status)
+        return update_state(target.rollout.status)
     if workload.status is None or workload.status.observed_generation != workload.metadata.generation:
         return "Progressing", "The server has not processed the latest change yet."
     if not (remaining := remaining_work(workload)):
@@ -107,24 +107,10 @@ def _waiting_state(target: Target, evidence: Evidence, *, remaining: str) -> tup
     return "Progressing", f"{remaining} If this lasts, run: edgekube status" if target.rollout else remaining
 
 
-def _staged_state(staged: StagedRolloutStatus) -> tuple[str, str]:
-    if staged.config_obstacle:
-        return "Blocked", staged.config_obstacle
-    if staged.phase != "Complete":
-        return staged.phase, staged.message
-    if staged.reason == "TooManyFailures":
-        return "Failed", staged.message
-    # A revision is stable before it runs everywhere, for example after `undo` or `unpin`.
-    if late := next((node for node in staged.nodes if node.state not in FINAL_NODE_STATES), None):
-        message = f"{staged.message} Node {late.name} is {late.state.lower()}. {late.message}"
-        return "Blocked" if staged.reason else "Progressing", message.rstrip()
-    return "Complete", staged.message
-
-
 def _is_released(target: Target) -> bool:
     """Return whether no pod awaits an update. Until then, a problem may be one that the update fixes."""
     if target.rollout:
-        return _staged_state(target.rollout.status)[0] == "Complete"
+        return update_state(target.rollout.status)[0] == "Complete"
     status = target.workload.status
     if isinstance(status, DaemonSetStatus):
         return (status.updated_number_scheduled or 0) >= status.current_number_scheduled
@@ -141,7 +127,7 @@ def _is_excused(node: NodeProgress) -> bool:
 
 def _awaits_pods(staged: StagedRolloutStatus, workload: Workload, *, pods: Sequence[Pod]) -> bool:
     """Return whether a complete rollout lacks ready pods, other than those on offline or failed nodes."""
-    if _staged_state(staged)[0] != "Complete":
+    if update_state(staged)[0] != "Complete":
         return False
     working = [node for node in staged.nodes if not _is_excused(node)]
     if not working or any(node.reason == "NotReady" for node in working):

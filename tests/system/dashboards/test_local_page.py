@@ -41,6 +41,7 @@ from tests.support.dashboards import (
     until,
 )
 from tests.support.e2e.harness import BIN
+from tests.support.rollout_states import COMPLETE_STATUSES
 from tests.support.volume_states import add_volume
 from tests.system.dashboards.browser import check_accessibility, chromium, confirm, expect, navigate, visit
 
@@ -546,6 +547,21 @@ async def test_dashboard_shows_a_staged_rollout_by_wave_and_node_and_controls_it
         await rollout.get_by_role("button", name="Retry").click()
         await confirm(page, "Retry")
         assert ((await spec()).attempt, (await spec()).aborted_revision) == (1, "")
+
+
+@pytest.mark.usefixtures("_shop")
+async def test_dashboard_shows_a_rollout_as_complete_only_if_nothing_remains_to_be_done(
+    fleet, dashboard_url, browser
+):
+    await fleet.roll_out("shop", phase="Progressing")
+    async with visit(browser, dashboard_url, failing_requests=True) as page:
+        await navigate(page, "/workload/default/deployment/shop", "shop")
+        for name, (status, phase, text) in COMPLETE_STATUSES.items():
+            await fleet.roll_out("shop", **status, policy=name)
+            await expect(page.locator(".rollout")).to_contain_text(f"with the policy {name}")
+            label = phase.replace("Progressing", "In progress")
+            await expect(page.locator(".rollout > .status b")).to_have_text(f"{label}.")
+            await expect(page.locator(".rollout > .status")).to_contain_text(text)
 
 
 async def test_dashboard_shows_the_protection_and_the_problems_of_volumes(fleet, open_dashboard, browser):

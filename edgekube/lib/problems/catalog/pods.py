@@ -208,8 +208,7 @@ ENTRIES = {
     ),
     "RolloutBlocked": Entry(
         summary="has a blocked rollout",
-        remedy="Remove the cause that the message names, for example by creating the missing RolloutPolicy. "
-        "Show the rollout:",
+        remedy="Remove the cause that the message names. Show the state of each node:",
         command="kubectl -n {namespace} describe stagedrollout {rollout}",
         docs="pods.md#a-staged-rollout-was-rolled-back-or-is-blocked",
         variants={

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.edge.pushed_images import namespace_repository
-from edgekube.api.edge.staged_rollouts import rollout_name, writes_to_host
+from edgekube.api.edge.staged_rollouts import is_untested, rollout_name, writes_to_host
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_not_admitted
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
@@ -529,15 +529,16 @@ class RolloutReconciler:
         for node in status.nodes:
             if node.state == "Failed" and node.name not in known:
                 self._events.warning(owner, "NodeUpdateFailed", f"Node {node.name}: {node.message}")
-        if (status.revision, status.phase) == (old.revision, old.phase):
+        phase = _event_phase(status)
+        if (status.revision, phase) == (old.revision, _event_phase(old)):
             return
-        if status.phase == "RolledBack":
+        if phase == "RolledBack":
             self._events.warning(owner, "RolloutRolledBack", status.message)
-        elif status.phase == "Blocked":
+        elif phase == "Blocked":
             self._events.warning(owner, "RolloutBlocked", status.message)
-        elif status.phase == "Complete":
+        elif phase == "Complete":
             self._events.normal(owner, "RolloutComplete", f"Revision {status.revision} is stable")
-        elif status.phase == "Progressing":
+        elif phase == "Progressing":
             self._events.normal(owner, "RolloutProgressing", f"Rolling out revision {status.revision}")
 
     async def _apply(
@@ -665,6 +666,11 @@ def _unwanted(rollout: StagedRollout) -> set[str]:
     """Return the withdrawn revisions that are neither a node's fallback nor its pin."""
     fallbacks = (node.fallback_revision for node in rollout.status.nodes)
     return set(rollout.status.withdrawn_revisions).difference(fallbacks, rollout.spec.pins.values())
+
+
+def _event_phase(status: StagedRolloutStatus) -> str:
+    """Return the phase that events announce. A node that catches up later causes no further event."""
+    return "Progressing" if status.phase == "Complete" and is_untested(status) else status.phase
 
 
 def _failed_nodes(status: StagedRolloutStatus) -> set[str]:

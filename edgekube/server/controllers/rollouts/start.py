@@ -145,6 +145,7 @@ def _status_of_revision(observed: ObservedRollout, replicas: Sequence[Replica]) 
         revisions=dict(workload.revisions),
         attempt=rollout.spec.attempt,
         images=images_of(workload, workload.revision),
+        needs_pods=bool(replicas or workload.missing > 0 or workload.daemon_nodes or workload.tainted_nodes),
     )
     if old.revision == workload.revision and old.attempt == rollout.spec.attempt:
         return status

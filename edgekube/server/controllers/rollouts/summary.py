@@ -120,9 +120,11 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
             "To skip the remaining waves, run `edgekube rollout promote`."
         )
         return Halt("Progressing", "WaitingForNodes", message)
+    offline = next((node for node in members if node.state == "Offline"), None)
+    cause = f" Node {offline.name}: {offline.message}" if offline else ""
     message = (
-        f"No node of wave {wave} can test the new revision. Wait until one is online and schedulable, pin "
-        "those nodes, or skip the waves with `edgekube rollout promote`."
+        f"No node of wave {wave} can test the new revision.{cause} Wait until one is online and schedulable, "
+        "pin those nodes, or skip the waves with `edgekube rollout promote`."
         if members
         else "No node can test the new revision. It must select an online node that has a pod and no pin."
     )
@@ -140,6 +142,7 @@ def _completion(status: StagedRolloutStatus, halt: Halt | None) -> str:
         or node.reason == "Unchanged"
         or (node.state, node.wave, node.revision) == ("Pending", "", status.previous_revision)
         for node in status.nodes
+        if node.reason != "NotReady"
     )
     message = f"Revision {status.revision} is stable and runs on {updated} of {len(status.nodes)} nodes."
     return f"{message} {halt.message}" if halt else message

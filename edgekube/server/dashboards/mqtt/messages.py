@@ -211,8 +211,8 @@ class RolloutState(_Payload, frozen=True, kw_only=True):
 
     workload: str
     """The workload, as `KIND/NAMESPACE.NAME`."""
-    phase: rollouts.Phase
-    """The progress of the rollout."""
+    phase: rollouts.ReportedPhase
+    """The progress of the rollout. `Failed` means that too many nodes failed while they were catching up."""
     reason: str
     """The reason for the phase, or an empty string."""
     message: str

@@ -11,6 +11,7 @@ from typing import Any, Literal
 import msgspec
 
 from edgekube.api.edge.problems import ListedProblem, ProblemList
+from edgekube.api.edge.staged_rollouts import reported_state
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import (
     Board,
@@ -149,11 +150,12 @@ def plan_workload(
 def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: DashboardTopics) -> Retained:
     """Return the retained MQTT messages that describe a staged rollout, as payloads by topic."""
     status = rollout.status
+    phase, message = reported_state(status)
     state = RolloutState(
         workload=f"{status.workload_kind.lower()}/{rollout.metadata.namespace}.{status.workload_name}",
-        phase=status.phase or "Progressing",
+        phase=phase,
         reason=status.reason,
-        message=printable(status.message, 2 * MAX_MESSAGE),
+        message=printable(message, 2 * MAX_MESSAGE),
         revision=status.revision,
         images=status.images,
         since=status.started_at,

@@ -8,7 +8,8 @@ import { groupBy } from "./tasks.js";
 import { count, plural } from "./words.js";
 
 const MAX_ROWS = 20;
-const PHASES = { Progressing: ["gone", "In progress"], Paused: ["autonomous", "Paused"], Blocked: ["critical", "Blocked"], Complete: ["healthy", "Complete"], RolledBack: ["critical", "Rolled back"] };
+const PHASES = { Progressing: ["gone", "In progress"], Paused: ["autonomous", "Paused"], Blocked: ["critical", "Blocked"], Complete: ["healthy", "Complete"], RolledBack: ["critical", "Rolled back"], Failed: ["critical", "Failed"] };
+const FINAL_STATES = ["Updated", "Failed", "Offline", "Pinned"];
 /* The level of each node state. Nodes are listed in this order, so those that need attention come first. */
 const LEVELS = { Failed: "critical", Reverting: "warning", Switching: "gone", Downloading: "gone", Waiting: "gone", Offline: "autonomous", Pinned: "autonomous", Pending: "gone", Updated: "healthy" };
 const STATES = Object.keys(LEVELS);
@@ -43,8 +44,20 @@ function Wave({ wave: { name, phase, total = 0, updated = 0, failed = 0, offline
 const Node = ({ node }) => html`<li><div><b>${state.namespace ? node.name : html`<a href="#/board/${node.name}">${node.name}</a>`}</b><small>${node.wave}</small></div>
   <div>${node.message}</div><div><span class="status"><${StatusLight} level=${LEVELS[node.state]} />${node.state}</span><small>${node.reason !== node.state && node.reason}</small></div></li>`;
 
+/* Return the phase and the message to show. The rules are those of reported_state in api/edge/staged_rollouts.py. */
+function reportedState({ phase, reason, message = "", configObstacle, revision, testedRevision, needsPods, nodes = [] }) {
+  if (configObstacle) return ["Blocked", configObstacle];
+  if (phase !== "Complete") return [phase, message];
+  if (reason === "TooManyFailures") return ["Failed", message];
+  const late = nodes.find((node) => !FINAL_STATES.includes(node.state));
+  if (late) return [reason ? "Blocked" : "Progressing", `${message} Node ${late.name} is ${late.state.toLowerCase()}. ${late.message ?? ""}`];
+  const hasWorked = testedRevision === revision || nodes.some((node) => node.soaked);
+  return needsPods && !hasWorked ? ["Progressing", `Revision ${revision} has not worked on any node yet.`] : [phase, message];
+}
+
 function Progress({ rollout }) {
-  const { phase, message, policy, images = [], waves = [], nodes = [] } = rollout.status, [level, text] = PHASES[phase];
+  const { policy, images = [], waves = [], nodes = [] } = rollout.status;
+  const [phase, message] = reportedState(rollout.status), [level, text] = PHASES[phase];
   const sorted = [...nodes].sort((a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || ORDER.compare(a.name, b.name));
   const shown = state.showsAllRows ? sorted : sorted.filter((node) => node.state !== "Updated").slice(0, MAX_ROWS);
   const hidden = [...groupBy(sorted.slice(shown.length), (node) => node.state)].map(([name, own]) => `${count(own.length)} ${name.toLowerCase()}`);

@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
-from edgekube.api.edge.staged_rollouts import abort_patch
+from edgekube.api.edge.staged_rollouts import POLICY_ANNOTATION, abort_patch, reported_state
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import key_of
 from tests.support.rollouts import CRASHING, GOOD, KINDS, MISTYPED, OLD, Fleet, start_fleet, until
+from tests.support.simulated_cluster import template
 from tests.support.simulated_cluster_fixtures import api_config, cluster
 
 __all__ = ["api_config", "cluster"]
@@ -66,3 +67,21 @@ async def test_stable_revision_outlives_its_pods_and_replaces_a_deleted_pod_afte
         lambda: [pod for pod in cluster.pods("app") if pod.metadata.uid != deleted.metadata.uid], 60
     )
     assert [(pod.spec.containers[0].image, pod.metadata.generation) for pod in created] == [(OLD, 1)]
+
+
+@pytest.mark.parametrize("kind", ["DaemonSet", "Deployment"])
+async def test_first_revision_is_announced_as_complete_only_after_it_has_worked(cluster, kind):
+    fleet = Fleet(cluster, kind)
+    await fleet.add_boards(1)
+    await fleet.create_policy()
+    spec = {"selector": {"matchLabels": {"app": "app"}}, "template": template("app", image=MISTYPED)}
+    metadata = {"annotations": {POLICY_ANNOTATION: "careful"}}
+    await cluster.create(fleet.resource, "app", metadata=metadata, spec=spec)
+    await asyncio.sleep(30)
+    assert reported_state(fleet.status)[0] == "Progressing"
+    assert not await cluster.events("RolloutComplete")
+
+    fleet.boards["pi000"].machine.pull_errors.clear()
+    await until(lambda: reported_state(fleet.status)[0] == "Complete")
+    await asyncio.sleep(5)
+    assert len(await cluster.events("RolloutComplete")) == 1

@@ -1,7 +1,9 @@
 """Tests when a wave counts as finished, and what the status of a rollout reports."""
 
 from edgekube.api.kinds.edgekube_rollouts_v1 import NodeProgress, StagedRolloutStatus
+from edgekube.server.controllers.rollouts.plan import plan
 from edgekube.server.controllers.rollouts.summary import Evidence, Halt, summarize
+from tests.support.rollout_states import CANARY, FIRST_REVISION, OFFLINE, observe, pod
 from tests.support.tables import cases
 
 
@@ -55,3 +57,24 @@ def test_failure_after_the_end_of_a_rollout_is_reported():
     status = summary("Soaked", "Failed", current=2, phase="Complete", halt=halt)
     assert (status.phase, status.reason) == ("Complete", "TooManyFailures")
     assert status.message.endswith("runs on 1 of 2 nodes. A node failed.")
+
+
+def test_stable_revision_does_not_run_on_a_node_whose_pod_is_not_ready():
+    pods = [pod("a", "new"), pod("b", "new", waiting="ErrImagePull")]
+    assert "runs on 1 of 2 nodes" in plan(observe(pods, status=FIRST_REVISION)).status.message
+
+
+@cases(
+    "state, cause",
+    {
+        "offline": (OFFLINE, "The node is offline"),
+        "full disk": (
+            {"conditions": [{"type": "DiskPressure", "status": "True"}]},
+            "The node's disk is full",
+        ),
+    },
+)
+def test_wave_without_a_usable_node_names_a_node_and_its_cause(state, cause):
+    status = plan(observe([pod("a")], policy={"waves": CANARY}, nodes={"a": state})).status
+    assert (status.phase, status.reason) == ("Blocked", "NoUsableNode")
+    assert f"Node a: {cause}" in status.message

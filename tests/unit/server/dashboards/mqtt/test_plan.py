@@ -6,12 +6,15 @@ import msgspec
 import pytest
 
 from edgekube.api.edge.problems import CLUSTER, ListedProblem
+from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, BoardWorkload
 from edgekube.api.types import apps_v1, meta_v1
 from edgekube.lib.problems import Problem, Subject
-from edgekube.server.dashboards.mqtt.plan import plan_board, plan_fleet, plan_workload
+from edgekube.server.dashboards.mqtt.plan import plan_board, plan_fleet, plan_rollout, plan_workload
 from edgekube.server.dashboards.mqtt.topics import DashboardTopics, TopicSubject
 from edgekube.server.health.list_plan import plan_list
+from tests.support.rollout_states import COMPLETE_STATUSES
+from tests.support.tables import cases
 
 TOPICS = DashboardTopics("farm")
 WEB = TopicSubject("deployment", "shop.web")
@@ -132,3 +135,11 @@ def test_updates_have_a_state_and_entities_even_if_they_are_unknown(count, reboo
     assert (state(messages)["securityUpdates"], state(messages)["rebootRequired"]) == (count, reboot)
     device = next(json.loads(payload) for topic, payload in messages.items() if topic.endswith("/config"))
     assert {"securityUpdates", "rebootRequired", "version"} <= device["components"].keys()
+
+
+@cases("status, phase, text", COMPLETE_STATUSES)
+def test_rollout_is_complete_only_if_nothing_remains_to_be_done(status, phase, text):
+    rollout = msgspec.convert({"status": status}, StagedRollout)
+    found = state(plan_rollout(TopicSubject("rollout", "shop.deployment-web"), rollout, topics=TOPICS))
+    assert found["phase"] == phase
+    assert text in found["message"]
