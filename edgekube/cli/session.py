@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from edgekube.api.errors import Forbidden
 from edgekube.cli.parsing import UsageError
@@ -16,6 +16,10 @@ from edgekube.client.errors import KubeconfigError
 from edgekube.client.rest import JSON, RestClient
 from edgekube.install import fixed_settings
 
+if TYPE_CHECKING:
+    from edgekube.api.resource import Object, Resource
+
+T = TypeVar("T", bound="Object")
 LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
 """The admin kubeconfig of a server on this machine. It is used if the user has no other kubeconfig."""
 BOARD = Path("/run/edgekube-node/kubeconfig")
@@ -156,6 +160,13 @@ class Session:
     def path(self, ref: ResourceRef, *, all_namespaces: bool = False) -> str:
         """Return the URL path of a resource type or an object, by default in the session's namespace."""
         return ref.resource.path("" if all_namespaces else self.namespace, ref.name)
+
+
+def list_objects(session: Session, resource: "Resource[T]", namespace: str = "") -> list[T]:
+    """Return the decoded objects of a resource in one namespace, or in all."""
+    import msgspec  # noqa: PLC0415 - the built-in kubectl commands start faster without it
+
+    return [msgspec.convert(each, resource.type) for each in session.get(resource.path(namespace))["items"]]
 
 
 @contextmanager

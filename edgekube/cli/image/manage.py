@@ -12,12 +12,12 @@ from edgekube.api.edge.pushed_images import (
     pushed_image_name,
     pushed_image_names,
 )
+from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
-from edgekube.api.types import core_v1
 from edgekube.cli.names import get_object, listed_namespace, node_name, require_namespace, select
 from edgekube.cli.output import add_output, print_listing
 from edgekube.cli.parsing import UsageError, describe
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 
 HEADER = ("NAMESPACE", "IMAGE", "DIGEST", "PLATFORMS", "SIZE", "COPIES", "PUSHED")
 SHORT_DIGEST_LENGTH = 12
@@ -72,7 +72,7 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
         print_listing(options, items, ("IMAGE", "SIZE"), rows, empty="The node has reported no images.")
     else:
         namespace = listed_namespace(session, options)
-        items = [_record(each) for each in _pushed(session, namespace)]
+        items = [_record(each) for each in list_objects(session, PUSHED_IMAGES, namespace)]
         where = f"the namespace {namespace}. To see all namespaces, add -A" if namespace else "the cluster"
         print_listing(
             options, items, HEADER, list(map(_row, items)), empty=f"No image was pushed to {where}."
@@ -82,11 +82,10 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
 def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Delete pushed images. If one of them is unknown or in use, none is deleted."""
     require_namespace(session, session.namespace)
-    pushed = _pushed(session, session.namespace)
+    pushed = list_objects(session, PUSHED_IMAGES, session.namespace)
     selected = (select_image(text, pushed) for text in options.images)
     images = {each.metadata.name: each.spec.image for each in selected}
-    pods = [] if options.force else session.get(session.pods.path(session.namespace))["items"]
-    for pod in msgspec.convert(pods, list[core_v1.Pod]):
+    for pod in () if options.force else list_objects(session, PODS, session.namespace):
         if used := images.keys() & pushed_image_names(pod):
             raise UsageError(f"the pod {pod.metadata.name} uses {images[min(used)]}. Stop it, or add --force")
     for name, image in images.items():
@@ -106,10 +105,6 @@ def select_image(text: str, pushed: Sequence[PushedImage]) -> PushedImage:
     ]
     by_image = {each.spec.image: each for each in found}
     return by_image[select("pushed image", text, (each.spec.image for each in pushed), matches=by_image)]
-
-
-def _pushed(session: Session, namespace: str) -> list[PushedImage]:
-    return msgspec.convert(session.get(PUSHED_IMAGES.path(namespace))["items"], list[PushedImage])
 
 
 def _record(pushed: PushedImage) -> dict[str, Any]:

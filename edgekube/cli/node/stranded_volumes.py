@@ -4,19 +4,18 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import msgspec
-
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.edge.volume_inventories import Holding, describe_data
 from edgekube.api.errors import Forbidden
 from edgekube.api.helpers.persistent_volumes import is_stored_on_node
-from edgekube.api.kinds.edgekube_v1 import VolumeSummary
+from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUMES
+from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.api.types import core_v1
 from edgekube.cli.output import format_table
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.terminal import escape_controls, warn
 from edgekube.cli.volume.held_data import list_unclaimed
-from edgekube.cli.volume.manage import describe_protection, list_summaries
+from edgekube.cli.volume.manage import describe_protection
 from edgekube.cli.volume.requests import list_volumes
 
 
@@ -39,15 +38,15 @@ def find_stranded(session: Session, names: Collection[str]) -> list[StrandedVolu
         local = list_volumes(session)
         unclaimed = list_unclaimed(session)
     try:
-        volumes = session.get("/api/v1/persistentvolumes")["items"]
+        volumes = list_objects(session, PERSISTENT_VOLUMES)
         nodes = session.get("/api/v1/nodes")["items"] if volumes or unclaimed or local else ()
-        summaries = list_summaries(session)
+        summaries = list_objects(session, VOLUME_SUMMARIES)
     except Forbidden as error:
         warn(f"the volumes of the boards were not checked: {error}")
         return []
     metas = (node["metadata"] for node in nodes)
     return plan_stranded(
-        msgspec.convert(volumes, list[core_v1.PersistentVolume]),
+        volumes,
         summaries,
         leaving={meta["name"]: meta.get("labels", {}) for meta in metas if meta["name"] in names},
         unclaimed=unclaimed,

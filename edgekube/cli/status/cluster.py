@@ -19,13 +19,12 @@ from edgekube.api.edge.problems import ProblemList, shortened
 from edgekube.api.edge.pushed_images import PushedImage, repository_of
 from edgekube.api.errors import Forbidden, NotFound, StatusError
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
-from edgekube.api.kinds.edgekube_v1 import BOARDS, PUSHED_IMAGES, Board, VolumeSummary
+from edgekube.api.kinds.edgekube_v1 import BOARDS, PUSHED_IMAGES, VOLUME_SUMMARIES, Board, VolumeSummary
 from edgekube.cli.names import require_namespace
 from edgekube.cli.problem_list import read_problems
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.status.report import Count, StatusReport
 from edgekube.cli.terminal import escape_controls
-from edgekube.cli.volume.manage import list_summaries
 from edgekube.lib.problems import Subject
 
 
@@ -41,7 +40,7 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
     if namespace:
         require_namespace(session, namespace)
     try:
-        _add_nodes(report, msgspec.convert(session.get(BOARDS.path())["items"], list[Board]))
+        _add_nodes(report, list_objects(session, BOARDS))
     except Forbidden:
         report.rows["Nodes"] = "not checked, because you do not have permission to list nodes"
     is_ready = {
@@ -51,7 +50,7 @@ def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> 
     }
     _add_workloads(report, is_ready, namespace=namespace)
     try:
-        _add_volumes(report, list_summaries(session, namespace))
+        _add_volumes(report, list_objects(session, VOLUME_SUMMARIES, namespace))
     except Forbidden:
         report.rows["Volumes"] = "not counted, because you do not have permission to list them"
     if not namespace and report.counts.get("nodes", Count(0, 0)).total > 1:
@@ -66,8 +65,7 @@ def read_recovery(session: Session) -> str:
     if not copies.holders:
         return text
     # Images that are marked as unused count too, because that mark can be an hour out of date.
-    pushed = msgspec.convert(session.get(PUSHED_IMAGES.path())["items"], list[PushedImage])
-    pushed = [each for each in pushed if not _belongs_to_carrier(each)]
+    pushed = [each for each in list_objects(session, PUSHED_IMAGES) if not _belongs_to_carrier(each)]
     if not pushed:
         return text
     url = ""

@@ -4,17 +4,14 @@ import argparse
 from collections.abc import Iterable
 from contextlib import suppress
 
-import msgspec
-
 from edgekube.api.edge.local_volumes import LocalVolume, VolumeNodeStatus, primary_of, report_of
 from edgekube.api.edge.volume_settings import ALLOW_CONVERSION, DELETION_WARNING
 from edgekube.api.errors import NotFound
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PODS
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1
 from edgekube.cli.confirmation import confirm
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.volume.requests import claim_of
 
 
@@ -27,7 +24,7 @@ def confirm_conversion(
     names = [
         str(key_of(pod))
         for namespace in sorted({each.namespace for each in claims})
-        for pod in msgspec.convert(session.get(PODS.path(namespace))["items"], list[core_v1.Pod])
+        for pod in list_objects(session, PODS, namespace)
         if pod.status.phase == "Running"
         and pod.spec.restart_policy not in {"Never", "OnFailure"}
         and any(key in claims for key, _ in pod_claims(pod))

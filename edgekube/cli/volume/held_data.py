@@ -3,7 +3,6 @@
 import argparse
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -20,14 +19,14 @@ from edgekube.api.helpers.persistent_volumes import Claim, without_binding_annot
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.edgekube_v1 import VOLUME_INVENTORIES
-from edgekube.api.resource import Object, Resource, key_of
+from edgekube.api.resource import key_of
 from edgekube.api.types import meta_v1
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import node_name
 from edgekube.cli.output import format_table
 from edgekube.cli.parsing import describe
 from edgekube.cli.progress import Progress, poll
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.requests import (
     POLL_SECONDS,
@@ -41,7 +40,6 @@ from edgekube.cli.volume.requests import (
     with_siblings,
 )
 
-T = TypeVar("T", bound=Object)
 CLAIM_DELETION_SECONDS = 600.0
 WARNING = (
     "The app continues without the changes on other nodes, whose data stays listed. Turn off any of them "
@@ -68,14 +66,12 @@ def add_use_data(parser: argparse.ArgumentParser) -> None:
     add_yes(parser)
 
 
-def _list(session: Session, resource: Resource[T], *, namespace: str = "") -> list[T]:
-    return [msgspec.convert(each, resource.type) for each in session.get(resource.path(namespace))["items"]]
-
-
 def list_unclaimed(session: Session) -> list[Holding]:
     """Return the data for which its node has no role, newest first."""
-    inventories = _list(session, VOLUME_INVENTORIES)
-    return unclaimed_data(inventories, list_volumes(session), persistent=_list(session, PERSISTENT_VOLUMES))
+    inventories = list_objects(session, VOLUME_INVENTORIES)
+    return unclaimed_data(
+        inventories, list_volumes(session), persistent=list_objects(session, PERSISTENT_VOLUMES)
+    )
 
 
 def _table(found: Iterable[Holding]) -> str:
@@ -112,7 +108,7 @@ def _select(session: Session, options: argparse.Namespace, *, found: Iterable[Ho
 
 def run_use_data(session: Session, options: argparse.Namespace) -> None:
     """Make a claim use the data on one node."""
-    found = _select(session, options, found=holdings(_list(session, VOLUME_INVENTORIES)))
+    found = _select(session, options, found=holdings(list_objects(session, VOLUME_INVENTORIES)))
     # The node may also retain the data of a deleted claim with the same name.
     found = [each for each in found if each.data.is_forgotten] or found
     if len({each.data.volume for each in found}) > 1:
@@ -155,13 +151,13 @@ def _use_without_volume(session: Session, options: argparse.Namespace, *, holdin
     if holding.data.is_unreadable:
         raise VolumeError(f"{holding.node} reports only {describe_data(holding.data)}")
     key = holding.data.claim
-    claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=key.namespace)
+    claims = list_objects(session, PERSISTENT_VOLUME_CLAIMS, key.namespace)
     bound = next((each for each in claims if key_of(each) == key and each.spec.volume_name), None)
     warning = f"The claim {key} will use this data."
     if bound:
         warning += f" Its pods are deleted, and its present volume {bound.spec.volume_name} is retained."
     confirm(options, f"{_table([holding])}\n{warning}\n{WARNING}")
-    for inventory in _list(session, VOLUME_INVENTORIES):
+    for inventory in list_objects(session, VOLUME_INVENTORIES):
         rivals = {each.path for each in inventory.status.data if each.claim == key}
         selected = tuple(path for path in inventory.spec.selected if path not in rivals)
         if inventory.metadata.name == holding.node:
@@ -181,7 +177,7 @@ def _create_again(session: Session, claim: Claim) -> None:
     retain = {"spec": {"persistentVolumeReclaimPolicy": "Retain"}}
     session.patch(PERSISTENT_VOLUMES.path("", claim.spec.volume_name), retain)
     session.client.request("DELETE", PERSISTENT_VOLUME_CLAIMS.path(meta.namespace, meta.name))
-    for pod in _list(session, PODS, namespace=meta.namespace):
+    for pod in list_objects(session, PODS, meta.namespace):
         if any(key == key_of(claim) for key, _ in pod_claims(pod)):
             with suppress(NotFound):
                 session.client.request("DELETE", PODS.path(*key_of(pod)))
@@ -189,7 +185,7 @@ def _create_again(session: Session, claim: Claim) -> None:
     with Progress("Waiting for the pods to stop"):
         for attempt in poll(CLAIM_DELETION_SECONDS, interval=POLL_SECONDS, note=note):
             with attempt:
-                claims = _list(session, PERSISTENT_VOLUME_CLAIMS, namespace=meta.namespace)
+                claims = list_objects(session, PERSISTENT_VOLUME_CLAIMS, meta.namespace)
                 if all(each.metadata.uid != meta.uid for each in claims):
                     break
         else:

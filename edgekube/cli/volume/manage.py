@@ -12,7 +12,7 @@ from edgekube.cli.names import require_namespace
 from edgekube.cli.output import TABLE, add_output, format_cell, print_listing, table_rows
 from edgekube.cli.parsing import add_namespace, describe
 from edgekube.cli.problem_list import drop_silenced
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.held_data import print_unclaimed
 from edgekube.cli.volume.requests import (
@@ -137,11 +137,6 @@ def _notes(summary: VolumeSummary) -> Iterator[str]:
         yield f"{claim} has other data that was set aside in {location}"
 
 
-def list_summaries(session: Session, namespace: str = "") -> list[VolumeSummary]:
-    """Return the summaries of the volumes in one namespace, or in all namespaces."""
-    return msgspec.convert(session.get(VOLUME_SUMMARIES.path(namespace))["items"], list[VolumeSummary])
-
-
 def describe_protection(summary: VolumeSummary, *, without: Collection[str] = ()) -> str:
     """Return a phrase that lists a volume's backup and its copies, except those on the nodes in `without`."""
     parts = [
@@ -196,7 +191,7 @@ def _perform(session: Session, options: argparse.Namespace, *, action: Action, w
         affected = with_siblings(session, volume) if action == "UseStandby" else [volume]
         summaries = [
             each
-            for each in list_summaries(session, volume.spec.claim_namespace)
+            for each in list_objects(session, VOLUME_SUMMARIES, volume.spec.claim_namespace)
             if any(each.volume == other.metadata.name for other in affected)
         ]
         facts = "".join(

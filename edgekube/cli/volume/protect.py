@@ -12,14 +12,13 @@ from edgekube.api.edge.volume_settings import (
     annotation_mistakes,
 )
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS
-from edgekube.api.kinds.edgekube_v1 import VolumeSummary
+from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress, poll
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.cli.terminal import escape_controls
 from edgekube.cli.volume.conversion import confirm_conversion
-from edgekube.cli.volume.manage import list_summaries
 from edgekube.cli.volume.requests import (
     POLL_SECONDS,
     VolumeError,
@@ -151,7 +150,7 @@ def _wait_for_copies(
     with Progress("Waiting for the first copy") as progress:
         for attempt in poll(timeout_seconds or math.inf, interval=POLL_SECONDS, note=hint):
             with attempt:
-                listed = list_summaries(session, volumes[0].spec.claim_namespace)
+                listed = list_objects(session, VOLUME_SUMMARIES, volumes[0].spec.claim_namespace)
                 summaries = [each for each in listed if each.volume in names]
                 obstacle = next(filter(None, (copy_obstacle(each, count) for each in summaries)), "")
                 if len(summaries) < len(names):

@@ -24,7 +24,7 @@ from edgekube.cli.confirmation import add_yes
 from edgekube.cli.names import node_name, not_found, parse_name, select
 from edgekube.cli.parsing import UsageError, add_duration
 from edgekube.cli.progress import Progress, poll
-from edgekube.cli.session import Session
+from edgekube.cli.session import Session, list_objects
 from edgekube.lib.errors import EdgekubeError
 
 POLL_SECONDS = 0.5
@@ -80,7 +80,7 @@ def add_replacement_options(parser: argparse.ArgumentParser) -> None:
 
 def list_volumes(session: Session) -> list[LocalVolume]:
     """Return the LocalVolumes of all namespaces, including those whose claim was deleted."""
-    return msgspec.convert(session.get(LOCAL_VOLUMES.path(""))["items"], list[LocalVolume])
+    return list_objects(session, LOCAL_VOLUMES)
 
 
 def list_claims(session: Session) -> list[Claim]:
