@@ -18,7 +18,6 @@ from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH
 from edgekube.lib.net.hosts import is_loopback, url_host
 
 PORT = 8446
-ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -65,14 +64,16 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(session: Session, options: argparse.Namespace) -> None:
     """Serve the web dashboard locally until interrupted, or print its URL on the server."""
     # This also tests the connection, so that a kubeconfig error appears here and not in the browser.
-    is_whole_cluster = not options.namespace and _may_list(session, group="edgekube.io", resource="boards")
+    is_whole_cluster = not options.namespace and session.is_allowed(
+        verb="list", group="edgekube.io", resource="boards"
+    )
     namespace = "" if is_whole_cluster else session.namespace
     if namespace:
         require_namespace(session, namespace)
     if options.phone:
         _print_link(session, namespace)
         return
-    if namespace and not _may_list(session, resource="pods", namespace=namespace):
+    if namespace and not session.is_allowed(verb="list", resource="pods", namespace=namespace):
         raise UsageError(
             f"you do not have permission to list the pods in the namespace {namespace}. Select a "
             "namespace that you may view with --namespace, or ask an administrator for access"
@@ -80,11 +81,6 @@ def run(session: Session, options: argparse.Namespace) -> None:
     title = options.title or session.get(CLUSTER_NAME_PATH)["name"]
     session.client.close()
     _serve(session, options, namespace=namespace, title=title)
-
-
-def _may_list(session: Session, **attributes: str) -> bool:
-    review = {"spec": {"resourceAttributes": {"verb": "list", **attributes}}}
-    return bool(session.client.send("POST", ACCESS_REVIEWS, review)["status"]["allowed"])
 
 
 def _fragment(code: str, namespace: str) -> str:

@@ -132,6 +132,12 @@ class Session:
         """Return the names of the objects in the collection at a URL path."""
         return [item["metadata"]["name"] for item in self.get(path, METADATA_LIST)["items"] or ()]
 
+    def is_allowed(self, **attributes: str) -> bool:
+        """Return whether the user has a permission, given as the resourceAttributes of an access review."""
+        path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+        review = self.client.send("POST", path, {"spec": {"resourceAttributes": attributes}})
+        return bool(review["status"].get("allowed"))
+
     def refs(self, words: Sequence[str]) -> list[ResourceRef]:
         """Resolve arguments such as `pod/a pod/b`, `pod a b`, `pods,services` or `all`.
 

@@ -18,6 +18,7 @@ from edgekube.api.edge.join_tokens import (
     TokenTerms,
 )
 from edgekube.api.errors import Forbidden, NotFound
+from edgekube.api.helpers.annotations import annotations_of
 from edgekube.cli.admin import etcd
 from edgekube.cli.commands import Command
 from edgekube.cli.names import not_found
@@ -232,10 +233,14 @@ def _removed_holder(session: Session, name: str) -> str:
     with suppress(NotFound, Forbidden):
         path = f"/api/v1/namespaces/{node_names.NAMESPACE}/configmaps/{node_names.PREFIX}{name}"
         record = session.get(path).get("data", {})
-        with suppress(NotFound):
-            if KEY_ANNOTATION in session.get(f"/api/v1/nodes/{name}")["metadata"].get("annotations", {}):
-                return ""
-        return str(record.get(node_names.REQUEST, ""))
+        return "" if key_of_node(session, name) else str(record.get(node_names.REQUEST, ""))
+    return ""
+
+
+def key_of_node(session: Session, name: str) -> str:
+    """Return the key of the board that holds a node name, or "" if no board holds it."""
+    with suppress(NotFound):
+        return annotations_of(session.get(f"/api/v1/nodes/{name}")).get(KEY_ANNOTATION, "")
     return ""
 
 

@@ -4,7 +4,6 @@ import argparse
 
 from edgekube.api.edge import board_annotations
 from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
-from edgekube.api.errors import NotFound
 from edgekube.cli.node.join_requests import (
     REQUESTS,
     Application,
@@ -17,7 +16,7 @@ from edgekube.cli.node.stranded_volumes import find_stranded, stranded_table
 from edgekube.cli.parsing import UsageError, add_duration, argument_type, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
-from edgekube.cli.token import authority_hash
+from edgekube.cli.token import authority_hash, key_of_node
 from edgekube.config.values import node_name
 
 SIGNING_TIMEOUT_SECONDS = 15.0
@@ -214,7 +213,7 @@ def _approval_annotations(
             f"cannot name this board {name}, because it has already joined as the node {application.name}. "
             "To rename it, remove it and let it join again"
         )
-    holder = _key_of_node(session, name)
+    holder = key_of_node(session, name)
     if holder and not options.replace:
         raise UsageError(
             f"the name {name} belongs to another board. Choose another --name, or add --replace to "
@@ -224,14 +223,6 @@ def _approval_annotations(
         board_annotations.CHOSEN_NAME_ANNOTATION: name,
         board_annotations.REPLACES_ANNOTATION: holder,
     }
-
-
-def _key_of_node(session: Session, name: str) -> str:
-    try:
-        meta = session.get(f"/api/v1/nodes/{name}")["metadata"]
-    except NotFound:
-        return ""
-    return str(meta.get("annotations", {}).get(board_annotations.KEY_ANNOTATION, ""))
 
 
 def _wait_until_signed(session: Session, path: str, *, name: str) -> None:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.host_changes import ANNOTATION, IMAGE_PREFIX, NAME, NAMESPACE, UPDATES, Change, Request
 from edgekube.api.errors import AlreadyExists, Invalid
+from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.cli.image.push import wait_until_stored
 from edgekube.cli.names import Name, node_name, select
 from edgekube.cli.parsing import UsageError, add_duration
@@ -49,9 +50,7 @@ def new_change(session: Session, options: argparse.Namespace, *, kind: str) -> C
     if options.timeout <= 0:
         raise UsageError("--timeout must be longer than 0s")
     # The server enforces this too, but only after a package has been uploaded.
-    review = {"spec": {"resourceAttributes": {"verb": "*", "group": "*", "resource": "*"}}}
-    result = session.client.send("POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", review)
-    if not result["status"].get("allowed"):
+    if not session.is_allowed(verb="*", group="*", resource="*"):
         raise UsageError("only an administrator of the whole cluster can change its machines")
     known = included_nodes(session)
     nodes = tuple(sorted({select("node", name, known) for name in options.node}))
@@ -167,9 +166,11 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
         for attempt in poll(START_SECONDS, interval=workloads.POLL_SECONDS, note="Nothing was changed."):
             with attempt:
                 pods = session.get(f"/api/v1/namespaces/{NAMESPACE}/pods", labelSelector=SELECTOR)["items"]
-                prepared = {each["spec"].get("nodeName") for each in pods if _has_condition(each, condition)}
+                prepared = {
+                    each["spec"].get("nodeName") for each in pods if is_condition_true(each, condition)
+                }
                 online = {
-                    name for name, each in included_nodes(session).items() if _has_condition(each, "Ready")
+                    name for name, each in included_nodes(session).items() if is_condition_true(each, "Ready")
                 }
                 lacking = sorted(online.intersection(change.nodes or online) - prepared)
                 if prepared and not lacking:
@@ -180,11 +181,6 @@ def _await_pods(session: Session, change: Change, *, must_be_ready: bool) -> Non
         "A node needs the Debian package and room for one more pod. For the cause, run: edgekube status\n"
         f"{EXCLUSION_HINT}"
     )
-
-
-def _has_condition(item: Mapping[str, Any], name: str) -> bool:
-    conditions = item.get("status", {}).get("conditions", ())
-    return any((each["type"], each["status"]) == (name, "True") for each in conditions)
 
 
 def _push(session: Session, tag: str, *, packages: Mapping[str, Path]) -> str:

@@ -71,7 +71,7 @@ async def test_failing_carrier_refuses_only_the_first_change(cluster, edgekube, 
     if not is_first:
         await edgekube("node", "config", "max-pods=4")
         await edgekube("rollout", "abort", host_changes.CARRIER)
-    monkeypatch.setattr(host_changes, "_has_condition", is_met_unless_ready)
+    monkeypatch.setattr(host_changes, "is_condition_true", is_met_unless_ready)
     monkeypatch.setattr(host_changes, "START_SECONDS", 0.5 if is_first else 20)
     with pytest.raises(UsageError, match="does not run on pi-1") if is_first else nullcontext():
         await edgekube("node", "config", "max-pods=5")
