@@ -47,12 +47,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         default="",
         help="a field selector, such as status.phase=Running (default: all objects)",
     )
-    parser.add_argument(
-        "-o",
-        "--output",
-        choices=("json", "yaml", "name", "wide"),
-        help="the output format (default: a table)",
-    )
+    output.add_output(parser, "name", "wide")
     parser.add_argument("--no-headers", action="store_true", help="omit the header line of a table")
     parser.add_argument("--ignore-not-found", action="store_true", help="succeed if an object does not exist")
     parser.add_argument(

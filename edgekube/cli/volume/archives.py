@@ -15,6 +15,7 @@ from itertools import dropwhile
 from pathlib import Path, PureWindowsPath
 from typing import IO, Any, Self, cast
 
+from edgekube.cli.terminal import warn
 from edgekube.cli.volume.requests import VolumeError
 from edgekube.lib.formats.integers import MAX_INT64
 
@@ -152,7 +153,7 @@ def unpack(blocks: Iterator[bytes], root: Path) -> None:
             if deferred_bytes > MAX_DEFERRED_BYTES:
                 raise VolumeError("the volume has too many directories and links. Export it to a .tar file")
         else:
-            print(f"Warning: skipped the special file {member.name!r}", file=sys.stderr)
+            warn(f"skipped the special file {member.name!r}")
 
     _read(blocks, lambda _data: None, visit=create)
     for finish in reversed(deferred):
@@ -178,10 +179,9 @@ def _stays_inside(link: str, depth: int) -> bool:
 def _skip_link(path: str, link: str, *, name: str) -> None:
     if os.path.lexists(path):
         raise VolumeError(f"the node sent {name!r} both as a link and as another file")
-    print(
-        f"Warning: skipped the link {name!r} to {link!r}, which may point outside the copy. "
-        "To keep it, export to a .tar file",
-        file=sys.stderr,
+    warn(
+        f"skipped the link {name!r} to {link!r}, which may point outside the copy. "
+        "To keep it, export to a .tar file"
     )
 
 
