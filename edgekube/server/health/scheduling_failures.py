@@ -11,7 +11,7 @@ Otherwise, it is the cause that the scheduler reports for the node that came clo
 The functions in this module do no I/O.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -136,12 +136,8 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
             cause = "VolumeLost" if persistent_volumes.is_fully_bound(claim) else "VolumeMismatch"
             message = f'{name} needs the volume "{volume_name}", which does not exist.'
         elif claim.status.phase != "Bound" and (is_blamed or (event and not failure.message)):
-            nodes = [
-                node
-                for node in cluster.nodes
-                if matches_node(pod.spec, node.metadata.name, node.metadata.labels)
-                and not _unavailability(pod.spec, node)
-            ]
+            selected = _selected(pod.spec, cluster.nodes)
+            nodes = [node for node in selected if not _unavailability(pod.spec, node)]
             if found := binding_failure(claim, cluster.volumes, classes=cluster.classes, nodes=nodes):
                 return msgspec.structs.replace(found, since=failure.since)
             cause = (cause_of_event(event) if event else "") or "ClaimUnbound"
@@ -161,14 +157,15 @@ def _claim_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Probl
 
 def _joining_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem | None:
     """Return a failure if a pod selects only nodes whose resources are still unknown."""
-    joining = ""
-    for node in cluster.nodes:
-        if matches_node(pod.spec, node.metadata.name, node.metadata.labels):
-            if has_reported(node):
-                return None
-            joining = node.metadata.name
-    message = f"Node {joining} has not reported yet."
-    return restated(failure, "NodesUnavailable", message, node=joining) if joining else None
+    selected = _selected(pod.spec, cluster.nodes)
+    if not selected or any(map(has_reported, selected)):
+        return None
+    name = selected[-1].metadata.name
+    return restated(failure, "NodesUnavailable", f"Node {name} has not reported yet.", node=name)
+
+
+def _selected(spec: core_v1.PodSpec, nodes: Iterable[core_v1.Node]) -> list[core_v1.Node]:
+    return [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
 
 
 def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Problem) -> Problem:
@@ -176,7 +173,7 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Proble
     nodes = list(cluster.nodes)
     if not nodes:
         return restated(failure, "NoNodeToRunOn", "The cluster has no nodes.")
-    selected = [node for node in nodes if matches_node(pod.spec, node.metadata.name, node.metadata.labels)]
+    selected = _selected(pod.spec, nodes)
     requests = _requests(pod)
     suitable = selected
     for resource in filter(_is_device, requests):
@@ -205,7 +202,7 @@ def _node_failure(pod: core_v1.Pod, cluster: ObservedCluster, *, failure: Proble
 def selection_failure(owner: apps_v1.DaemonSet, nodes: Sequence[core_v1.Node]) -> Problem | None:
     """Return a failure if a DaemonSet would have no node even if all were healthy."""
     spec = owner.spec.template.spec
-    selected = [node for node in nodes if matches_node(spec, node.metadata.name, node.metadata.labels)]
+    selected = _selected(spec, nodes)
     if not nodes or any(_unavailability(spec, node) != "UntoleratedTaint" for node in selected):
         return None
     # Many add-ons include a DaemonSet for Windows, which no node of edgekube can run.
