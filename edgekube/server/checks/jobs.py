@@ -37,9 +37,7 @@ def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Proble
     try:
         schedule = cron.parse(spec.schedule, spec.time_zone, local=cluster.time_zone)
     except cron.CronError as error:
-        yield Problem(
-            subject=subject, reason="CronJobNotRunning", message=f"The schedule is invalid: {error}"
-        )
+        yield Problem(reason="CronJobNotRunning", message=f"The schedule is invalid: {error}")
         return
     last = parse_time(owner.status.last_schedule_time or owner.metadata.creation_timestamp)
     if (due := schedule.next(last)) is None:
@@ -59,7 +57,6 @@ def check_cron_job(owner: batch_v1.CronJob, cluster: Cluster) -> Iterator[Proble
         job = blocking[0].name if blocking else ""
         cause = f"Job {job} is still active." if job else cluster.last_warning(owner, "FailedCreate")
         yield Problem(
-            subject=subject,
             reason="CronJobNotRunning",
             message=f"The run at {format_time(due)} has not started. {cause}".strip(),
             variant="Blocked" if job else "",
@@ -95,7 +92,6 @@ def _started_at(job: batch_v1.Job) -> float:
 def _long_run(job: batch_v1.Job, subject: Subject) -> Problem:
     return Problem(
         reason="JobNotFinishing",
-        subject=subject,
         message=f"Job {job.metadata.name} has been active since {format_time(_started_at(job))}.",
         values={"job": job.metadata.name},
         caused_by=(subject,),

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from edgekube.api.edge.pod_config import ConfigObject
 from edgekube.api.edge.stamp import scope_of, source_of
 from edgekube.api.kinds.apps_v1 import DAEMON_SETS
-from edgekube.client.control.events import subject_of
 from edgekube.lib.problems import Problem
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.controllers.rollouts.contents.originals import (
@@ -22,7 +21,7 @@ _ANNOTATIONS = frozenset({OVERRIDES_ANNOTATION, *SCOPE_ANNOTATIONS.values()})
 def check_override(obj: ConfigObject, cluster: Cluster) -> Iterator[Problem]:
     """Yield a problem if a ConfigMap or Secret is meant to be an override, but no pod can get its values."""
     if not _ANNOTATIONS.isdisjoint(obj.metadata.annotations) and (message := _mistake(obj, cluster)):
-        yield Problem(subject=subject_of(obj), reason="OverrideUnused", message=message)
+        yield Problem(reason="OverrideUnused", message=message)
 
 
 def _mistake(obj: ConfigObject, cluster: Cluster) -> str:

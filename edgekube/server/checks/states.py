@@ -27,7 +27,6 @@ from edgekube.api.types import (
     policy_v1,
     storage_v1,
 )
-from edgekube.client.control.events import subject_of
 from edgekube.lib.clock import parse_time
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
@@ -178,12 +177,12 @@ def check_autoscaler_range(
     scaler: autoscaling_v2.HorizontalPodAutoscaler, cluster: Cluster
 ) -> Iterator[Problem]:
     """Yield a problem if another autoscaler or maxReplicas prevents the number of pods that is needed."""
-    subject = subject_of(scaler)
+    meta = scaler.metadata
     for other in cluster.of(HORIZONTAL_POD_AUTOSCALERS):
-        is_earlier = other.metadata.namespace == subject.namespace and other.metadata.name < subject.name
+        is_earlier = other.metadata.namespace == meta.namespace and other.metadata.name < meta.name
         if is_earlier and other.spec.scale_target_ref == scaler.spec.scale_target_ref:
             message = f"The autoscaler {other.metadata.name} has the same target."
-            yield Problem(subject=subject, reason="AutoscalerLimited", message=message, variant="Duplicate")
+            yield Problem(reason="AutoscalerLimited", message=message, variant="Duplicate")
     found = find_condition(scaler.status.conditions if scaler.status else (), "ScalingLimited")
     if (
         found
@@ -192,7 +191,7 @@ def check_autoscaler_range(
         and cluster.now() - parse_time(found.last_transition_time) > MAX_LIMITED_SECONDS
     ):
         message = f"The load requires more than {scaler.spec.max_replicas} pods."
-        yield Problem(subject=subject, reason="AutoscalerLimited", message=message)
+        yield Problem(reason="AutoscalerLimited", message=message)
 
 
 def check_budget(budget: policy_v1.PodDisruptionBudget, cluster: Cluster) -> Iterator[Problem]:
