@@ -21,6 +21,7 @@ from edgekube.api.helpers.pod_references import BACKUP_SECRET
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.json_types import JsonObject
 
 BACKUPS_SUBRESOURCE = "backups"
 OPEN_FOR_BACKUP = "open-for-backup"
@@ -207,6 +208,12 @@ class Recovery(_Value, frozen=True, kw_only=True):
     """The result of a RecoveryRequest. If it has failures, the request can be repeated."""
 
     source: str
+    namespace: JsonObject | None = None
+    """The Namespace with `UNFINISHED_RESTORE`, or None if only a claim is restored.
+
+    The client creates it between the dry run and the restore. Any failure of the restore then becomes a
+    problem of that namespace, even if the client is gone and the server has lost power.
+    """
     object_count: int = 0
     claims: tuple[RecoveredClaim, ...] = ()
     warnings: tuple[str, ...] = ()

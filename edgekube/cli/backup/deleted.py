@@ -4,13 +4,14 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.backups import RECOVER_PATH, UNFINISHED_RESTORE, Recovery, RecoveryRequest
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import AlreadyExists, NotFound
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
 from edgekube.api.kinds.core_v1 import NAMESPACES, PERSISTENT_VOLUMES
 from edgekube.cli.confirmation import confirm
@@ -130,7 +131,7 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
     else:
         confirm(options, f"The namespace {namespace} will be created from {planned.source}.")
     try:
-        _restore(session, request, known_warnings=planned.warnings, timeout_seconds=options.timeout)
+        _restore(session, request, planned=planned, timeout_seconds=options.timeout)
     except KeyboardInterrupt:
         warn(
             "the restore continues without this command. Repeat it only if `edgekube status` says so. After "
@@ -140,11 +141,14 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
 
 
 def _restore(
-    session: Session, request: RecoveryRequest, *, known_warnings: Sequence[str], timeout_seconds: float
+    session: Session, request: RecoveryRequest, *, planned: Recovery, timeout_seconds: float
 ) -> None:
     namespace = request.namespace
+    if planned.namespace:
+        with suppress(AlreadyExists):  # The server continues only if that is an unfinished restore.
+            session.client.send("POST", NAMESPACES.path(""), planned.namespace)
     result = _send(session, request)
-    for warning in sorted(set(result.warnings).difference(known_warnings)):
+    for warning in sorted(set(result.warnings).difference(planned.warnings)):
         warn(warning)
     if result.failures:
         raise VolumeError(

@@ -20,6 +20,7 @@ from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.gateway import BackupGateway
 from edgekube.server.backups.images import LocalImages
+from edgekube.server.backups.recovery.deadlines import TimeLimitedTransport
 from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
 from edgekube.server.backups.server_schedule import ServerSchedule
@@ -51,8 +52,9 @@ class Components:
         self.server = ServerSchedule(
             settings, self.destination, snapshots=snapshots, images=images, problems=problems
         )
+        limited = Client(TimeLimitedTransport(client.transport))
         self.recoverer = Recoverer(
-            client, Sources(client, self.destination, snapshots=snapshots), scheme=scheme
+            limited, Sources(limited, self.destination, snapshots=snapshots), scheme=scheme
         )
         self.gateway = BackupGateway(self.destination, volumes=volumes, reader=writer)
         self.administration = Administration(

@@ -1,6 +1,5 @@
 """Creates the objects of a deleted claim or namespace again. An interrupted recovery can be repeated."""
 
-import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -36,6 +35,7 @@ from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.scheme import Scheme
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
+from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.backups.recovery import objects
 from edgekube.server.backups.recovery.claims import ClaimData, Storage, claim_of, plan_data, surviving_data
@@ -51,7 +51,7 @@ class Recoverer:
         self._client = client
         self._sources = sources
         self._scheme = scheme
-        self._restoring = asyncio.Lock()
+        self._restoring = FairQueue()
 
     async def recover_claim(self, request: RecoveryRequest) -> Recovery:
         """Bind a retained volume to a new claim with its earlier name."""
@@ -66,7 +66,7 @@ class Recoverer:
     async def recover_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
         """Create a deleted namespace with its objects. The nodes download backups after this has returned."""
         # A restore outlasts its client, so it may still run when the user repeats the command.
-        async with self._restoring:
+        async with self._restoring.slot(request.namespace):
             return await self._restore_namespace(request, listed)
 
     async def _restore_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
@@ -105,6 +105,7 @@ class Recoverer:
                     await delete_saved(self._client, old_uid)
         return Recovery(
             source=source.description,
+            namespace=_unfinished_namespace(source.objects[0]),
             object_count=len(planned),
             claims=tuple(_describe(each, data.get(each.metadata.name)) for each in claims),
             warnings=(*source.warnings, *lost_roles, *warnings),
@@ -123,13 +124,8 @@ class Recoverer:
 
     async def _create_namespace(self, saved: JsonObject) -> str:
         """Create the namespace, or continue with that of an unfinished restore. Return its UID."""
-        tree = objects.as_new(saved)
-        uid = saved["metadata"]["uid"]
-        annotations = tree["metadata"].setdefault("annotations", {})
-        annotations[UNFINISHED_RESTORE] = uid
-        annotations[REPOSITORY_ANNOTATION] = namespace_repository(msgspec.convert(saved, core_v1.Namespace))
-        meta = (await self._create(tree))["metadata"]
-        if meta.get("annotations", {}).get(UNFINISHED_RESTORE) != uid:
+        meta = (await self._create(_unfinished_namespace(saved)))["metadata"]
+        if meta.get("annotations", {}).get(UNFINISHED_RESTORE) != saved["metadata"]["uid"]:
             raise Conflict(f"another namespace with the name {meta['name']} exists. Delete it first")
         return str(meta["uid"])
 
@@ -219,6 +215,14 @@ class Recoverer:
             classes=await by_name(STORAGE_CLASSES),
             nodes=await by_name(NODES),
         )
+
+
+def _unfinished_namespace(saved: JsonObject) -> JsonObject:
+    tree = objects.as_new(saved)
+    annotations = tree["metadata"].setdefault("annotations", {})
+    annotations[UNFINISHED_RESTORE] = saved["metadata"]["uid"]
+    annotations[REPOSITORY_ANNOTATION] = namespace_repository(msgspec.convert(saved, core_v1.Namespace))
+    return tree
 
 
 def _key(tree: JsonObject) -> Key:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edgekube.api.edge import users
 from edgekube.api.edge.backups import UNFINISHED_RESTORE, Backup
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import NotFound, Timeout
 from edgekube.api.kinds.core_v1 import NAMESPACES, SERVICE_ACCOUNTS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.store_keys import ROOT, path_of
@@ -19,10 +19,15 @@ from edgekube.client.typed import Client
 from edgekube.lib.clock import parse_time
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.settings import BackupError
 from edgekube.server.controllers.saved_namespaces import UID_LABEL, list_saved, load_saved
 from edgekube.server.snapshots.archive import Snapshots, open_snapshot
+
+MIN_READ_SECONDS = 1800.0
+SLOWEST_BYTES_PER_SECOND = 1000
+"""The rate that extends the time limit of a large backup. restic reports no progress of a download."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,9 +77,13 @@ class Sources:
         self._snapshots = snapshots
 
     async def find(self, namespace: str, backups: Sequence[Backup], *, before: float) -> Source:
-        """Return the newest state of a namespace up to a Unix time. Raise NotFound if there is none.
+        """Return the newest state of a namespace up to a Unix time.
 
         A namespace that was deleted before its restore had finished is the last choice.
+
+        Raises:
+            NotFound: There is no such state.
+            Timeout: The reading of a backup hangs. An older one is no substitute, because it lacks changes.
         """
         warnings: list[str] = []
         incomplete: list[Source] = []
@@ -93,10 +102,15 @@ class Sources:
         candidates = (each for each in backups if not each.volume and parse_time(each.time) <= before)
         for backup in sorted(candidates, key=lambda each: each.time)[::-1]:
             description = f"the server's backup from {backup.time}"
+            limit = time_limit(MIN_READ_SECONDS + (backup.size_bytes or 0) / SLOWEST_BYTES_PER_SECOND)
             try:
-                if objects := await self._read(backup, namespace):
+                async with limit:
+                    objects = await self._read(backup, namespace)
+                if objects:
                     return Source(description=description, objects=objects, warnings=warnings)
             except (BackupError, StoreError, MalformedData, OSError) as error:
+                if limit.expired():
+                    raise Timeout(f"reading {description} has timed out") from error
                 warnings.append(f"cannot read {description}: {error}")
         if incomplete:
             return incomplete[0]

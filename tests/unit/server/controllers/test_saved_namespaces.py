@@ -3,20 +3,24 @@
 import asyncio
 import base64
 import random
-from unittest.mock import patch
+from argparse import Namespace
+from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 
-from edgekube.api.edge.backups import BackupList, RecoveryRequest
-from edgekube.api.errors import Conflict, Forbidden
+from edgekube.api.edge.backups import RECOVER_PATH, BackupList, RecoveryRequest
+from edgekube.api.errors import Conflict, Forbidden, NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.apps_v1 import STATEFUL_SETS
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
+from edgekube.cli.backup.deleted import restore_deleted
 from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.backups.settings import BackupError
 from edgekube.server.checks.states import check_namespace
 from edgekube.server.controllers import saved_namespaces
 
@@ -181,6 +185,33 @@ async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(sho
     (warning,) = result.warnings
     assert "is incomplete, because a restore had not finished" in warning
     assert bool(await shop.plane.list(STATEFUL_SETS)) == has_complete_state
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+async def test_restore_that_fails_before_it_has_found_its_objects_is_reported(shop, attempts):
+    async def serve(path, body):
+        if path != RECOVER_PATH:
+            return await shop.client.create(core.NAMESPACES, msgspec.convert(body, core.NAMESPACES.type))
+        if not (request := msgspec.convert(body, RecoveryRequest)).is_dry_run:
+            raise BackupError("the destination has failed")
+        return msgspec.to_builtins(await shop.recoverer.recover_namespace(request, BackupList()))
+
+    def send(_method, path, body):
+        return asyncio.run_coroutine_threadsafe(serve(path, body), loop).result()
+
+    await shop.install()
+    await shop.delete()
+    loop = asyncio.get_running_loop()
+    session = Mock(namespace="shop", get=Mock(side_effect=NotFound("deleted")), client=Mock(send=send))
+    options = Namespace(all=True, before=None, to=None, yes=True, timeout=0)
+    for _ in range(attempts):
+        with pytest.raises(BackupError):
+            await asyncio.to_thread(restore_deleted, session, options)
+    assert await shop.problems() == ["NamespaceNotRestored"]
+
+    assert not (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures
+    assert await shop.plane.list(STATEFUL_SETS)
+    assert await shop.problems() == []
 
 
 async def test_repeated_restore_waits_for_the_one_that_still_runs(shop):
