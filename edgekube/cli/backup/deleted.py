@@ -37,7 +37,6 @@ def restore_deleted(session: Session, options: argparse.Namespace) -> bool:
     if options.all and _is_deleted(session, namespace):
         request = RecoveryRequest(namespace=namespace, before=options.before, node=options.to or "")
         _recover(session, request, options=options)
-        _mention_retained(session, namespace)
         return True
     if not options.name:
         _mention_retained(session, "" if options.all_namespaces else namespace)
@@ -130,30 +129,46 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
         confirm(options, f"The present users of the namespace {namespace} will get access to this data.")
     else:
         confirm(options, f"The namespace {namespace} will be created from {planned.source}.")
+    advice = _repetition_advice(request)
+    # A command that is killed, for example with its SSH session, cannot print this afterward.
+    print(f"The server continues the restore if this command ends early. {advice}", file=sys.stderr)
     try:
-        _restore(session, request, planned=planned, timeout_seconds=options.timeout)
-    except KeyboardInterrupt:
-        warn(
-            "the restore continues without this command. Repeat it only if `edgekube status` says so. After "
-            "the restore has finished, the same command would replace the data with that of a backup."
-        )
+        result = _restore(session, request, planned=planned)
+        if not result.failures:
+            _report(session, request, result=result, timeout_seconds=options.timeout)
+    except BaseException:
+        warn(f"the restore may be running or finished. {advice}")
         raise
+    if result.failures:
+        raise VolumeError(
+            "\n".join(("the restore is incomplete. Fix these causes, and repeat it:", *result.failures))
+        )
 
 
-def _restore(
-    session: Session, request: RecoveryRequest, *, planned: Recovery, timeout_seconds: float
-) -> None:
-    namespace = request.namespace
+def _repetition_advice(request: RecoveryRequest) -> str:
+    if request.volume:
+        condition = f"`edgekube volume list -o wide` shows {request.volume} as Retained"
+    else:
+        condition = "`edgekube status` reports it within two minutes, or if the namespace does not exist"
+    return (
+        f"Repeat it only if {condition}. After the restore has finished, the same command would replace the "
+        "data with that of a backup."
+    )
+
+
+def _restore(session: Session, request: RecoveryRequest, *, planned: Recovery) -> Recovery:
     if planned.namespace:
         with suppress(AlreadyExists):  # The server continues only if that is an unfinished restore.
             session.client.send("POST", NAMESPACES.path(""), planned.namespace)
     result = _send(session, request)
     for warning in sorted(set(result.warnings).difference(planned.warnings)):
         warn(warning)
-    if result.failures:
-        raise VolumeError(
-            "\n".join(("the restore is incomplete. Fix these causes, and repeat it:", *result.failures))
-        )
+    return result
+
+
+def _report(session: Session, request: RecoveryRequest, *, result: Recovery, timeout_seconds: float) -> None:
+    """Wait for the data of each claim, and print the outcome. Raise VolumeError if some data is missing."""
+    namespace = request.namespace
     if not request.volume:
         print(f"{namespace}: restored {result.object_count} objects from {result.source}", flush=True)
     failures = []
@@ -164,6 +179,8 @@ def _restore(
             print(f"{namespace}/{claim.name}: restored", flush=True)
     if failures:
         raise VolumeError("\n".join(failures))
+    if not request.volume:
+        _mention_retained(session, namespace)
 
 
 def _wait_for_data(session: Session, name: str, *, timeout_seconds: float) -> str:

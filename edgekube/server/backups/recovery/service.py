@@ -120,7 +120,10 @@ class Recoverer:
             if meta.deletion_timestamp:
                 raise Conflict(f"the namespace {name} is still being deleted. Try again when it is gone")
             if UNFINISHED_RESTORE not in meta.annotations:
-                raise Conflict(f"the namespace {name} exists")
+                raise Conflict(
+                    f"the namespace {name} exists. If an earlier restore has just finished, do not repeat "
+                    "the command, because it would now replace its data with that of a backup"
+                )
 
     async def _create_namespace(self, saved: JsonObject) -> str:
         """Create the namespace, or continue with that of an unfinished restore. Return its UID."""

@@ -3,14 +3,18 @@
 from argparse import Namespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import NotFound, Timeout
+from edgekube.cli.backup import deleted
 from edgekube.cli.backup.deleted import restore_deleted, select_retained
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.volume.requests import Claim
+from edgekube.cli.volume.requests import Claim, VolumeError
+from edgekube.client.errors import Unreachable
 from tests.support.controllers.local_volumes import TIME, volume
+from tests.support.tables import cases
 
 FIRST = volume(retention={"since": TIME})
 SECOND = replace(FIRST, metadata=replace(FIRST.metadata, name="pvc-2"))
@@ -28,10 +32,59 @@ def test_restore_into_a_new_claim_mentions_the_retained_data(capsys):
     assert "edgekube backup restore pvc-1" in capsys.readouterr().err
 
 
-def test_interrupted_restore_of_a_namespace_warns_against_repeating_it(capsys):
+PLAN = {"source": "a backup", "namespace": {"metadata": {"name": "shop"}}}
+RESULT = {"source": "a backup", "claims": [{"name": "db", "volume": "pvc-1"}]}
+ADVICE = "Repeat it only if `edgekube status` reports"
+LOST = Unreachable("connection reset")
+
+
+def restore_namespace(responses, *, reads=()):
     session = Mock(namespace="shop")
-    session.get.side_effect = NotFound("deleted")
-    session.client.send.side_effect = [{"source": "a backup"}, KeyboardInterrupt]
-    with pytest.raises(KeyboardInterrupt):
-        restore_deleted(session, Namespace(all=True, before=None, to=None, yes=True, timeout=0))
-    assert "the restore continues without this command" in capsys.readouterr().err
+    session.get.side_effect = [NotFound("deleted"), *reads]
+    session.client.send.side_effect = responses
+    restore_deleted(session, Namespace(all=True, before=None, to=None, yes=True, timeout=0))
+
+
+@cases(
+    "responses, reads, error",
+    {
+        "Ctrl-C": ([KeyboardInterrupt], [], KeyboardInterrupt),
+        "lost connection": ([LOST], [], Unreachable),
+        "timeout of a proxy": ([Timeout("HTTP 504")], [], Timeout),
+        "foreign response": (["<html>"], [], msgspec.ValidationError),
+        "lost connection in the wait for data": ([RESULT], [LOST], Unreachable),
+        "lost connection after the wait": ([RESULT], [{"metadata": {}}, LOST], Unreachable),
+        "claim without data": ([RESULT | {"claims": [{"name": "db"}]}], [{"items": []}], VolumeError),
+    },
+)
+def test_restore_that_ends_early_warns_against_repeating_it(capsys, responses, reads, error):
+    with pytest.raises(error):
+        restore_namespace([PLAN, {}, *responses], reads=reads)
+    assert ADVICE in capsys.readouterr().err.partition("Warning:")[2]
+
+
+def test_advice_precedes_the_first_change_because_a_killed_command_prints_nothing(capsys):
+    def respond():
+        yield PLAN
+        assert ADVICE in capsys.readouterr().err
+        yield from ({}, {"source": "a backup"})
+
+    restore_namespace(respond(), reads=[{"items": []}])
+    assert ADVICE not in capsys.readouterr().err
+
+
+def test_restore_that_is_known_to_be_incomplete_can_be_repeated(capsys):
+    with pytest.raises(VolumeError, match="Fix these causes, and repeat it"):
+        restore_namespace([PLAN, {}, RESULT | {"failures": ["refused"]}])
+    assert "Warning" not in capsys.readouterr().err
+
+
+def test_advice_for_a_claim_names_the_command_that_shows_its_state(capsys, monkeypatch):
+    monkeypatch.setattr(deleted, "list_volumes", lambda _: [FIRST])
+    monkeypatch.setattr(deleted, "list_claims", lambda _: [])
+    session = Mock(namespace="shop", names=lambda _: ["shop"])
+    session.client.send.side_effect = [{"source": "its retained data"}, LOST]
+    options = Namespace(all=False, name="db", backup="", before=None, to=None, yes=True, timeout=0)
+    with pytest.raises(Unreachable):
+        restore_deleted(session, options)
+    assert "only if `edgekube volume list -o wide` shows pvc-1 as Retained" in capsys.readouterr().err

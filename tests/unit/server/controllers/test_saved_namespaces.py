@@ -220,7 +220,8 @@ async def test_repeated_restore_waits_for_the_one_that_still_runs(shop):
     restores = (shop.recoverer.recover_namespace(REQUEST, BackupList()) for _ in range(2))
     first, second = await asyncio.gather(*restores, return_exceptions=True)
     assert first.failures == ()
-    assert str(second) == "the namespace shop exists"
+    assert str(second).startswith("the namespace shop exists")
+    assert "would now replace its data" in str(second)
 
 
 async def test_role_returns_only_to_the_user_who_had_it(shop):
