@@ -1,19 +1,24 @@
 """Tests that every server can decrypt every Secret at each step of a key rotation."""
 
 import asyncio
+import operator
+from contextlib import AsyncExitStack
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
 from edgekube.apiserver.store.base import Record, StoreUnavailable
-from edgekube.apiserver.store.etcd.election import ServerIdentity, Term
+from edgekube.apiserver.store.etcd.election import LEADER_KEY, ServerIdentity, Term
+from edgekube.apiserver.store.memory import MemoryStore
 from edgekube.apiserver.store.peers import PeerConnection
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
 from edgekube.server.ha.shared_keys import SharedSecretsEncryption
 from edgekube.server.security.secrets_encryption import encode_configuration
 from edgekube.server.security.server_files import write_file
+from tests.support.snapshots import SECRET
+from tests.support.tasks import running
 
 SERVERS = [ServerIdentity("a", ""), ServerIdentity("b", "")]
 TOKEN = Record("/servers/leader", b"", 7, 7)
@@ -115,3 +120,76 @@ async def test_server_keeps_its_keys_without_a_leader_or_a_current_store(cluster
         assert list(cluster.keys.keys) == ["old"]
     await set_keys(None, request)
     assert list(cluster.keys.keys) == ["old", "new"]
+
+
+class PowerCut(Exception):
+    """Ends a rotation, as the death of its leader does."""
+
+
+class Servers:
+    """Three servers with their own key files and one store. Server "a" leads until it loses power."""
+
+    def __init__(self, folder, *, calls_until_power_cut):
+        self._folder = folder
+        self._remaining_calls = calls_until_power_cut
+        self.leader = "a"
+        self.store = MemoryStore()
+        identities = [ServerIdentity(name, "") for name in "abc"]
+        self.election = SimpleNamespace(known=identities, alive=identities)
+        self.keys = {}
+        for name in "abc":
+            (folder / name).mkdir()
+            write_file(folder / name, "encryption-config.json", encode_configuration({"old": bytes(32)}))
+            self.boot(name)
+
+    def boot(self, name):
+        async def leader():
+            if name == self.leader:
+                return Term(TOKEN, lambda: True)
+            return Mock(spec=PeerConnection, call=lambda *_, returns: self.keys[self.leader].rotate())
+
+        async def get(key):
+            return TOKEN if key == LEADER_KEY else await self.store.get(key)
+
+        durable = MagicMock(client=Mock(timeout=5))
+        store = AsyncMock(leader=leader, get=get, list=self.store.list, put=self.store.put, durable=durable)
+        self.keys[name] = SharedSecretsEncryption(
+            store, ServerPaths(self._folder / name), election=self.election, peers=self
+        )
+
+    async def call(self, server, method, *, argument, returns):
+        if self.leader == "a" and not self._remaining_calls:
+            raise PowerCut
+        self._remaining_calls -= 1
+        await self.keys[server.name].methods[method][1](None, argument)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("calls", range(1, 9))
+async def test_rotation_is_finished_after_its_leader_has_lost_power(tmp_path, monkeypatch, caplog, calls):
+    # Simulated time would advance while a thread writes the keys.
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=operator.call))
+    servers = Servers(tmp_path, calls_until_power_cut=calls)
+    await servers.keys["a"].store.put(SECRET, b"password", expected=0)
+    with pytest.raises(PowerCut):
+        await servers.keys["a"].rotate()
+    await asyncio.sleep(60)
+    servers.leader = "b"
+    servers.election.alive = servers.election.known[1:]
+    servers.boot("a")
+    for each in servers.keys.values():
+        each.store.outdated = False  # Only the second key may cause the next rotation.
+
+    async with AsyncExitStack() as stack:
+        for each in servers.keys.values():
+            await stack.enter_async_context(running(each.run()))
+        await asyncio.sleep(3700)
+        assert "all servers must be running" in caplog.text
+        servers.election.alive = servers.election.known
+        await asyncio.sleep(3600)
+
+    for name in "abc":
+        servers.boot(name)
+        assert (await servers.keys[name].store.get(SECRET)).value == b"password"
+    (remaining,) = {key for each in servers.keys.values() for key in each.keys}
+    assert remaining != "old"
