@@ -160,12 +160,14 @@ class Administration:
     async def delete(self, request: Request) -> RepositoryName:
         """Delete all backups of a volume that no longer exists, or the selected ones of any repository."""
         name = _volume_name(request)
-        if backups := json_body(request, RepositoryName).backups:
-            if damage := await self._discard(name, backups):
-                raise BackupError(f"the old backups are kept, because {damage}")
-        else:
-            await self._delete_all(name)
-        self._schedule.retry()
+        try:
+            if backups := json_body(request, RepositoryName).backups:
+                if damage := await self._discard(name, backups):
+                    raise BackupError(f"the old backups are kept, because {damage}")
+            else:
+                await self._delete_all(name)
+        finally:
+            self._schedule.retry()  # The schedule also finishes an interrupted deletion.
         return RepositoryName(volume=name)
 
     async def _discard(self, name: str, backups: Collection[str]) -> str:
@@ -211,7 +213,7 @@ class Administration:
         async with self._destination.open() as repositories:
             repository = repositories.of(name)
             select_record(await repository.records(), "", owner=repository.owner)
-            await repository.delete()
+            await repositories.delete(name)
 
 
 def _volume_name(request: Request) -> str:

@@ -18,8 +18,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from edgekube.api import names
 from edgekube.api.edge.backups import SNAPSHOT_MAGIC, Backup, Destination, Retention
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
+from edgekube.api.resource import Key
 from edgekube.apiserver.store.base import StoreError
 from edgekube.apiserver.store.encryption import open_file, seal_file
 from edgekube.lib.aio import Signal, race
@@ -29,7 +32,7 @@ from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.images import ImageArchive, ImageBackup, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import EXTRA, Record, parse_records
-from edgekube.server.backups.repository import RECORDS, Repository, ResticFailed
+from edgekube.server.backups.repository import DELETIONS, RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.space import Space
 from edgekube.server.snapshots.archive import SMALL_STORE_BYTES, Snapshots, disk_folder
@@ -63,6 +66,7 @@ class Repositories:
         )
         self._earlier_files: dict[tuple[str, str], tuple[str, frozenset[str]]] = {}
         self._known_namespaces: dict[Record, str] = {}
+        self._deleting = asyncio.Lock()
         self.server = self.of("")
         self.images = ImageArchive(files, key)
         self.space = Space(files, self._namespaces)
@@ -125,6 +129,23 @@ class Repositories:
         if not damage:
             await self.images.prune(images, backups=backups)
         return damage
+
+    async def delete(self, volume: str) -> None:
+        """Delete all backups of a volume."""
+        async with self._deleting:
+            await self.of(volume).delete()
+
+    async def finish_deletions(self, find_volume: Callable[[Key], Awaitable[LocalVolume | None]]) -> None:
+        """Delete the data that interrupted deletions have left without a record.
+
+        A retained volume can return and get new backups, so its data stays for as long as the volume exists.
+        """
+        async with self._deleting:
+            for volume in await self.files.names(DELETIONS):
+                if names.subdomain(volume):
+                    continue  # Another program has created this file.
+                if not (await find_volume(Key("", volume)) or await self.of(volume).records()):
+                    await self.of(volume).delete()
 
     async def forget_verification(self) -> None:
         """Make the verification of the server's backups due."""

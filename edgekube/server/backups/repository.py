@@ -29,6 +29,8 @@ from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import BackupError
 
 RECORDS = "records"
+DELETIONS = "deletions"
+"""The directory with a file for each volume whose backups the owner has begun to delete."""
 FOLDERS = ("snapshots", "index", "data", "locks", "keys")
 FILE_NAME = re.compile(r"[0-9a-f]{64}")
 MAX_OUTPUT_BYTES = 1 << 16
@@ -318,9 +320,19 @@ class Repository:
         await self.files.sync()
 
     async def delete(self) -> None:
-        """Delete all backups. The records go last, so that an interrupted deletion remains visible."""
+        """Delete all backups of a volume.
+
+        The records go first, so every listed backup stays intact if this is interrupted. The file in
+        `DELETIONS` lets the leader find the data that is then left without a record.
+        """
+        marker = f"{DELETIONS}/{self._volume}"
+        await self.files.write(marker, b"\n")
+        await self.files.sync()
+        for record in await self.records():
+            await self.files.delete(self._record_path(record))
+        await self.files.sync()
         for folder in FOLDERS:
             await self.clear(folder)
         await self.files.delete(f"{self.path}/config", missing_ok=True)
-        for record in await self.records():
-            await self.files.delete(self._record_path(record))
+        await self.files.sync()
+        await self.files.delete(marker)

@@ -8,8 +8,10 @@ from contextlib import suppress
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.backups import BackupConfiguration
+from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.store.base import StoreError
+from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
@@ -82,12 +84,14 @@ class ServerSchedule:
         settings: Settings,
         destination: DestinationConnection,
         *,
+        volumes: ObjectWriter[LocalVolume],
         snapshots: Snapshots,
         images: LocalImages,
         problems: Problems,
     ) -> None:
         self._settings = settings
         self._destination = destination
+        self._volumes = volumes
         self._snapshots = snapshots
         self._images = images
         self._problems = problems
@@ -127,6 +131,7 @@ class ServerSchedule:
                                 newest.snapshot, self._images, limit=configuration.max_size_bytes
                             )
                         self.stored_images = frozenset() if damage else images.stored
+                        await repositories.finish_deletions(self._volumes.get_live)
                         self._report(DAMAGED, damage)
                         size_problems = await self._size_problems(repositories, images)
                     self._problems.update(OVER_LIMIT, size_problems)

@@ -137,12 +137,13 @@ async def test_remains_of_an_interrupted_backup_do_not_block_the_next_one(disk, 
     assert disk.log == log
 
 
-async def test_deletion_removes_the_records_last_and_affects_one_volume(disk, repository):
+async def test_deletion_flushes_the_removal_of_the_records_first_and_affects_one_volume(disk, repository):
     await disk.add_backup(b"other", "pv2")
     others = dict(disk.files)
     await disk.add_backup(b"good")
     await repository.delete()
-    assert (disk.files, disk.log[-1]) == (others, "DELETE records/volumes/pv")
+    assert disk.files == others
+    assert disk.log[:4] == ["POST deletions", "sync", "DELETE records/volumes/pv", "sync"]
 
 
 @pytest.mark.looptime

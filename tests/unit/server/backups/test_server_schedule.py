@@ -26,14 +26,20 @@ def disk(monkeypatch):
     return MemoryDestination(monkeypatch)
 
 
-def schedule_for(disk, problems, key=KEY):
+def schedule_for(disk, problems, key=KEY, *, live_volume=None):
     snapshots = Mock(
         take=AsyncMock(return_value=b"snapshot"),
         key=lambda: key,
         describe_size=AsyncMock(return_value="The largest namespace is big."),
     )
+    volumes = Mock(get_live=AsyncMock(return_value=live_volume))
     return ServerSchedule(
-        disk.settings, disk.connection, images=NO_IMAGES, snapshots=snapshots, problems=problems
+        disk.settings,
+        disk.connection,
+        volumes=volumes,
+        images=NO_IMAGES,
+        snapshots=snapshots,
+        problems=problems,
     )
 
 
@@ -367,3 +373,78 @@ async def test_warning_about_large_backups_delays_no_backup_and_ends_with_its_ca
         del disk.files["server/data/pack"]
         await asyncio.sleep(3700)
         assert not problems.current
+
+
+def files_of_volume(disk):
+    return {path for path in disk.files if "pv" in path.split("/")}
+
+
+async def interrupt_removal(disk, monkeypatch, *, deleted_files):
+    """Start to delete two backups with two packs, and stop after some files."""
+    for content in (b"first", b"second"):
+        disk.add("volumes/pv/data", content)
+        await disk.add_backup(content)
+    delete = disk.delete
+
+    async def delete_until_interrupted(path, **options):
+        if sum(each.startswith("DELETE") for each in disk.log) == deleted_files:
+            raise BackupError("interrupted")
+        await delete(path, **options)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(disk, "delete", delete_until_interrupted)
+        with pytest.raises(BackupError, match="interrupted"):
+            await disk.repositories.of("pv").delete()
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("deleted_files", range(7))
+async def test_interrupted_removal_leaves_intact_backups_or_is_finished(disk, monkeypatch, deleted_files):
+    await interrupt_removal(disk, monkeypatch, deleted_files=deleted_files)
+    repository = disk.repositories.of("pv")
+    async with running(schedule_for(disk, Problems()).run()):
+        await asyncio.sleep(1)
+    if await repository.records():
+        assert (await repository.verify(), len(await repository.names("data"))) == ("", 2)
+        await repository.delete()
+    assert not files_of_volume(disk)
+
+
+@pytest.mark.looptime
+async def test_interrupted_removal_is_not_finished_while_its_volume_can_get_a_backup(disk, monkeypatch):
+    await interrupt_removal(disk, monkeypatch, deleted_files=3)
+    for live_volume, has_data in ((Mock(), True), (None, False)):
+        async with running(schedule_for(disk, Problems(), live_volume=live_volume).run()):
+            await asyncio.sleep(1)
+        assert bool(await disk.names("volumes/pv/data")) == has_data
+
+
+@pytest.mark.looptime
+async def test_removal_that_cannot_be_finished_is_reported_and_delays_no_backup(disk, monkeypatch):
+    await interrupt_removal(disk, monkeypatch, deleted_files=3)
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        with monkeypatch.context() as patched:
+            patched.setattr(disk, "delete", AsyncMock(side_effect=BackupError("permission denied")))
+            await asyncio.sleep(1)
+        assert ["permission denied" in each.message for each in problems.current] == [True]
+        assert await disk.repositories.server.records()
+        await asyncio.sleep(120)
+        assert not (problems.current or files_of_volume(disk))
+
+
+@pytest.mark.looptime
+async def test_schedule_does_not_compete_with_a_running_removal(disk, monkeypatch):
+    async def delete_slowly(path, **options):
+        await asyncio.sleep(1)
+        assert options or path in disk.files
+        await delete(path, **options)
+
+    await disk.add_backup(b"first")
+    delete = disk.delete
+    monkeypatch.setattr(disk, "delete", delete_slowly)
+    removal = asyncio.create_task(disk.repositories.delete("pv"))
+    await asyncio.sleep(1.5)
+    await disk.repositories.finish_deletions(AsyncMock(return_value=None))
+    await removal
+    assert not files_of_volume(disk)
