@@ -32,32 +32,36 @@ FIRST_REVISION = {"phase": "Complete", "stable_revision": "new", "tested_revisio
 """The stored status of a new workload, whose revision has no waves."""
 NO_TRIALS = {"new_spec": {"schedulingGates": [{"name": "wait"}]}}
 """A change for which pods must be recreated."""
-_COMPLETE = {
-    "phase": "Complete",
-    "revision": "new",
-    "testedRevision": "new",
-    "needsPods": True,
-    "configObstacle": "",
-    "reason": "",
-    "message": "It is stable.",
-    "nodes": [],
-}
-_LATE = {"nodes": [{"name": "barn", "state": "Downloading"}]}
-_UNTESTED = _COMPLETE | {"testedRevision": ""}
+
+
+def _complete(state="Updated", node_reason="", **status):
+    """Return a status whose waves are complete. It has the node barn, unless `state` is empty."""
+    nodes = [{"name": "barn", "state": state, "reason": node_reason}] if state else []
+    return {
+        "phase": "Complete",
+        "revision": "new",
+        "testedRevision": "new",
+        "needsPods": True,
+        "configObstacle": "",
+        "reason": "",
+        "message": "It is stable.",
+        "nodes": nodes,
+        **status,
+    }
+
+
 COMPLETE_STATUSES = {
-    "done": (_COMPLETE, "Complete", "It is stable."),
-    "has never worked": (_UNTESTED, "Progressing", "has not worked on any node yet"),
-    "needs no pods": (_UNTESTED | {"needsPods": False}, "Complete", "It is stable."),
-    "missing ConfigMap": (_COMPLETE | {"configObstacle": "It is missing."}, "Blocked", "It is missing."),
-    "has just soaked": (
-        _UNTESTED | {"nodes": [{"name": "barn", "state": "Updated", "soaked": True}]},
-        "Complete",
-        "It is stable.",
-    ),
-    "node catches up": (_COMPLETE | _LATE, "Progressing", "Node barn is downloading."),
-    "node cannot catch up": (_COMPLETE | _LATE | {"reason": "Stalled"}, "Blocked", "Node barn is"),
-    "node is offline": (_COMPLETE | {"nodes": [{"name": "barn", "state": "Offline"}]}, "Complete", "stable"),
-    "failed while catching up": (_COMPLETE | {"reason": "TooManyFailures"}, "Failed", "It is stable."),
+    "done": (_complete(), "Complete", "It is stable."),
+    "works before its soak ends": (_complete("Updated", "Soaking", testedRevision=""), "Complete", "stable"),
+    "crashed after it was ready": (_complete("Updated", "NotReady"), "Progressing", "node barn is not ready"),
+    "pod has no node": (_complete(""), "Progressing", "does not run on any node"),
+    "needs no pods": (_complete("", needsPods=False), "Complete", "It is stable."),
+    "node is offline": (_complete("Offline"), "Complete", "It is stable."),
+    "never worked offline": (_complete("Offline", testedRevision=""), "Progressing", "not run on any node"),
+    "missing ConfigMap": (_complete(configObstacle="It is missing."), "Blocked", "It is missing."),
+    "node catches up": (_complete("Downloading"), "Progressing", "Node barn is downloading."),
+    "node cannot catch up": (_complete("Waiting", reason="Stalled"), "Blocked", "Node barn is waiting."),
+    "failed while catching up": (_complete("Failed", reason="TooManyFailures"), "Failed", "It is stable."),
 }
 """Statuses whose waves are complete, with the phase and a part of the message that each view must show."""
 

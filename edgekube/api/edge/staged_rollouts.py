@@ -60,21 +60,22 @@ def update_state(status: StagedRolloutStatus) -> tuple[ReportedPhase, str]:
     return "Complete", status.message
 
 
-def is_untested(status: StagedRolloutStatus) -> bool:
-    """Return whether a workload needs pods, and its current revision has not worked on any node."""
-    has_worked = status.tested_revision == status.revision or any(node.soaked for node in status.nodes)
-    return status.needs_pods and not has_worked
-
-
 def reported_state(status: StagedRolloutStatus) -> tuple[ReportedPhase, str]:
     """Return the phase and the message for kubectl and MQTT. The web page's rollout.js has the same rules.
 
-    A revision without waves, such as the first one, has the stored phase Complete before any pod starts.
+    The stored phase stays Complete whatever the pods do, and a first revision has it before any pod starts.
     """
     phase, message = update_state(status)
-    if phase == "Complete" and is_untested(status):
-        advice = "If this lasts, run: edgekube status"
-        return "Progressing", f"Revision {status.revision} has not worked on any node yet. {advice}"
+    if phase != "Complete":
+        return phase, message
+    advice = "If this lasts, run: edgekube status"
+    updated = [node for node in status.nodes if node.state == "Updated"]
+    if unready := next((node for node in updated if node.reason == "NotReady"), None):
+        return "Progressing", f"The pod on node {unready.name} is not ready. {advice}"
+    # An offline node keeps its pod, so a revision that has worked probably still does.
+    may_run = bool(status.nodes) and status.tested_revision == status.revision
+    if status.needs_pods and not (updated or may_run):
+        return "Progressing", f"Revision {status.revision} does not run on any node. {advice}"
     return phase, message
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.image_pins import pod_images_of
 from edgekube.api.edge.pod_rollouts import UPDATE_ANNOTATION
 from edgekube.api.edge.pushed_images import namespace_repository
-from edgekube.api.edge.staged_rollouts import is_untested, rollout_name, writes_to_host
+from edgekube.api.edge.staged_rollouts import rollout_name, writes_to_host
 from edgekube.api.errors import Conflict, NotFound, StatusError, is_namespace_terminating, is_not_admitted
 from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds import core_v1 as core
@@ -669,8 +669,10 @@ def _unwanted(rollout: StagedRollout) -> set[str]:
 
 
 def _event_phase(status: StagedRolloutStatus) -> str:
-    """Return the phase that events announce. A node that catches up later causes no further event."""
-    return "Progressing" if status.phase == "Complete" and is_untested(status) else status.phase
+    """Return the phase that events announce. Once a revision has worked, its pods cause no further event."""
+    has_worked = status.tested_revision == status.revision or any(node.soaked for node in status.nodes)
+    is_untested = status.phase == "Complete" and status.needs_pods and not has_worked
+    return "Progressing" if is_untested else status.phase
 
 
 def _failed_nodes(status: StagedRolloutStatus) -> set[str]:

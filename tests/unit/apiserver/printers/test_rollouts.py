@@ -18,14 +18,14 @@ BROKEN = pod("b", "new", waiting="ErrImagePull")
     {
         "working": ([WORKING], {}, "Complete", "1/1"),
         "broken": ([BROKEN], {}, "Progressing", "0/1"),
-        "broken on one node": ([WORKING, BROKEN], {}, "Complete", "1/2"),
+        "broken on one node": ([WORKING, BROKEN], {}, "Progressing", "1/2"),
         "pod cannot be created": ([], {"missing": 1}, "Progressing", "0/0"),
         "pod has no node": ([pod("a", "new", ready=False, spec={"nodeName": ""})], {}, "Progressing", "0/0"),
         "all nodes are tainted": ([], {"tainted_nodes": frozenset("a")}, "Progressing", "0/0"),
         "no pod is required": ([], {}, "Complete", "0/0"),
     },
 )
-def test_first_revision_is_complete_only_after_it_has_worked(pods, workload, phase, updated):
+def test_first_revision_is_complete_only_while_its_pods_work(pods, workload, phase, updated):
     status = plan(observe(pods, status=FIRST_REVISION, **workload)).status
     tree = {"metadata": {"name": "app"}, "status": msgspec.json.decode(msgspec.json.encode(status))}
     assert rollout_cells(tree, datetime.now(UTC))[1:4] == [phase, "<none>", updated]

@@ -51,8 +51,11 @@ function reportedState({ phase, reason, message = "", configObstacle, revision, 
   if (reason === "TooManyFailures") return ["Failed", message];
   const late = nodes.find((node) => !FINAL_STATES.includes(node.state));
   if (late) return [reason ? "Blocked" : "Progressing", `${message} Node ${late.name} is ${late.state.toLowerCase()}. ${late.message ?? ""}`];
-  const hasWorked = testedRevision === revision || nodes.some((node) => node.soaked);
-  return needsPods && !hasWorked ? ["Progressing", `Revision ${revision} has not worked on any node yet.`] : [phase, message];
+  const updated = nodes.filter((node) => node.state === "Updated");
+  const unready = updated.find((node) => node.reason === "NotReady");
+  if (unready) return ["Progressing", `The pod on node ${unready.name} is not ready.`];
+  const mayRun = updated.length > 0 || (nodes.length > 0 && testedRevision === revision);
+  return needsPods && !mayRun ? ["Progressing", `Revision ${revision} does not run on any node.`] : [phase, message];
 }
 
 function Progress({ rollout }) {
