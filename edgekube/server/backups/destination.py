@@ -32,7 +32,7 @@ from edgekube.lib.process.on_demand import HelperUnavailable, Offer, OnDemand
 from edgekube.server.backups.images import ImageArchive, ImageBackup, LocalImages
 from edgekube.server.backups.rclone import Rclone, run_rclone
 from edgekube.server.backups.records import EXTRA, Record, parse_records
-from edgekube.server.backups.repository import DELETIONS, RECORDS, Repository, ResticFailed
+from edgekube.server.backups.repository import DELETION_SUFFIX, DELETIONS, RECORDS, Repository, ResticFailed
 from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.space import Space
 from edgekube.server.snapshots.archive import SMALL_STORE_BYTES, Snapshots, disk_folder
@@ -139,13 +139,21 @@ class Repositories:
         """Delete the data that interrupted deletions have left without a record.
 
         A retained volume can return and get new backups, so its data stays for as long as the volume exists.
+        A failure is raised only after the other deletions have finished.
         """
+        failures = []
         async with self._deleting:
-            for volume in await self.files.names(DELETIONS):
-                if names.subdomain(volume):
+            for marker in sorted(await self.files.names(DELETIONS)):
+                volume = marker.removesuffix(DELETION_SUFFIX)
+                if volume == marker or names.subdomain(volume):
                     continue  # Another program has created this file.
-                if not (await find_volume(Key("", volume)) or await self.of(volume).records()):
-                    await self.of(volume).delete()
+                try:
+                    if not (await find_volume(Key("", volume)) or await self.of(volume).records()):
+                        await self.of(volume).delete()
+                except BackupError as error:
+                    failures.append(error)
+        if failures:
+            raise failures[0]
 
     async def forget_verification(self) -> None:
         """Make the verification of the server's backups due."""

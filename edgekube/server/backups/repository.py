@@ -31,6 +31,8 @@ from edgekube.server.backups.settings import BackupError
 RECORDS = "records"
 DELETIONS = "deletions"
 """The directory with a file for each volume whose backups the owner has begun to delete."""
+DELETION_SUFFIX = ".deletion"
+"""The end of the names in `DELETIONS`, which distinguishes them from the files of other programs."""
 FOLDERS = ("snapshots", "index", "data", "locks", "keys")
 FILE_NAME = re.compile(r"[0-9a-f]{64}")
 MAX_OUTPUT_BYTES = 1 << 16
@@ -325,7 +327,7 @@ class Repository:
         The records go first, so every listed backup stays intact if this is interrupted. The file in
         `DELETIONS` lets the leader find the data that is then left without a record.
         """
-        marker = f"{DELETIONS}/{self._volume}"
+        marker = f"{DELETIONS}/{self._volume}{DELETION_SUFFIX}"
         await self.files.write(marker, b"\n")
         await self.files.sync()
         for record in await self.records():

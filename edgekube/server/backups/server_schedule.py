@@ -3,7 +3,7 @@
 import asyncio
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
@@ -29,6 +29,7 @@ FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
 LARGE = "ServerBackupsLarge"
+REMOVAL_STUCK = "BackupRemovalStuck"
 EARLY_RETENTION_PERCENT = 10
 LARGE_PERCENT = 25
 """The part of the size limit that the server's backups may take from the volumes without a warning."""
@@ -125,14 +126,15 @@ class ServerSchedule:
                             continue
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
+                        self._report(DAMAGED, damage)
                         images = ImageBackup()
                         for newest in (await repositories.server.records())[-1:]:
                             images = await repositories.back_up_images(
                                 newest.snapshot, self._images, limit=configuration.max_size_bytes
                             )
                         self.stored_images = frozenset() if damage else images.stored
-                        await repositories.finish_deletions(self._volumes.get_live)
-                        self._report(DAMAGED, damage)
+                        self._report(FAILED, "")
+                        await self._finish_deletions(repositories)
                         size_problems = await self._size_problems(repositories, images)
                     self._problems.update(OVER_LIMIT, size_problems)
                     backoff.forget(FAILED)
@@ -147,8 +149,20 @@ class ServerSchedule:
         finally:
             self.stored_images = frozenset()
             self.last_backup = 0
-            self._report(FAILED, "")
-            self._problems.update(OVER_LIMIT, ())
+            for reason in (FAILED, DAMAGED, OVER_LIMIT, REMOVAL_STUCK):
+                self._report(reason, "")
+
+    async def _finish_deletions(self, repositories: Repositories) -> None:
+        await self._attempt(REMOVAL_STUCK, repositories.finish_deletions(self._volumes.get_live))
+
+    async def _attempt(self, reason: str, work: Awaitable[None]) -> None:
+        """Do work that the server's backups do not depend on, and report its failure as its own problem."""
+        try:
+            await work
+        except StatusError as error:
+            self._report(reason, str(error))
+        else:
+            self._report(reason, "")
 
     async def _change_key(self, old: Repositories, configuration: BackupConfiguration) -> None:
         # The connection may still be that of the previous configuration.
@@ -220,6 +234,7 @@ class ServerSchedule:
                 async with self._destination.open(check=True) as repositories:
                     if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
+                    await self._finish_deletions(repositories)
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)
             unchecked_seconds += wait
@@ -259,5 +274,5 @@ class ServerSchedule:
         return ""
 
     def _report(self, reason: str, message: str) -> None:
-        """Replace the problem of this schedule. An empty message clears it."""
-        self._problems.update(FAILED, [Problem(reason=reason, message=message)] if message else ())
+        """Replace the problem with this reason. An empty message clears it."""
+        self._problems.update(reason, [Problem(reason=reason, message=message)] if message else ())

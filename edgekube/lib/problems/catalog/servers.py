@@ -262,6 +262,15 @@ ENTRIES = {
         command="sudo edgekube backup verify server",
         docs="volumes.md#a-backup-is-damaged",
     ),
+    "BackupRemovalStuck": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="cannot free the space of removed backups",
+        remedy="Let the server delete the files at the destination. It tries again every hour, or when "
+        "you run:",
+        command="edgekube backup add server",
+        docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
     "BackupSlotsBusy": Entry(
         severity="Warning",
         is_external=True,

@@ -420,17 +420,44 @@ async def test_interrupted_removal_is_not_finished_while_its_volume_can_get_a_ba
 
 
 @pytest.mark.looptime
-async def test_removal_that_cannot_be_finished_is_reported_and_delays_no_backup(disk, monkeypatch):
+async def test_removal_that_cannot_be_finished_is_reported_and_masks_nothing(disk, monkeypatch):
+    async def delete_unless_immutable(path, **options):
+        if path.startswith("volumes/pv/"):
+            raise BackupError("permission denied")
+        await delete(path, **options)
+
     await interrupt_removal(disk, monkeypatch, deleted_files=3)
+    disk.files |= {"deletions/second.deletion": b"", "volumes/second/config": b""}
+    disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=1)
+    disk.errors["check"] = "bad pack"
+    delete = disk.delete
+    monkeypatch.setattr(disk, "delete", delete_unless_immutable)
     problems = Problems()
     async with running(schedule_for(disk, problems).run()):
-        with monkeypatch.context() as patched:
-            patched.setattr(disk, "delete", AsyncMock(side_effect=BackupError("permission denied")))
-            await asyncio.sleep(1)
-        assert ["permission denied" in each.message for each in problems.current] == [True]
-        assert await disk.repositories.server.records()
-        await asyncio.sleep(120)
-        assert not (problems.current or files_of_volume(disk))
+        await asyncio.sleep(1)
+        messages = {each.reason: each.message for each in problems.current}
+        assert set(messages) == {"BackupRemovalStuck", "BackupsOverLimit", "ServerBackupDamaged"}
+        assert "permission denied" in messages["BackupRemovalStuck"]
+        assert "volumes/second/config" not in disk.files
+        monkeypatch.setattr(disk, "delete", delete)
+        await asyncio.sleep(3700)
+        assert not (problems.has("BackupRemovalStuck") or files_of_volume(disk))
+
+
+@pytest.mark.looptime
+async def test_later_failure_does_not_hide_damage(disk):
+    disk.errors["check"] = "bad pack"
+    disk.repositories.images.store = AsyncMock(side_effect=BackupError("disk full"))
+    problems = Problems()
+    async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert {each.reason for each in problems.current} == {"ServerBackupDamaged", "ServerBackupFailed"}
+
+
+async def test_foreign_file_is_not_taken_for_the_marker_of_a_removal(disk):
+    disk.files |= {"deletions/notes.txt": b"mine", "deletions/pv.deletion": b""}
+    await disk.repositories.finish_deletions(AsyncMock(return_value=None))
+    assert await disk.names("deletions") == {"notes.txt"}
 
 
 @pytest.mark.looptime
