@@ -50,7 +50,13 @@ class Components:
         writer = ObjectWriter(client, volumes)
         self.destination = DestinationConnection(settings)
         self.server = ServerSchedule(
-            settings, self.destination, volumes=writer, snapshots=snapshots, images=images, problems=problems
+            settings,
+            self.destination,
+            client=client,
+            volumes=writer,
+            snapshots=snapshots,
+            images=images,
+            problems=problems,
         )
         limited = Client(TimeLimitedTransport(client.transport))
         self.recoverer = Recoverer(

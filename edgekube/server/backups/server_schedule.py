@@ -10,8 +10,10 @@ from urllib.parse import urlsplit
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.store.base import StoreError
 from edgekube.client.control.writer import ObjectWriter
+from edgekube.client.typed import Client
 from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
@@ -19,6 +21,7 @@ from edgekube.lib.tasks import time_limit
 from edgekube.server.backups import key_change
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.images import ImageBackup, LocalImages
+from edgekube.server.backups.last_backup import confirm_last_backup
 from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
 from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import Settings
@@ -29,6 +32,7 @@ FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
 LARGE = "ServerBackupsLarge"
+UNCONFIRMED = "BackupsUnconfirmed"
 REMOVAL_STUCK = "BackupRemovalStuck"
 EARLY_RETENTION_PERCENT = 10
 LARGE_PERCENT = 25
@@ -85,6 +89,7 @@ class ServerSchedule:
         settings: Settings,
         destination: DestinationConnection,
         *,
+        client: Client,
         volumes: ObjectWriter[LocalVolume],
         snapshots: Snapshots,
         images: LocalImages,
@@ -92,6 +97,7 @@ class ServerSchedule:
     ) -> None:
         self._settings = settings
         self._destination = destination
+        self._client = client
         self._volumes = volumes
         self._snapshots = snapshots
         self._images = images
@@ -124,6 +130,7 @@ class ServerSchedule:
                         if await key_change.is_pending(repositories, configuration):
                             await self._change_key(repositories, configuration)
                             continue
+                        await self._attempt(UNCONFIRMED, self._confirm_last_backups(repositories))
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
                         self._report(DAMAGED, damage)
@@ -149,8 +156,20 @@ class ServerSchedule:
         finally:
             self.stored_images = frozenset()
             self.last_backup = 0
-            for reason in (FAILED, DAMAGED, OVER_LIMIT, REMOVAL_STUCK):
+            for reason in (FAILED, DAMAGED, OVER_LIMIT, UNCONFIRMED, REMOVAL_STUCK):
                 self._report(reason, "")
+
+    async def _confirm_last_backups(self, repositories: Repositories) -> None:
+        """Check the last backup of each volume. A failure is raised only after the other checks."""
+        failures = []
+        for volume in (await self._client.list(LOCAL_VOLUMES)).items:
+            try:
+                await confirm_last_backup(self._volumes, volume.metadata.name, repositories=repositories)
+            except StatusError as error:
+                await repositories.require_prepared()  # An outage must not cost one timeout for each volume.
+                failures.append(error)
+        if failures:
+            raise failures[0]
 
     async def _finish_deletions(self, repositories: Repositories) -> None:
         await self._attempt(REMOVAL_STUCK, repositories.finish_deletions(self._volumes.get_live))
@@ -234,6 +253,7 @@ class ServerSchedule:
                 async with self._destination.open(check=True) as repositories:
                     if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
+                    await self._attempt(UNCONFIRMED, self._confirm_last_backups(repositories))
                     await self._finish_deletions(repositories)
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)

@@ -271,6 +271,14 @@ ENTRIES = {
         command="edgekube backup add server",
         docs="volumes.md#a-backup-fails-or-is-overdue",
     ),
+    "BackupsUnconfirmed": Entry(
+        severity="Warning",
+        is_external=True,
+        summary="cannot confirm that the last backup of each volume still exists",
+        remedy="Fix the cause. The server tries again every hour, or when you run:",
+        command="edgekube backup add server",
+        docs="volumes.md#a-backup-fails-or-is-overdue",
+    ),
     "BackupSlotsBusy": Entry(
         severity="Warning",
         is_external=True,

@@ -241,3 +241,22 @@ async def test_backups_of_the_server_are_pruned_only_if_their_images_are_intact(
     assert len(await disk.repositories.records()) == 2
     await admin.delete(request(backups=backups[:1]))
     assert len(await disk.repositories.records()) == 1
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_retained_volume_has_no_last_backup_after_the_removal(admin, disk, volumes, is_interrupted):
+    backup = {"id": await disk.add_backup(b"first"), "damage": "bad pack"}
+    volumes.get_live.return_value = volume(retention={"since": "2026-03-03T03:01:00Z"}, backup=backup)
+    if is_interrupted:
+        disk.sync = AsyncMock(side_effect=[None, BackupError("interrupted")])
+    with pytest.raises(BackupError, match="interrupted") if is_interrupted else contextlib.nullcontext():
+        await admin.delete(request(volume="pv"))
+    assert volumes.patch.call_args.args[1]["status"]["backup"] == dict.fromkeys(
+        ("id", "time", "recordedAt", "damage")
+    )
+
+
+async def test_verification_and_configuration_cause_a_check_of_the_last_backups(admin):
+    await admin.verify(request(volume="pv"))
+    await admin.configure(request(destination=DESTINATION))
+    assert admin._schedule.retry.call_count == 2

@@ -100,7 +100,13 @@ async def test_images_stay_within_their_share_of_the_limit_until_there_is_room(
     problems = Problems()
     snapshots = Mock(key=lambda: KEY)
     schedule = ServerSchedule(
-        disk.settings, disk.connection, volumes=Mock(), images=local, snapshots=snapshots, problems=problems
+        disk.settings,
+        disk.connection,
+        client=Mock(list=AsyncMock(return_value=Mock(items=[]))),
+        volumes=Mock(),
+        images=local,
+        snapshots=snapshots,
+        problems=problems,
     )
     async with running(schedule.run()):
         await asyncio.sleep(3700)

@@ -17,7 +17,7 @@ async def test_only_the_owner_can_shorten_the_retention(monkeypatch, name):
     disk.check_writable = AsyncMock()
     monkeypatch.setattr(administration, "run_rclone", lambda _destination: nullcontext(disk))
     admin = administration.Administration(
-        disk.settings, disk.connection, volumes=None, snapshots=None, images=None, schedule=None
+        disk.settings, disk.connection, volumes=None, snapshots=None, images=None, schedule=Mock()
     )
     for content in (b"1", b"2", b"3"):
         await disk.add_backup(content, name)

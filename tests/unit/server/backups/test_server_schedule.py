@@ -16,7 +16,7 @@ from edgekube.server.backups.images import ImageBackup
 from edgekube.server.backups.records import Record
 from edgekube.server.backups.server_schedule import ServerSchedule, last_complete_backup
 from edgekube.server.backups.settings import BackupError
-from tests.support.memory_backups import CONFIGURATION, KEY, NO_IMAGES, MemoryDestination
+from tests.support.memory_backups import CONFIGURATION, KEY, NO_IMAGES, MemoryDestination, volume
 from tests.support.tables import cases
 from tests.support.tasks import running
 
@@ -32,10 +32,11 @@ def schedule_for(disk, problems, key=KEY, *, live_volume=None):
         key=lambda: key,
         describe_size=AsyncMock(return_value="The largest namespace is big."),
     )
-    volumes = Mock(get_live=AsyncMock(return_value=live_volume))
+    volumes = AsyncMock(get_live=AsyncMock(return_value=live_volume))
     return ServerSchedule(
         disk.settings,
         disk.connection,
+        client=Mock(list=AsyncMock(return_value=Mock(items=[live_volume] if live_volume else []))),
         volumes=volumes,
         images=NO_IMAGES,
         snapshots=snapshots,
@@ -228,12 +229,12 @@ async def test_scheduled_backups_pause_at_the_size_limit_and_then_resume(disk):
 
 @pytest.mark.looptime
 @pytest.mark.parametrize(
-    ("server", "volume", "is_paused"), [(70_000, 0, False), (80_000, 0, True), (1, 90_000, False)]
+    ("server", "other", "is_paused"), [(70_000, 0, False), (80_000, 0, True), (1, 90_000, False)]
 )
-async def test_backups_of_the_server_pause_before_they_take_a_reserve(disk, server, volume, is_paused):
+async def test_backups_of_the_server_pause_before_they_take_a_reserve(disk, server, other, is_paused):
     await disk.add_backup(b"first", claim_namespace="shop")
     await disk.add_backup(b"earlier", "", size_bytes=5000)
-    disk.files |= {"server/data/pack": bytes(server), "volumes/other/data/pack": bytes(volume)}
+    disk.files |= {"server/data/pack": bytes(server), "volumes/other/data/pack": bytes(other)}
     disk.settings.current = lambda: replace(CONFIGURATION, max_size_bytes=100_000)
     problems = Problems()
     schedule = schedule_for(disk, problems)
@@ -413,7 +414,7 @@ async def test_interrupted_removal_leaves_intact_backups_or_is_finished(disk, mo
 @pytest.mark.looptime
 async def test_interrupted_removal_is_not_finished_while_its_volume_can_get_a_backup(disk, monkeypatch):
     await interrupt_removal(disk, monkeypatch, deleted_files=3)
-    for live_volume, has_data in ((Mock(), True), (None, False)):
+    for live_volume, has_data in ((volume(), True), (None, False)):
         async with running(schedule_for(disk, Problems(), live_volume=live_volume).run()):
             await asyncio.sleep(1)
         assert bool(await disk.names("volumes/pv/data")) == has_data
@@ -475,3 +476,31 @@ async def test_schedule_does_not_compete_with_a_running_removal(disk, monkeypatc
     await disk.repositories.finish_deletions(AsyncMock(return_value=None))
     await removal
     assert not files_of_volume(disk)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_vanished_backup_of_a_volume_is_noticed_at_the_start_and_hourly(disk, is_running):
+    current = volume(backup={"id": await disk.add_backup(b"first")})
+    schedule = schedule_for(disk, Problems(), live_volume=current)
+    async with running(schedule.run()):
+        if is_running:
+            await asyncio.sleep(1)
+        schedule._volumes.patch.assert_not_called()
+        disk.files = {path: disk.files[path] for path in disk.files.keys() - files_of_volume(disk)}
+        await asyncio.sleep(3700 if is_running else 1)
+    assert schedule._volumes.patch.call_args.args[1]["status"]["backup"]["time"] is None
+
+
+@pytest.mark.looptime
+async def test_failed_check_of_a_last_backup_is_reported_and_delays_no_backup(disk):
+    problems = Problems()
+    schedule = schedule_for(disk, problems, live_volume=volume(backup={"id": "vanished"}))
+    schedule._volumes.patch.side_effect = BackupError("the store is full")
+    async with running(schedule.run()):
+        await asyncio.sleep(1)
+        assert [each.reason for each in problems.current] == ["BackupsUnconfirmed"]
+        assert await disk.repositories.server.records()
+        schedule._volumes.patch.side_effect = None
+        await asyncio.sleep(3700)
+        assert not problems.current
