@@ -62,7 +62,7 @@ With `backups`, it deletes only those, from any repository. The newest backup th
 RECOVER_PATH = f"{BACKUPS_PATH}/recover"
 """POST takes a RecoveryRequest, and returns a Recovery."""
 UNFINISHED_RESTORE = "edgekube.io/restore-of"
-"""The annotation of a namespace whose restore has not ended. It holds the UID of the deleted namespace."""
+"""The annotation of a namespace whose restore has not ended. It holds a RestoreSelection as JSON."""
 SECRET_FIELDS = f"metadata.namespace={BACKUP_SECRET.namespace},metadata.name={BACKUP_SECRET.name}"
 """The field selector for the Secret that holds the BackupConfiguration."""
 CONFIGURATION_ENTRY = "configuration"
@@ -185,7 +185,11 @@ class RepositoryName(_Value, frozen=True, kw_only=True):
 
 
 class RecoveryRequest(_Value, frozen=True, kw_only=True):
-    """Selects a deleted namespace, or one of its retained volumes."""
+    """Selects a deleted namespace, or one of its retained volumes.
+
+    Only a dry run selects the state of a namespace. Once the client has created the namespace, its
+    `RestoreSelection` replaces `before`, and is the default of `node`.
+    """
 
     namespace: str
     volume: str = ""
@@ -194,6 +198,17 @@ class RecoveryRequest(_Value, frozen=True, kw_only=True):
     node: str = ""
     """The node that restores backups. If it is empty, each one returns to the node that took it."""
     is_dry_run: bool = False
+
+
+class RestoreSelection(_Value, frozen=True, kw_only=True):
+    """The choices with which the restore of a namespace has begun. Each later attempt uses them too."""
+
+    uid: str
+    """The UID of the deleted namespace."""
+    source: str
+    """The description of the saved state, which includes its time."""
+    before: float | None = None
+    node: str = ""
 
 
 class RecoveredClaim(_Value, frozen=True, kw_only=True):
@@ -212,7 +227,8 @@ class Recovery(_Value, frozen=True, kw_only=True):
     """The Namespace with `UNFINISHED_RESTORE`, or None if only a claim is restored.
 
     The client creates it between the dry run and the restore. Any failure of the restore then becomes a
-    problem of that namespace, even if the client is gone and the server has lost power.
+    problem of that namespace, even if the client is gone and the server has lost power. The server never
+    creates it, so its deletion cancels the restore.
     """
     object_count: int = 0
     claims: tuple[RecoveredClaim, ...] = ()

@@ -4,14 +4,14 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from enum import Enum, auto
 
 import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.edge.backups import RECOVER_PATH, UNFINISHED_RESTORE, Recovery, RecoveryRequest
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of, report_of
-from edgekube.api.errors import AlreadyExists, NotFound
+from edgekube.api.errors import Conflict, NotFound
 from edgekube.api.helpers.persistent_volumes import LOCAL_PATH, PROVISIONED_BY
 from edgekube.api.kinds.core_v1 import NAMESPACES, PERSISTENT_VOLUMES
 from edgekube.cli.confirmation import confirm
@@ -32,22 +32,27 @@ from edgekube.cli.volume.requests import (
 
 
 def restore_deleted(session: Session, options: argparse.Namespace) -> bool:
-    """Restore a deleted namespace or a retained volume. Return False if the arguments select neither."""
+    """Restore a deleted namespace or a retained volume. Return False if the arguments select neither.
+
+    With `--resume`, this always returns True, so that the command never replaces data with a backup.
+    """
     namespace = session.namespace
-    if options.all and _is_deleted(session, namespace):
-        request = RecoveryRequest(namespace=namespace, before=options.before, node=options.to or "")
-        _recover(session, request, options=options)
+    if options.all and _restore_namespace(session, options):
         return True
     if not options.name:
         _mention_retained(session, "" if options.all_namespaces else namespace)
         return False
     if options.backup or options.before is not None:
         return False
-    volume = select_retained(
-        options.name, list_volumes(session), claims=list_claims(session), namespace=namespace
-    )
+    volumes = list_volumes(session)
+    volume = select_retained(options.name, volumes, claims=list_claims(session), namespace=namespace)
     if volume is None:
-        return False
+        if options.resume:
+            names = {options.name, full_name(options.name, namespace)}
+            if not any(names & {claim_of(each), each.metadata.name} for each in volumes):
+                raise UsageError(f"{options.name} has no retained data, so there is no restore to resume")
+            _report_finished(options.name)
+        return bool(options.resume)
     namespace = volume.spec.claim_namespace
     if options.to:
         raise UsageError("retained data returns on its own node. Omit --to, and move the volume afterward")
@@ -100,12 +105,63 @@ def _mention_retained(session: Session, namespace: str) -> None:
             warn(f"this restore omits retained data of {claim_of(each)}. To use it: {_restore_hint(each)}")
 
 
-def _is_deleted(session: Session, namespace: str) -> bool:
+class _State(Enum):
+    """The state of a namespace."""
+
+    DELETED = auto()
+    UNFINISHED = auto()
+    COMPLETE = auto()
+
+
+def _state_of(session: Session, namespace: str) -> _State:
     try:
         meta = session.get(NAMESPACES.path("", namespace))["metadata"]
     except NotFound:
-        return True
-    return "deletionTimestamp" in meta or UNFINISHED_RESTORE in meta.get("annotations", {})
+        return _State.DELETED
+    if "deletionTimestamp" in meta:
+        return _State.DELETED
+    return _State.UNFINISHED if UNFINISHED_RESTORE in meta.get("annotations", {}) else _State.COMPLETE
+
+
+def _restore_namespace(session: Session, options: argparse.Namespace) -> bool:
+    """Begin or resume the restore of a namespace. Return False if the command is for its volumes instead."""
+    namespace = session.namespace
+    request = RecoveryRequest(namespace=namespace, before=options.before, node=options.to or "")
+    state = _state_of(session, namespace)
+    if options.resume:
+        _resume_namespace(session, request, state=state, options=options)
+    elif state is _State.UNFINISHED:
+        raise UsageError(
+            f"the namespace {namespace} has an unfinished restore. To restore another state, delete the "
+            f"namespace first. To finish the restore, run: {_resume_command(request)}"
+        )
+    elif state is _State.DELETED:
+        _recover(session, request, options=options)
+    else:
+        return False
+    return True
+
+
+def _resume_namespace(
+    session: Session, request: RecoveryRequest, *, state: _State, options: argparse.Namespace
+) -> None:
+    namespace = request.namespace
+    if state is _State.DELETED:
+        raise UsageError(f"the namespace {namespace} was deleted. To restore it, run this without --resume")
+    if state is _State.UNFINISHED:
+        try:
+            _recover(session, request, options=options)
+        except Conflict:
+            # The server lets this request wait for an earlier attempt, which may then succeed.
+            if _state_of(session, namespace) is not _State.COMPLETE:
+                raise
+        else:
+            return
+    _report_finished(namespace)
+
+
+def _report_finished(name: str) -> None:
+    print(f"{name} has no unfinished restore, so nothing was changed")
 
 
 def _send(session: Session, request: RecoveryRequest) -> Recovery:
@@ -128,38 +184,31 @@ def _recover(session: Session, request: RecoveryRequest, *, options: argparse.Na
     if request.volume:
         confirm(options, f"The present users of the namespace {namespace} will get access to this data.")
     else:
-        confirm(options, f"The namespace {namespace} will be created from {planned.source}.")
-    advice = _repetition_advice(request)
+        confirm(options, f"The namespace {namespace} will be restored from {planned.source}.")
+    command = _resume_command(request)
     # A command that is killed, for example with its SSH session, cannot print this afterward.
-    print(f"The server continues the restore if this command ends early. {advice}", file=sys.stderr)
+    print(f"If this command ends early, run: {command}", file=sys.stderr)
     try:
+        if planned.namespace and not options.resume:
+            session.client.send("POST", NAMESPACES.path(""), planned.namespace)
         result = _restore(session, request, planned=planned)
         if not result.failures:
             _report(session, request, result=result, timeout_seconds=options.timeout)
     except BaseException:
-        warn(f"the restore may be running or finished. {advice}")
+        warn(f"the restore may be unfinished. To finish it, run: {command}")
         raise
     if result.failures:
         raise VolumeError(
-            "\n".join(("the restore is incomplete. Fix these causes, and repeat it:", *result.failures))
+            "\n".join((f"the restore is incomplete. Fix these causes, and run: {command}", *result.failures))
         )
 
 
-def _repetition_advice(request: RecoveryRequest) -> str:
-    if request.volume:
-        condition = f"`edgekube volume list -o wide` shows {request.volume} as Retained"
-    else:
-        condition = "`edgekube status` reports it within two minutes, or if the namespace does not exist"
-    return (
-        f"Repeat it only if {condition}. After the restore has finished, the same command would replace the "
-        "data with that of a backup."
-    )
+def _resume_command(request: RecoveryRequest) -> str:
+    selection = request.volume or f"--all --namespace {request.namespace}"
+    return f"edgekube backup restore {selection} --resume"
 
 
 def _restore(session: Session, request: RecoveryRequest, *, planned: Recovery) -> Recovery:
-    if planned.namespace:
-        with suppress(AlreadyExists):  # The server continues only if that is an unfinished restore.
-            session.client.send("POST", NAMESPACES.path(""), planned.namespace)
     result = _send(session, request)
     for warning in sorted(set(result.warnings).difference(planned.warnings)):
         warn(warning)

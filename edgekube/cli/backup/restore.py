@@ -94,6 +94,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="TIME",
         help="ignore backups that ended after this time, such as 2026-05-04T12:00:00Z (default: none)",
     )
+    parser.add_argument(
+        "--resume",
+        action="store_true",
+        help="only finish the restore of a deleted namespace or claim, and change nothing if it has finished",
+    )
     requests.add_replacement_options(parser)
     server.add_restore_options(parser)
 
@@ -252,6 +257,9 @@ def _check_selection(options: argparse.Namespace, *, is_for_server: bool) -> Non
     has_all = options.all or options.all_namespaces
     if [bool(options.name or options.destination), has_all, options.empty].count(True) != 1:
         raise UsageError("specify one claim, `server`, a backup, --all for a namespace, or --all-namespaces")
+    selects_backup = options.backup or options.before is not None
+    if options.resume and (is_for_server or options.all_namespaces or selects_backup):
+        raise UsageError("--resume requires one claim or --all, and cannot select a backup or a time")
     names_claim = options.backup and options.name not in {"", SERVER}
     if is_for_server and (has_all or names_claim or options.to):
         raise UsageError("the options for the server cannot be combined with those for volumes")

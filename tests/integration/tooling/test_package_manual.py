@@ -24,4 +24,4 @@ def test_bash_completes_the_options_of_a_subcommand_with_the_packaged_script(fil
     """
     env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     output = subprocess.check_output(["bash", "-c", script], env=env, text=True)
-    assert set(output.split()) == {"--restart"}
+    assert set(output.split()) == {"--restart", "--resume"}

@@ -152,9 +152,11 @@ def test_deleted_claims_and_their_namespace_return_without_a_backup(cluster, tmp
     assert "the restore is incomplete" in printed
     assert printed.count("the retained data") == 2
     cluster.kubectl("delete", "-f", "-", stdin=REFUSE_SERVICES)
-    remedy = f"edgekube backup restore --all --namespace {shop.name}"
+    remedy = f"edgekube backup restore --all --namespace {shop.name} --resume"
     wait(lambda: remedy in shop.edgekube("status", check=False), "the unfinished restore is reported")
-    shop.restore()
+    assert remedy in shop.restore(check=False)
+    shop.edgekube(*remedy.split()[1:], "--yes")
+    assert "has no unfinished restore" in shop.edgekube(*remedy.split()[1:], "--yes")
     shop.expect_first_start("second")
     assert shop.kubectl("get", "service/db", "-o=jsonpath={.spec}") == service
     assert stored_blobs(cluster.paths) == blobs
@@ -211,3 +213,21 @@ def test_namespace_returns_from_its_backups_and_old_data_is_pruned(cluster, back
     shop.edgekube("backup", "configure", "--max-size=1G")
     wait(lambda: "size limit" not in shop.edgekube("status", check=False), "the problem has ended")
     shop.expect_no_problem()
+
+
+def test_retained_volume_whose_backups_were_removed_gets_a_new_one_when_it_returns(backed_up):
+    def last_backup():
+        (volume,) = (each for each in shop.volumes() if each["metadata"]["name"] == name)
+        return volume["status"].get("backup", {}).get("id")
+
+    shop = backed_up
+    shop.install()
+    wait(lambda: "tomato" in shop.kubectl("logs", "db-0", check=False), "the pod starts")
+    name = shop.kubectl("get", "pvc/data-db-0", "-o=jsonpath={.spec.volumeName}")
+    shop.edgekube("backup", "add", "saved/data-db-0")
+    shop.delete("statefulset/db")
+    shop.edgekube("backup", "remove", name, "--yes")
+    assert not last_backup()
+    shop.edgekube("backup", "restore", name, "--yes")
+    assert "has no unfinished restore" in shop.edgekube("backup", "restore", name, "--resume", "--yes")
+    assert wait(last_backup, "the volume has a new backup") in shop.edgekube("backup", "list", "-o=json")

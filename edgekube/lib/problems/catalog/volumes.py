@@ -79,8 +79,8 @@ ENTRIES = {
     ),
     "NamespaceNotRestored": Entry(
         summary="has a restore that has not finished",
-        remedy="If the restore is no longer running, repeat it with the same `--before` and `--to`:",
-        command="edgekube backup restore --all --namespace {name}",
+        remedy="Finish the restore, or wait for it if it is still running:",
+        command="edgekube backup restore --all --namespace {name} --resume",
         docs="volumes.md#the-restore-of-a-namespace-has-not-finished",
     ),
     "DataNotPrepared": Entry(

@@ -17,6 +17,7 @@ from edgekube.api.edge.backups import (
     RecoveredClaim,
     Recovery,
     RecoveryRequest,
+    RestoreSelection,
     existed_at,
 )
 from edgekube.api.edge.pushed_images import REPOSITORY_ANNOTATION, namespace_repository
@@ -33,15 +34,19 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.scheme import Scheme
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.control.writer import metadata_patch
 from edgekube.client.typed import Client
 from edgekube.lib.fair_queue import FairQueue
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.backups.recovery import objects
 from edgekube.server.backups.recovery.claims import ClaimData, Storage, claim_of, plan_data, surviving_data
-from edgekube.server.backups.recovery.sources import Sources
+from edgekube.server.backups.recovery.sources import Source, Sources
 from edgekube.server.backups.settings import BackupError
 from edgekube.server.controllers.saved_namespaces import delete_saved, untyped
+
+START_AGAIN = "To use another state, delete the namespace and restore it again."
 
 
 class Recoverer:
@@ -64,15 +69,21 @@ class Recoverer:
         return Recovery(source="its retained data", claims=(_describe(claim, data),))
 
     async def recover_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
-        """Create a deleted namespace with its objects. The nodes download backups after this has returned."""
-        # A restore outlasts its client, so it may still run when the user repeats the command.
+        """Create the objects of a deleted namespace. The nodes download backups after this has returned."""
+        # A restore outlasts its client, so it may still run when the user resumes it.
         async with self._restoring.slot(request.namespace):
             return await self._restore_namespace(request, listed)
 
     async def _restore_namespace(self, request: RecoveryRequest, listed: BackupList) -> Recovery:
-        await self._require_deleted(request.namespace)
-        before = math.inf if request.before is None else request.before
-        source = await self._sources.find(request.namespace, listed.items, before=before)
+        target = await self._unfinished_target(request.namespace)
+        if target:
+            selection = _selection_of(target)
+            request = replace(request, before=selection.before, node=request.node or selection.node)
+            source = await self._find_again(request.namespace, selection, listed=listed)
+        elif request.is_dry_run:
+            source = await self._sources.find(request.namespace, listed.items, before=_limit(request.before))
+        else:
+            raise _canceled(request.namespace)
         accounts = (await self._client.list(SERVICE_ACCOUNTS, namespace=users.NAMESPACE)).items
         saved, lost_roles = objects.without_former_users(
             source.objects, {each.metadata.uid for each in accounts}
@@ -86,7 +97,7 @@ class Recoverer:
             plan_data,
             claims,
             storage,
-            backups=[each for each in listed.items if existed_at(each, before)],
+            backups=[each for each in listed.items if existed_at(each, _limit(request.before))],
             prefers_backups=prefers_backups,
             node=request.node,
         )
@@ -94,43 +105,54 @@ class Recoverer:
         if listed.error and (prefers_backups or len(data) < len(claims)):
             raise BackupError(f"the backups at the destination cannot be listed: {listed.error}")
         failures: list[str] = []
-        if not request.is_dry_run:
-            old_uid = source.objects[0]["metadata"]["uid"]
-            data, _ = select_data(namespace_uid=await self._create_namespace(source.objects[0]))
+        if target and not request.is_dry_run:
+            # The search may have taken long.
+            current = await self._unfinished_target(request.namespace)
+            if current is None or current.uid != target.uid:
+                raise _canceled(request.namespace)
+            data, _ = select_data(namespace_uid=target.uid)
             failures = await self._create_objects(planned, data, warnings=warnings)
             if not failures:
-                patch = {"metadata": {"annotations": {UNFINISHED_RESTORE: None}}}
+                patch = metadata_patch(target.uid, annotations={UNFINISHED_RESTORE: None})
                 await self._client.patch(NAMESPACES, Key("", request.namespace), patch)
                 if source.is_final:
-                    await delete_saved(self._client, old_uid)
+                    await delete_saved(self._client, source.uid)
         return Recovery(
             source=source.description,
-            namespace=_unfinished_namespace(source.objects[0]),
+            namespace=_unfinished_namespace(source, request),
             object_count=len(planned),
             claims=tuple(_describe(each, data.get(each.metadata.name)) for each in claims),
             warnings=(*source.warnings, *lost_roles, *warnings),
             failures=tuple(failures),
         )
 
-    async def _require_deleted(self, name: str) -> None:
+    async def _unfinished_target(self, name: str) -> meta_v1.ObjectMeta | None:
+        """Return the metadata of a namespace whose restore has begun, or None if it does not exist."""
         if names.label(name):
             raise BadRequest("namespace must be the name of a namespace")
-        with suppress(NotFound):
+        try:
             meta = (await self._client.get(NAMESPACES, Key("", name))).metadata
-            if meta.deletion_timestamp:
-                raise Conflict(f"the namespace {name} is still being deleted. Try again when it is gone")
-            if UNFINISHED_RESTORE not in meta.annotations:
-                raise Conflict(
-                    f"the namespace {name} exists. If an earlier restore has just finished, do not repeat "
-                    "the command, because it would now replace its data with that of a backup"
-                )
+        except NotFound:
+            return None
+        if meta.deletion_timestamp:
+            raise Conflict(f"the namespace {name} is still being deleted. Try again when it is gone")
+        if UNFINISHED_RESTORE not in meta.annotations:
+            raise Conflict(f"the namespace {name} exists, and has no unfinished restore")
+        return meta
 
-    async def _create_namespace(self, saved: JsonObject) -> str:
-        """Create the namespace, or continue with that of an unfinished restore. Return its UID."""
-        meta = (await self._create(_unfinished_namespace(saved)))["metadata"]
-        if meta.get("annotations", {}).get(UNFINISHED_RESTORE) != saved["metadata"]["uid"]:
-            raise Conflict(f"another namespace with the name {meta['name']} exists. Delete it first")
-        return str(meta["uid"])
+    async def _find_again(self, name: str, selection: RestoreSelection, *, listed: BackupList) -> Source:
+        """Return the state from which a restore has begun. Another one would not fit the existing objects."""
+        try:
+            source = await self._sources.find(
+                name, listed.items, before=_limit(selection.before), only=selection.source
+            )
+            if source.uid == selection.uid:
+                return source
+            cause = ""
+        except NotFound as error:
+            cause = listed.error or str(error)
+        message = f"the restore of {name} has begun from {selection.source}, which is not available."
+        raise NotFound(f"{message} {START_AGAIN}\n{cause}".rstrip())
 
     async def _create_objects(
         self, planned: Sequence[JsonObject], data: Mapping[str, ClaimData], *, warnings: list[str]
@@ -220,10 +242,29 @@ class Recoverer:
         )
 
 
-def _unfinished_namespace(saved: JsonObject) -> JsonObject:
+def _limit(before: float | None) -> float:
+    return math.inf if before is None else before
+
+
+def _canceled(name: str) -> Conflict:
+    return Conflict(f"the restore was canceled, because the namespace {name} was deleted")
+
+
+def _selection_of(meta: meta_v1.ObjectMeta) -> RestoreSelection:
+    try:
+        return decode_json(meta.annotations[UNFINISHED_RESTORE].encode(), RestoreSelection)
+    except MalformedData as error:
+        raise Conflict(f"the annotation {UNFINISHED_RESTORE} is invalid: {error}. {START_AGAIN}") from error
+
+
+def _unfinished_namespace(source: Source, request: RecoveryRequest) -> JsonObject:
+    selection = RestoreSelection(
+        uid=source.uid, source=source.description, before=request.before, node=request.node
+    )
+    saved = source.objects[0]
     tree = objects.as_new(saved)
     annotations = tree["metadata"].setdefault("annotations", {})
-    annotations[UNFINISHED_RESTORE] = saved["metadata"]["uid"]
+    annotations[UNFINISHED_RESTORE] = msgspec.json.encode(selection).decode()
     annotations[REPOSITORY_ANNOTATION] = namespace_repository(msgspec.convert(saved, core_v1.Namespace))
     return tree
 

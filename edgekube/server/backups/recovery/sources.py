@@ -41,6 +41,11 @@ class Source:
     """Whether this is the state at the deletion, to which the retained data belongs."""
     warnings: Sequence[str] = ()
 
+    @property
+    def uid(self) -> str:
+        """The UID of the deleted namespace."""
+        return str(self.objects[0]["metadata"]["uid"])
+
 
 def objects_in(snapshot: bytes, key: str, *, namespace: str) -> list[JsonObject]:
     """Return the value of `Source.objects`, or nothing if a snapshot does not have the whole namespace.
@@ -68,6 +73,10 @@ def _is_half_restored(objects: Sequence[JsonObject]) -> bool:
     return UNFINISHED_RESTORE in objects[0]["metadata"].get("annotations", {})
 
 
+def _describe(backup: Backup) -> str:
+    return f"the server's backup from {backup.time}"
+
+
 class Sources:
     """Reads saved namespaces, local snapshots and the server's backups."""
 
@@ -76,10 +85,13 @@ class Sources:
         self._destination = destination
         self._snapshots = snapshots
 
-    async def find(self, namespace: str, backups: Sequence[Backup], *, before: float) -> Source:
+    async def find(
+        self, namespace: str, backups: Sequence[Backup], *, before: float, only: str = ""
+    ) -> Source:
         """Return the newest state of a namespace up to a Unix time.
 
         A namespace that was deleted before its restore had finished is the last choice.
+        With `only`, the states with another description are ignored.
 
         Raises:
             NotFound: There is no such state.
@@ -90,7 +102,7 @@ class Sources:
         for saved in await list_saved(self._client, namespace):
             description = f"its state at the deletion at {saved.creation_timestamp}"
             try:
-                if parse_time(saved.creation_timestamp) <= before:
+                if parse_time(saved.creation_timestamp) <= before and only in {"", description}:
                     objects = await load_saved(self._client, saved.labels[UID_LABEL])
                     found = Source(description=description, objects=objects, is_final=True, warnings=warnings)
                     if not _is_half_restored(objects):
@@ -100,8 +112,9 @@ class Sources:
             except MalformedData as error:
                 warnings.append(f"cannot read {description}: {error}")
         candidates = (each for each in backups if not each.volume and parse_time(each.time) <= before)
-        for backup in sorted(candidates, key=lambda each: each.time)[::-1]:
-            description = f"the server's backup from {backup.time}"
+        selected = (each for each in candidates if only in {"", _describe(each)})
+        for backup in sorted(selected, key=lambda each: each.time)[::-1]:
+            description = _describe(backup)
             limit = time_limit(MIN_READ_SECONDS + (backup.size_bytes or 0) / SLOWEST_BYTES_PER_SECOND)
             try:
                 async with limit:

@@ -215,6 +215,9 @@ async def test_only_a_restored_namespace_gets_the_images_of_a_deleted_one(server
     await delete_saved(client, new_uid)
 
     recoverer = Recoverer(client, Sources(client, None, snapshots=None), scheme=server.plane.api.scheme)
+    dry_run = RecoveryRequest(namespace="shop", is_dry_run=True)
+    planned = await recoverer.recover_namespace(dry_run, BackupList())
+    await client.create(NAMESPACES, msgspec.convert(planned.namespace, NAMESPACES.type))
     assert not (await recoverer.recover_namespace(RecoveryRequest(namespace="shop"), BackupList())).failures
     assert await server.read(f"blobs/{layer.digest}", namespace="shop") == layer.path.read_bytes()
     assert local_reference(await client.get(PUSHED_IMAGES, key_of(pushed))) == local_reference(pushed)

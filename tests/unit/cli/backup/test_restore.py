@@ -7,7 +7,7 @@ import pytest
 from edgekube.api.edge.backups import Backup, BackupList
 from edgekube.api.edge.local_volumes import LocalVolume, LocalVolumeSpec
 from edgekube.api.types import meta_v1
-from edgekube.cli.backup.restore import add, align, select_backup, select_source
+from edgekube.cli.backup.restore import add, align, run, select_backup, select_source
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.clock import parse_time
 
@@ -88,3 +88,12 @@ def test_volumes_of_a_pod_return_to_one_moment_or_the_user_is_warned(capsys, sel
     assert [each.id for _, each in aligned] == expected.split()
     printed = capsys.readouterr().err
     assert warning in printed if warning else not printed
+
+
+@pytest.mark.parametrize(
+    "arguments", ["server", "-A", "db --backup a1ff", "db --before 2026-05-04T12:00:00Z"]
+)
+def test_resume_is_refused_with_arguments_that_select_backups(arguments):
+    add(parser := argparse.ArgumentParser())
+    with pytest.raises(UsageError, match="--resume requires"):
+        run(parser.parse_args([*arguments.split(), "--resume"]))

@@ -575,7 +575,7 @@ async def test_volume_is_bypassed_when_its_claim_gets_a_new_one(cluster):
 async def test_namespace_is_a_problem_until_its_restore_has_finished(cluster):
     await cluster.create(obj("Namespace", {"name": "shop", "annotations": {"edgekube.io/restore-of": "1"}}))
     (problem,) = await cluster.problems()
-    assert problem.fix[1] == "edgekube backup restore --all --namespace shop"
+    assert problem.fix[1] == "edgekube backup restore --all --namespace shop --resume"
     await cluster.client.patch(*cluster.locate("Namespace", "", "shop"), {"metadata": {"annotations": None}})
     assert await cluster.reasons() == []
 

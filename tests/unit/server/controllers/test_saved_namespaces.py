@@ -4,12 +4,13 @@ import asyncio
 import base64
 import random
 from argparse import Namespace
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
-from edgekube.api.edge.backups import RECOVER_PATH, BackupList, RecoveryRequest
+from edgekube.api.edge.backups import RECOVER_PATH, Backup, BackupList, RecoveryRequest
 from edgekube.api.errors import Conflict, Forbidden, NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.apps_v1 import STATEFUL_SETS
@@ -18,6 +19,7 @@ from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import Key
 from edgekube.cli.backup.deleted import restore_deleted
+from edgekube.server.backups.recovery.claims import plan_data
 from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
 from edgekube.server.backups.settings import BackupError
@@ -84,8 +86,22 @@ class Shop:
 
         await self.plane.eventually(is_gone)
 
+    async def begin(self, *, backups=(), **selection):
+        """Create the empty namespace, as the CLI does."""
+        request = RecoveryRequest(namespace="shop", is_dry_run=True, **selection)
+        planned = await self.recoverer.recover_namespace(request, BackupList(items=backups))
+        await self.client.create(core.NAMESPACES, msgspec.convert(planned.namespace, core.NAMESPACES.type))
+
+    async def resume(self):
+        return await self.recoverer.recover_namespace(REQUEST, BackupList())
+
+    async def restore(self):
+        await self.begin()
+        return await self.resume()
+
     async def restore_without(self, refused):
         """Restore the namespace while the server refuses all new objects of one resource."""
+        await self.begin()
         create = self.client.create
 
         async def refuse(resource, obj, **options):
@@ -94,7 +110,7 @@ class Shop:
             return await create(resource, obj, **options)
 
         with patch.object(self.client, "create", refuse):
-            return await self.recoverer.recover_namespace(REQUEST, BackupList())
+            return await self.resume()
 
     async def problems(self):
         namespace = await self.client.get(core.NAMESPACES, Key("", "shop"))
@@ -144,7 +160,7 @@ async def test_new_namespace_with_the_same_name_gets_nothing_of_the_deleted_one(
     await shop.delete()
     assert (await shop.install()).spec.volume_name != name
     with pytest.raises(Conflict, match="the namespace shop exists"):
-        await shop.recoverer.recover_namespace(REQUEST, BackupList())
+        await shop.restore()
     with pytest.raises(Conflict, match="another claim"):
         await shop.recoverer.recover_claim(RecoveryRequest(namespace="shop", volume=name))
 
@@ -160,7 +176,7 @@ async def test_workloads_return_only_after_their_claims_and_a_failed_restore_can
     assert not await shop.plane.list(STATEFUL_SETS)
     assert await shop.problems() == ["NamespaceNotRestored"]
 
-    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    result = await shop.resume()
     assert (result.failures, result.warnings) == ((), ())
     claim = await shop.bound_claim()
     (workload,) = await shop.plane.list(STATEFUL_SETS)
@@ -181,14 +197,13 @@ async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(sho
     if not has_complete_state:
         await saved_namespaces.delete_saved(shop.client, complete.labels[saved_namespaces.UID_LABEL])
 
-    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    result = await shop.restore()
     (warning,) = result.warnings
     assert "is incomplete, because a restore had not finished" in warning
     assert bool(await shop.plane.list(STATEFUL_SETS)) == has_complete_state
 
 
-@pytest.mark.parametrize("attempts", [1, 2])
-async def test_restore_that_fails_before_it_has_found_its_objects_is_reported(shop, attempts):
+async def test_restore_that_fails_before_it_has_found_its_objects_is_reported(shop):
     async def serve(path, body):
         if path != RECOVER_PATH:
             return await shop.client.create(core.NAMESPACES, msgspec.convert(body, core.NAMESPACES.type))
@@ -203,13 +218,12 @@ async def test_restore_that_fails_before_it_has_found_its_objects_is_reported(sh
     await shop.delete()
     loop = asyncio.get_running_loop()
     session = Mock(namespace="shop", get=Mock(side_effect=NotFound("deleted")), client=Mock(send=send))
-    options = Namespace(all=True, before=None, to=None, yes=True, timeout=0)
-    for _ in range(attempts):
-        with pytest.raises(BackupError):
-            await asyncio.to_thread(restore_deleted, session, options)
+    options = Namespace(all=True, before=None, to=None, resume=False, yes=True, timeout=0)
+    with pytest.raises(BackupError):
+        await asyncio.to_thread(restore_deleted, session, options)
     assert await shop.problems() == ["NamespaceNotRestored"]
 
-    assert not (await shop.recoverer.recover_namespace(REQUEST, BackupList())).failures
+    assert not (await shop.resume()).failures
     assert await shop.plane.list(STATEFUL_SETS)
     assert await shop.problems() == []
 
@@ -217,11 +231,60 @@ async def test_restore_that_fails_before_it_has_found_its_objects_is_reported(sh
 async def test_repeated_restore_waits_for_the_one_that_still_runs(shop):
     await shop.install()
     await shop.delete()
-    restores = (shop.recoverer.recover_namespace(REQUEST, BackupList()) for _ in range(2))
+    await shop.begin()
+    restores = (shop.resume() for _ in range(2))
     first, second = await asyncio.gather(*restores, return_exceptions=True)
     assert first.failures == ()
     assert str(second).startswith("the namespace shop exists")
-    assert "would now replace its data" in str(second)
+
+
+async def test_resumed_restore_uses_the_state_that_the_first_attempt_has_selected(shop, monkeypatch):
+    await shop.install()
+    await shop.delete()
+    (saved,) = await saved_namespaces.list_saved(shop.client, "shop")
+    await shop.begin(before=2e9, node="a")
+    monkeypatch.setattr("edgekube.server.backups.recovery.service.plan_data", spy := Mock(wraps=plan_data))
+    assert not (await shop.recoverer.recover_namespace(replace(REQUEST, before=1.0), BackupList())).failures
+    assert spy.call_args.kwargs["node"] == "a"
+    assert saved not in await saved_namespaces.list_saved(shop.client, "shop")
+
+
+async def test_resumed_restore_does_not_switch_to_another_state_of_the_namespace(shop, monkeypatch):
+    await shop.install()
+    await shop.delete()
+    (saved,) = await saved_namespaces.list_saved(shop.client, "shop")
+    uid = saved.labels[saved_namespaces.UID_LABEL]
+    monkeypatch.setattr(
+        Sources, "_read", AsyncMock(return_value=await saved_namespaces.load_saved(shop.client, uid))
+    )
+    older, newer = (Backup(id=day, time=f"2026-05-0{day}T12:00:00Z") for day in "12")
+    await shop.begin()
+    await saved_namespaces.delete_saved(shop.client, uid)
+    with pytest.raises(NotFound, match="delete the namespace and restore it again"):
+        await shop.recoverer.recover_namespace(REQUEST, BackupList(items=(older,)))
+
+    await shop.client.delete(core.NAMESPACES, Key("", "shop"))
+    await shop.until_gone(core.NAMESPACES, "shop")
+    await shop.begin(backups=(older,))
+    result = await shop.recoverer.recover_namespace(REQUEST, BackupList(items=(older, newer)))
+    assert older.time in result.source
+
+
+async def test_deleting_the_empty_namespace_cancels_its_restore(shop):
+    async def find_after_deletion(*arguments, **options):
+        source = await find(*arguments, **options)
+        await shop.client.delete(core.NAMESPACES, Key("", "shop"))
+        await shop.until_gone(core.NAMESPACES, "shop")
+        return source
+
+    await shop.install()
+    await shop.delete()
+    await shop.begin()
+    find = Sources.find
+    with patch.object(Sources, "find", find_after_deletion), pytest.raises(Conflict, match="canceled"):
+        await shop.resume()
+    assert not await shop.plane.list(core.NAMESPACES, fields="metadata.name=shop")
+    assert not (await shop.restore()).failures
 
 
 async def test_role_returns_only_to_the_user_who_had_it(shop):
@@ -247,7 +310,7 @@ async def test_role_returns_only_to_the_user_who_had_it(shop):
         await shop.client.delete(core.SERVICE_ACCOUNTS, Key("edgekube-users", name))
     await add_user("replaced")
 
-    result = await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    result = await shop.restore()
     restored = await shop.client.get(ROLE_BINDINGS, Key("shop", "team"))
     assert [each.name for each in restored.subjects] == ["kept", "joe"]
     assert [each.partition(" was ")[0] for each in result.warnings] == [
@@ -263,7 +326,7 @@ async def test_namespace_is_saved_in_any_number_of_parts(shop, monkeypatch):
     await shop.install()
     await shop.delete()
     assert len(await shop.plane.list(core.SECRETS)) > 101
-    await shop.recoverer.recover_namespace(REQUEST, BackupList())
+    await shop.restore()
     assert (await shop.client.get(core.SECRETS, Key("shop", "login"))).data == {"password": PASSWORD}
 
 
