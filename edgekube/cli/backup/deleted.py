@@ -161,7 +161,8 @@ def _resume_namespace(
 
 
 def _report_finished(name: str) -> None:
-    print(f"{name} has no unfinished restore, so nothing was changed")
+    print(f"{name} has no unfinished restore, so nothing was changed.")
+    print("A node may still be downloading its data. To check that, run: edgekube status")
 
 
 def _send(session: Session, request: RecoveryRequest) -> Recovery:

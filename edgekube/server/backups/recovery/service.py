@@ -150,7 +150,11 @@ class Recoverer:
                 return source
             cause = ""
         except NotFound as error:
-            cause = listed.error or str(error)
+            if listed.error:
+                raise BackupError(
+                    f"the backups at the destination cannot be listed: {listed.error}"
+                ) from error
+            cause = str(error)
         message = f"the restore of {name} has begun from {selection.source}, which is not available."
         raise NotFound(f"{message} {START_AGAIN}\n{cause}".rstrip())
 

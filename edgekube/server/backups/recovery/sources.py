@@ -1,8 +1,9 @@
 """Finds the objects of a deleted namespace."""
 
 import asyncio
+import math
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -98,22 +99,42 @@ class Sources:
             Timeout: The reading of a backup hangs. An older one is no substitute, because it lacks changes.
         """
         warnings: list[str] = []
-        incomplete: list[Source] = []
-        for saved in await list_saved(self._client, namespace):
+        fallbacks: list[Source] = []
+        deletions = await list_saved(self._client, namespace)
+        # After a later deletion, a backup from the time in between can be newer than a saved state.
+        has_returned = any(parse_time(each.creation_timestamp) > before for each in deletions)
+        after = -math.inf
+        for saved in deletions:
             description = f"its state at the deletion at {saved.creation_timestamp}"
             try:
                 if parse_time(saved.creation_timestamp) <= before and only in {"", description}:
                     objects = await load_saved(self._client, saved.labels[UID_LABEL])
                     found = Source(description=description, objects=objects, is_final=True, warnings=warnings)
                     if not _is_half_restored(objects):
-                        return found
+                        if not has_returned:
+                            return found
+                        fallbacks.insert(0, found)
+                        after = parse_time(saved.creation_timestamp)
+                        break
                     warnings.append(f"{description} is incomplete, because a restore had not finished")
-                    incomplete.append(found)
+                    fallbacks.append(found)
             except MalformedData as error:
                 warnings.append(f"cannot read {description}: {error}")
-        candidates = (each for each in backups if not each.volume and parse_time(each.time) <= before)
+        candidates = (each for each in backups if not each.volume and after < parse_time(each.time) <= before)
         selected = (each for each in candidates if only in {"", _describe(each)})
-        for backup in sorted(selected, key=lambda each: each.time)[::-1]:
+        if source := await self._newest_in(namespace, selected, warnings=warnings):
+            return source
+        if fallbacks:
+            return fallbacks[0]
+        raise NotFound(
+            "\n".join((f'namespace "{namespace}" not found in the cluster or a backup', *warnings))
+        )
+
+    async def _newest_in(
+        self, namespace: str, backups: Iterable[Backup], *, warnings: list[str]
+    ) -> Source | None:
+        """Return the newest backup that has the namespace, and add the unreadable ones to `warnings`."""
+        for backup in sorted(backups, key=lambda each: each.time)[::-1]:
             description = _describe(backup)
             limit = time_limit(MIN_READ_SECONDS + (backup.size_bytes or 0) / SLOWEST_BYTES_PER_SECOND)
             try:
@@ -125,11 +146,7 @@ class Sources:
                 if limit.expired():
                     raise Timeout(f"reading {description} has timed out") from error
                 warnings.append(f"cannot read {description}: {error}")
-        if incomplete:
-            return incomplete[0]
-        raise NotFound(
-            "\n".join((f'namespace "{namespace}" not found in the cluster or a backup', *warnings))
-        )
+        return None
 
     async def _read(self, backup: Backup, namespace: str) -> list[JsonObject]:
         if backup.path:

@@ -87,10 +87,11 @@ class Shop:
         await self.plane.eventually(is_gone)
 
     async def begin(self, *, backups=(), **selection):
-        """Create the empty namespace, as the CLI does."""
+        """Create the empty namespace, as the CLI does. Return the result of the dry run."""
         request = RecoveryRequest(namespace="shop", is_dry_run=True, **selection)
         planned = await self.recoverer.recover_namespace(request, BackupList(items=backups))
         await self.client.create(core.NAMESPACES, msgspec.convert(planned.namespace, core.NAMESPACES.type))
+        return planned
 
     async def resume(self):
         return await self.recoverer.recover_namespace(REQUEST, BackupList())
@@ -197,9 +198,9 @@ async def test_half_restored_namespace_is_the_last_choice_after_its_deletion(sho
     if not has_complete_state:
         await saved_namespaces.delete_saved(shop.client, complete.labels[saved_namespaces.UID_LABEL])
 
-    result = await shop.restore()
-    (warning,) = result.warnings
+    (warning,) = (await shop.begin()).warnings
     assert "is incomplete, because a restore had not finished" in warning
+    await shop.resume()
     assert bool(await shop.plane.list(STATEFUL_SETS)) == has_complete_state
 
 
@@ -262,6 +263,8 @@ async def test_resumed_restore_does_not_switch_to_another_state_of_the_namespace
     await saved_namespaces.delete_saved(shop.client, uid)
     with pytest.raises(NotFound, match="delete the namespace and restore it again"):
         await shop.recoverer.recover_namespace(REQUEST, BackupList(items=(older,)))
+    with pytest.raises(BackupError, match="cannot be listed: connection refused"):
+        await shop.recoverer.recover_namespace(REQUEST, BackupList(error="connection refused"))
 
     await shop.client.delete(core.NAMESPACES, Key("", "shop"))
     await shop.until_gone(core.NAMESPACES, "shop")
