@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Collection
-from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -16,7 +15,7 @@ from edgekube.api.edge.backups import (
     is_backup_requested,
 )
 from edgekube.api.edge.local_volumes import LocalVolume, primary_of
-from edgekube.api.errors import BadRequest, Conflict, StatusError
+from edgekube.api.errors import BadRequest, Conflict
 from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.routes import json_body
@@ -32,7 +31,6 @@ from edgekube.server.backups.destination import (
     subdirectory,
 )
 from edgekube.server.backups.images import LocalImages
-from edgekube.server.backups.last_backup import confirm_last_backup
 from edgekube.server.backups.rclone import run_rclone
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import RECORDS
@@ -150,7 +148,7 @@ class Administration:
                 damage = damage or await repositories.images.verify(self._images)
                 if damage:
                     await repositories.forget_verification()
-            self._schedule.retry()
+                self._schedule.retry()
         volume = await self._volumes.get_live(Key("", name)) if name else None
         if volume and volume.status.backup:
             if damage and volume.status.backup.is_in_maintenance:
@@ -216,12 +214,10 @@ class Administration:
         async with self._destination.open() as repositories:
             repository = repositories.of(name)
             select_record(await repository.records(), "", owner=repository.owner)
-            try:
-                await repositories.delete(name)
-            finally:
-                # The leader may be another server. Its next check repeats this, and reports a failure.
-                with suppress(StatusError):
-                    await confirm_last_backup(self._volumes, name, repositories=repositories)
+            if volume and volume.status.backup:
+                # If the volume returns, it needs a new backup, even after an interrupted deletion.
+                await patch_status(self._volumes, volume, id="", time="", recordedAt="", damage="")
+            await repositories.delete(name)
 
 
 def _volume_name(request: Request) -> str:

@@ -3,12 +3,13 @@
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.edge.local_volumes import LocalVolume
+from edgekube.api.edge.problems import shortened
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.store.base import StoreError
@@ -21,7 +22,7 @@ from edgekube.lib.tasks import time_limit
 from edgekube.server.backups import key_change
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.images import ImageBackup, LocalImages
-from edgekube.server.backups.last_backup import confirm_last_backup
+from edgekube.server.backups.last_backup import is_missing
 from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
 from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import Settings
@@ -32,6 +33,7 @@ FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
 LARGE = "ServerBackupsLarge"
+MISSING = "BackupMissing"
 UNCONFIRMED = "BackupsUnconfirmed"
 REMOVAL_STUCK = "BackupRemovalStuck"
 EARLY_RETENTION_PERCENT = 10
@@ -104,6 +106,8 @@ class ServerSchedule:
         self._problems = problems
         self._wake = asyncio.Event()
         self._is_outdated = False
+        self._missing: Collection[str] = ()
+        """The names of the volumes whose last backup is not at the destination."""
         self.last_backup = 0
         """The Unix time of the newest backup, or 0 if it is unknown."""
         self.stored_images = frozenset[tuple[str, str]]()
@@ -130,7 +134,7 @@ class ServerSchedule:
                         if await key_change.is_pending(repositories, configuration):
                             await self._change_key(repositories, configuration)
                             continue
-                        await self._attempt(UNCONFIRMED, self._confirm_last_backups(repositories))
+                        await self._check_last_backups(repositories)
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
                         self._report(DAMAGED, damage)
@@ -156,32 +160,41 @@ class ServerSchedule:
         finally:
             self.stored_images = frozenset()
             self.last_backup = 0
-            for reason in (FAILED, DAMAGED, OVER_LIMIT, UNCONFIRMED, REMOVAL_STUCK):
+            for reason in (FAILED, DAMAGED, OVER_LIMIT, MISSING, UNCONFIRMED, REMOVAL_STUCK):
                 self._report(reason, "")
 
-    async def _confirm_last_backups(self, repositories: Repositories) -> None:
-        """Check the last backup of each volume. A failure is raised only after the other checks."""
-        failures = []
+    async def _check_last_backups(self, repositories: Repositories, *, only_missing: bool = False) -> None:
+        """Report the volumes whose last backup has vanished, and those that cannot be checked."""
+        claims = {}
+        failure = ""
         for volume in (await self._client.list(LOCAL_VOLUMES)).items:
+            name = volume.metadata.name
+            if only_missing and name not in self._missing:
+                continue
             try:
-                await confirm_last_backup(self._volumes, volume.metadata.name, repositories=repositories)
+                if await is_missing(volume, repositories):
+                    claims[name] = f"{volume.spec.claim_namespace}/{volume.spec.claim_name}"
             except StatusError as error:
-                await repositories.require_prepared()  # An outage must not cost one timeout for each volume.
-                failures.append(error)
-        if failures:
-            raise failures[0]
+                await repositories.require_prepared()  # An outage is the problem `FAILED`.
+                failure = str(error)
+        if failure or not only_missing:
+            self._report(UNCONFIRMED, failure)
+        self._missing = claims.keys()
+        problems = []
+        if listed := sorted(claims.values()):
+            message = f"{repositories.files.url} lacks the last backup of {shortened(listed)}."
+            problems.append(Problem(reason=MISSING, message=message, values={"claim": listed[0]}))
+        self._problems.update(MISSING, problems)
 
     async def _finish_deletions(self, repositories: Repositories) -> None:
-        await self._attempt(REMOVAL_STUCK, repositories.finish_deletions(self._volumes.get_live))
-
-    async def _attempt(self, reason: str, work: Awaitable[None]) -> None:
-        """Do work that the server's backups do not depend on, and report its failure as its own problem."""
+        """Free the space of removed backups. A failure must not delay or hide other work."""
         try:
-            await work
+            await repositories.finish_deletions(self._volumes.get_live)
         except StatusError as error:
-            self._report(reason, str(error))
+            await repositories.require_prepared()  # An outage is the problem `FAILED`.
+            self._report(REMOVAL_STUCK, str(error))
         else:
-            self._report(reason, "")
+            self._report(REMOVAL_STUCK, "")
 
     async def _change_key(self, old: Repositories, configuration: BackupConfiguration) -> None:
         # The connection may still be that of the previous configuration.
@@ -253,11 +266,15 @@ class ServerSchedule:
                 async with self._destination.open(check=True) as repositories:
                     if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
-                    await self._attempt(UNCONFIRMED, self._confirm_last_backups(repositories))
+                    await self._check_last_backups(repositories)
                     await self._finish_deletions(repositories)
                     unchecked_seconds = 0.0
-            await wait_for_event(self._wake, wait)
-            unchecked_seconds += wait
+            elif self._missing and unchecked_seconds:
+                async with self._destination.open() as repositories:
+                    await self._check_last_backups(repositories, only_missing=True)
+            pause = min(wait, FIRST_RETRY_SECONDS) if self._missing else wait
+            await wait_for_event(self._wake, pause)
+            unchecked_seconds += pause
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""

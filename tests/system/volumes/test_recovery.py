@@ -167,9 +167,14 @@ def test_deleted_claims_and_their_namespace_return_without_a_backup(cluster, tmp
 
 
 @pytest.fixture(scope="module")
-def backed_up(cluster, tmp_path_factory):
+def destination(tmp_path_factory):
+    return tmp_path_factory.mktemp("destination")
+
+
+@pytest.fixture(scope="module")
+def backed_up(cluster, destination, tmp_path_factory):
     shop = Shop(cluster, "saved", tmp_path_factory.mktemp("image"))
-    shop.edgekube("backup", "configure", "--yes", str(tmp_path_factory.mktemp("destination")))
+    shop.edgekube("backup", "configure", "--yes", str(destination))
     shop.edgekube("backup", "add", "server")
     return shop
 
@@ -231,3 +236,31 @@ def test_retained_volume_whose_backups_were_removed_gets_a_new_one_when_it_retur
     shop.edgekube("backup", "restore", name, "--yes")
     assert "has no unfinished restore" in shop.edgekube("backup", "restore", name, "--resume", "--yes")
     assert wait(last_backup, "the volume has a new backup") in shop.edgekube("backup", "list", "-o=json")
+
+
+def test_vanished_backup_is_reported_and_replaced_only_on_request(backed_up, destination):
+    def is_reported():
+        return "lacks the last backup of saved/data-db-0" in shop.edgekube("status", check=False)
+
+    shop = backed_up
+    shop.install()
+    wait(lambda: "tomato" in shop.kubectl("logs", "db-0", check=False), "the pod starts")
+    shop.edgekube("backup", "add", "saved/data-db-0")
+    folder = destination / "volumes" / shop.kubectl("get", "pvc/data-db-0", "-o=jsonpath={.spec.volumeName}")
+    assert not is_reported()
+
+    # The owner is copying the backups to a new disk, and has not reached this volume yet.
+    elsewhere = folder.rename(destination.with_name("elsewhere"))
+    shop.edgekube("backup", "add", "server")
+    wait(is_reported, "the missing backup is reported")
+    assert not folder.exists()
+    elsewhere.rename(folder)
+    wait(lambda: not is_reported(), "the problem ends when the files return")
+    shop.edgekube("backup", "verify", "saved/data-db-0")
+
+    shutil.rmtree(folder)
+    shop.edgekube("backup", "add", "server")
+    wait(is_reported, "the missing backup is reported")
+    assert "edgekube backup add saved/data-db-0" in shop.edgekube("status", check=False)
+    shop.edgekube("backup", "add", "saved/data-db-0")
+    wait(lambda: not is_reported(), "the problem ends with a new backup")

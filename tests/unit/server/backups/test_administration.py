@@ -256,7 +256,6 @@ async def test_retained_volume_has_no_last_backup_after_the_removal(admin, disk,
     )
 
 
-async def test_verification_and_configuration_cause_a_check_of_the_last_backups(admin):
-    await admin.verify(request(volume="pv"))
+async def test_configuration_causes_a_check_of_the_last_backups(admin):
     await admin.configure(request(destination=DESTINATION))
-    assert admin._schedule.retry.call_count == 2
+    assert admin._schedule.retry.call_count == 1

@@ -1,17 +1,15 @@
-"""Tests that a volume's status names only a backup that exists at the destination."""
-
-from unittest.mock import AsyncMock
+"""Tests the check that the last backup of a volume still exists at the destination."""
 
 import pytest
 
-from edgekube.api.errors import Conflict
-from edgekube.server.backups.last_backup import confirm_last_backup
+from edgekube.server.backups.last_backup import is_missing
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import MemoryDestination, digest, volume
 from tests.support.tables import cases
 
 OLD = digest(b"old")
 NEW = digest(b"new")
+LATEST = {"id": NEW, "recordedAt": "2999-01-01T00:00:00Z"}
 
 
 @pytest.fixture
@@ -22,41 +20,35 @@ async def disk(monkeypatch):
     return disk
 
 
-def writer_of(*statuses):
-    return AsyncMock(get_live=AsyncMock(side_effect=[volume(backup=each) for each in statuses]))
-
-
 @cases(
-    "status, deleted, ids",
+    "status, deleted, expected",
     {
-        "intact": ({"id": NEW}, "nothing", []),
-        "older backup pruned": ({"id": NEW}, OLD, []),
-        "all removed": ({"id": NEW}, "volumes/pv", [None]),
-        "only records deleted": ({"id": NEW}, "records/", [None]),
-        "only snapshots deleted": ({"id": NEW}, "snapshots/", [None]),
-        "newest deleted": ({"id": NEW}, NEW, [OLD]),
-        "restored status names a pruned backup": ({"id": OLD}, OLD, [NEW]),
-        "other destination": ({"id": NEW, "destination": "/old"}, NEW, []),
+        "intact": (LATEST, "nothing", False),
+        "older backup pruned": (LATEST, OLD, False),
+        "all deleted": (LATEST, "volumes/pv", True),
+        "only records deleted": (LATEST, "records/", True),
+        "only snapshots deleted": (LATEST, "snapshots/", True),
+        "newest deleted": (LATEST, NEW, True),
+        "restored status names a pruned backup": (
+            {"id": OLD, "recordedAt": "1971-01-01T00:00:00Z"},
+            OLD,
+            False,
+        ),
+        "other destination": (LATEST | {"destination": "/old"}, NEW, False),
+        "no backup yet": ({}, "volumes/pv", False),
     },
 )
-async def test_vanished_backup_is_replaced_with_the_newest_remaining_one(disk, status, deleted, ids):
+async def test_last_backup_is_missing_unless_it_or_a_later_one_exists(disk, status, deleted, expected):
     disk.files = {path: content for path, content in disk.files.items() if deleted not in path}
-    await confirm_last_backup(writer := writer_of(status), "pv", repositories=disk.repositories)
-    patches = [call.args[1]["status"]["backup"] for call in writer.patch.mock_calls]
-    assert [each["id"] for each in patches] == ids
-    assert all(bool(each["id"]) == bool(each["time"]) == bool(each["recordedAt"]) for each in patches)
+    assert await is_missing(volume(backup=status), disk.repositories) == expected
+
+
+async def test_retained_volume_is_not_checked_because_it_cannot_get_a_new_backup(disk):
+    retained = volume(backup=LATEST | {"id": "vanished"}, retention={"since": "2026-03-03T03:01:00Z"})
+    assert not await is_missing(retained, disk.repositories)
 
 
 async def test_unmounted_destination_does_not_count_as_empty(disk):
     disk.files.clear()
     with pytest.raises(BackupError, match="is mounted"):
-        await confirm_last_backup(writer := writer_of({"id": NEW}), "pv", repositories=disk.repositories)
-    writer.patch.assert_not_called()
-
-
-async def test_backup_that_is_recorded_during_the_check_stays(disk):
-    writer = writer_of({"id": "vanished"}, {"id": NEW})
-    writer.patch.side_effect = Conflict("changed")
-    await confirm_last_backup(writer, "pv", repositories=disk.repositories)
-    (call,) = writer.patch.mock_calls
-    assert call.args[1]["metadata"]["resourceVersion"]
+        await is_missing(volume(backup=LATEST), disk.repositories)

@@ -480,27 +480,48 @@ async def test_schedule_does_not_compete_with_a_running_removal(disk, monkeypatc
 
 @pytest.mark.looptime
 @pytest.mark.parametrize("is_running", [False, True])
-async def test_vanished_backup_of_a_volume_is_noticed_at_the_start_and_hourly(disk, is_running):
-    current = volume(backup={"id": await disk.add_backup(b"first")})
-    schedule = schedule_for(disk, Problems(), live_volume=current)
+async def test_vanished_backup_of_a_volume_is_reported_until_it_returns_and_changes_nothing(disk, is_running):
+    status = {"id": await disk.add_backup(b"first")}
+    problems = Problems()
+    schedule = schedule_for(
+        disk, problems, live_volume=volume(backup=status, claimNamespace="shop", claimName="db")
+    )
     async with running(schedule.run()):
         if is_running:
             await asyncio.sleep(1)
-        schedule._volumes.patch.assert_not_called()
-        disk.files = {path: disk.files[path] for path in disk.files.keys() - files_of_volume(disk)}
+        assert not problems.current
+        vanished = {path: disk.files.pop(path) for path in list(files_of_volume(disk))}
         await asyncio.sleep(3700 if is_running else 1)
-    assert schedule._volumes.patch.call_args.args[1]["status"]["backup"]["time"] is None
+        (problem,) = problems.current
+        assert (problem.reason, problem.values) == ("BackupMissing", {"claim": "shop/db"})
+        disk.files |= vanished
+        await asyncio.sleep(61)
+        assert not problems.current
+    schedule._volumes.patch.assert_not_called()
 
 
 @pytest.mark.looptime
-async def test_failed_check_of_a_last_backup_is_reported_and_delays_no_backup(disk):
+async def test_failed_check_of_a_last_backup_is_reported_and_delays_no_backup(disk, monkeypatch):
     problems = Problems()
-    schedule = schedule_for(disk, problems, live_volume=volume(backup={"id": "vanished"}))
-    schedule._volumes.patch.side_effect = BackupError("the store is full")
-    async with running(schedule.run()):
+    check = AsyncMock(side_effect=BackupError("permission denied"), return_value=False)
+    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", check)
+    async with running(schedule_for(disk, problems, live_volume=volume()).run()):
         await asyncio.sleep(1)
         assert [each.reason for each in problems.current] == ["BackupsUnconfirmed"]
         assert await disk.repositories.server.records()
-        schedule._volumes.patch.side_effect = None
+        check.side_effect = None
         await asyncio.sleep(3700)
         assert not problems.current
+
+
+@pytest.mark.looptime
+async def test_outage_during_a_cleanup_is_no_stuck_removal(disk):
+    async def lose_destination(_find_volume):
+        disk.files.clear()
+        raise BackupError("the connection was lost")
+
+    problems = Problems()
+    disk.repositories.finish_deletions = lose_destination
+    async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert [each.reason for each in problems.current] == ["ServerBackupFailed"]
