@@ -259,3 +259,17 @@ async def test_retained_volume_has_no_last_backup_after_the_removal(admin, disk,
 async def test_configuration_causes_a_check_of_the_last_backups(admin):
     await admin.configure(request(destination=DESTINATION))
     assert admin._schedule.retry.call_count == 1
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_backups_without_a_status_are_removed_and_the_schedule_checks_for_leftovers(
+    admin, disk, volumes, exists
+):
+    await disk.add_backup(b"first")
+    retained = volume(retention={"since": "2026-03-03T03:01:00Z"})
+    without_backup = msgspec.structs.replace(retained, status=type(retained.status)())
+    volumes.get_live.return_value = without_backup if exists else None
+    await admin.delete(request(volume="pv"))
+    assert not await disk.repositories.records()
+    volumes.patch.assert_not_called()
+    admin._schedule.retry.assert_called_once()

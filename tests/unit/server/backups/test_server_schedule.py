@@ -1,6 +1,7 @@
 """Tests that the server's own backups stay current, and that their failures are reported."""
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
@@ -403,9 +404,11 @@ async def interrupt_removal(disk, monkeypatch, *, deleted_files):
 async def test_interrupted_removal_leaves_intact_backups_or_is_finished(disk, monkeypatch, deleted_files):
     await interrupt_removal(disk, monkeypatch, deleted_files=deleted_files)
     repository = disk.repositories.of("pv")
+    listed = await repository.records()
     async with running(schedule_for(disk, Problems()).run()):
         await asyncio.sleep(1)
-    if await repository.records():
+    assert await repository.records() == listed
+    if listed:
         assert (await repository.verify(), len(await repository.names("data"))) == ("", 2)
         await repository.delete()
     assert not files_of_volume(disk)
@@ -456,9 +459,26 @@ async def test_later_failure_does_not_hide_damage(disk):
 
 
 async def test_foreign_file_is_not_taken_for_the_marker_of_a_removal(disk):
-    disk.files |= {"deletions/notes.txt": b"mine", "deletions/pv.deletion": b""}
+    foreign = {"deletions/notes": b"", "volumes/notes/config": b"", "deletions/My Notes.deletion": b""}
+    disk.files |= foreign | {"deletions/pv.deletion": b""}
     await disk.repositories.finish_deletions(AsyncMock(return_value=None))
-    assert await disk.names("deletions") == {"notes.txt"}
+    assert foreign.keys() <= disk.files.keys()
+    assert "deletions/pv.deletion" not in disk.files
+
+
+async def test_removal_is_durable_before_its_marker_is_deleted(disk):
+    await disk.add_backup(b"first")
+    await disk.repositories.delete("pv")
+    assert disk.log[-2:] == ["sync", "DELETE deletions"]
+
+
+@pytest.mark.looptime
+async def test_removal_that_another_server_has_left_is_finished_within_an_hour(disk):
+    async with running(schedule_for(disk, Problems()).run()):
+        await asyncio.sleep(1)
+        disk.files |= {"deletions/pv.deletion": b"", "volumes/pv/config": b""}
+        await asyncio.sleep(3700)
+    assert not files_of_volume(disk)
 
 
 @pytest.mark.looptime
@@ -523,5 +543,45 @@ async def test_outage_during_a_cleanup_is_no_stuck_removal(disk):
     problems = Problems()
     disk.repositories.finish_deletions = lose_destination
     async with running(schedule_for(disk, problems).run()):
+        await asyncio.sleep(1)
+        assert [each.reason for each in problems.current] == ["ServerBackupFailed"]
+
+
+@pytest.mark.looptime
+async def test_only_missing_backups_are_checked_between_the_hourly_checks(disk, monkeypatch):
+    async def check(checked, _repositories):
+        calls[checked.metadata.name] += 1
+        if isinstance(result := results[checked.metadata.name], Exception):
+            raise result
+        return result
+
+    calls = Counter()
+    results = {"intact": False, "missing": True, "unreadable": BackupError("permission denied")}
+    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", check)
+    problems = Problems()
+    schedule = schedule_for(disk, problems)
+    schedule._client.list.return_value = Mock(items=list(map(volume, results)))
+    async with running(schedule.run()):
+        await asyncio.sleep(130)
+        assert calls == {"intact": 1, "missing": 3, "unreadable": 1}
+        assert {each.reason for each in problems.current} == {"BackupMissing", "BackupsUnconfirmed"}
+
+        results["missing"] = BackupError("input/output error")
+        await asyncio.sleep(60)
+        assert [each.message for each in problems.current] == ["input/output error"]
+        schedule._client.list.reset_mock()
+        await asyncio.sleep(3000)
+        schedule._client.list.assert_not_called()
+
+
+@pytest.mark.looptime
+async def test_outage_during_the_check_of_last_backups_is_reported_once(disk, monkeypatch):
+    async def lose_destination(*_arguments):
+        disk.files.clear()
+        raise BackupError("the connection was lost")
+
+    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", lose_destination)
+    problems = Problems()
+    async with running(schedule_for(disk, problems, live_volume=volume()).run()):
         await asyncio.sleep(1)
         assert [each.reason for each in problems.current] == ["ServerBackupFailed"]

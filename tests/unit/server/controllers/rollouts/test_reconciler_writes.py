@@ -519,3 +519,27 @@ async def test_workload_that_is_being_deleted_gets_no_new_rollout(monkeypatch, d
     app = replace(owner(), metadata=replace(owner().metadata, deletion_timestamp=deleted_at))
     await reconciler.RolloutReconciler(offline_context({}), "Deployment").prepare(app, Mock())
     assert writer.create.call_count == count
+
+
+def normal_events(rollout):
+    return [call.args[1] for call in rollout.events.normal.mock_calls]
+
+
+async def test_start_and_end_of_a_rollout_are_announced_once_and_a_pause_is_not(rollout):
+    await rollout.reconcile(PODS)
+    rollout.clock.return_value += reconciler.STATUS_INTERVAL_SECONDS
+    await rollout.reconcile(pods := [pod("a", "new"), *PODS[1:]])
+    assert rollout.writer.update.call_count == 2
+    await rollout.reconcile(pods, suspension="The Deployment is paused.")
+    assert normal_events(rollout) == ["RolloutProgressing"]
+
+    for _ in range(5):
+        directions = await rollout.reconcile([pod(name, "new") for name in "abc"])
+        if directions.rollout.status.phase == "Complete":
+            break
+    assert normal_events(rollout) == ["RolloutProgressing", "RolloutProgressing", "RolloutComplete"]
+
+
+async def test_rollout_of_a_workload_without_replicas_is_announced_as_complete(rollout):
+    await rollout.reconcile([])
+    assert normal_events(rollout) == ["RolloutComplete"]

@@ -508,3 +508,18 @@ def test_fix_proceeds_if_the_revision_that_lost_a_node_has_left_the_history():
     status = stored("a", "Offline", reason="OfflineAfterSwitch")
     state = {"revisions": {"old": 2, "new": 3}, "nodes": {"a": OFFLINE}} | with_env(old={}, new={})
     assert actions(planned([pod("b")], status, **state)) == {"b": "DOWNLOAD"}
+
+
+@cases(
+    "pods, fields, expected",
+    {
+        "pod": ([pod("a")], {}, True),
+        "missing replica": ([], {"missing": 1}, True),
+        "selected node": ([], {"daemon_nodes": frozenset("a")}, True),
+        "tainted node": ([], {"tainted_nodes": frozenset("a")}, True),
+        "no replicas": ([], {}, False),
+    },
+)
+def test_status_records_whether_the_workload_needs_pods(pods, fields, expected):
+    observed = observe(pods, **fields)
+    assert current_status(observed, replicas_of(observed.workload)).needs_pods == expected

@@ -78,3 +78,7 @@ def test_wave_without_a_usable_node_names_a_node_and_its_cause(state, cause):
     status = plan(observe([pod("a")], policy={"waves": CANARY}, nodes={"a": state})).status
     assert (status.phase, status.reason) == ("Blocked", "NoUsableNode")
     assert f"Node a: {cause}" in status.message
+
+
+def test_blocked_wave_does_not_name_a_failed_node_as_the_one_to_wait_for():
+    assert "Node first1:" in summary("Failed Offline", "Pending").message
