@@ -7,6 +7,7 @@
   attempt, and misses the TLS alert if the connection has already been reset.
 - When a connection ends, aiomqtt keeps watching the closed socket.
 - When a connection ends, aiomqtt also leaves an exception unretrieved.
+- If a SUBSCRIBE or an UNSUBSCRIBE is canceled, aiomqtt logs a traceback when the response arrives.
 - Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
   an exception for some properties and takes quadratic time to parse them.
 - paho reads only one message per event loop iteration, so a busy server falls behind until the broker
@@ -227,6 +228,14 @@ class MqttClient(aiomqtt.Client):
         for future in (self._connected, self._disconnected):
             if future.done() and not future.cancelled():
                 future.exception()
+
+    def _on_subscribe(self, client: PahoClient, userdata: Any, mid: int, *args: Any, **kwargs: Any) -> None:
+        if mid in self._pending_subscribes:
+            super()._on_subscribe(client, userdata, mid, *args, **kwargs)
+
+    def _on_unsubscribe(self, client: PahoClient, userdata: Any, mid: int, *args: Any, **kwargs: Any) -> None:
+        if mid in self._pending_unsubscribes:
+            super()._on_unsubscribe(client, userdata, mid, *args, **kwargs)
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
         """Send the pending MQTT packets in the next event loop iteration.

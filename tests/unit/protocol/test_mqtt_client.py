@@ -220,3 +220,29 @@ async def test_tls_alert_after_the_handshake_is_raised_and_not_logged(listener, 
         with pytest.raises(aiomqtt.MqttError, match="ALERT_CERTIFICATE_REQUIRED"):
             await task
     assert not [record for record in caplog.records if record.name == "mqtt"]
+
+
+@pytest.mark.parametrize(("method", "response_type"), [("subscribe", b"\x90"), ("unsubscribe", b"\xb0")])
+async def test_response_to_a_canceled_request_is_ignored(listener, caplog, method, response_type):
+    async def next_response():
+        """Read a request, and return the response that accepts it."""
+        packet_id = (await loop.sock_recv(broker, 1024))[2:4]
+        return response_type + b"\x04" + packet_id + b"\0\0"
+
+    loop = asyncio.get_running_loop()
+    listener.setblocking(False)
+    client = create_client(listener)
+    connecting = asyncio.create_task(client.__aenter__())
+    broker, _ = await loop.sock_accept(listener)
+    with broker:
+        await loop.sock_recv(broker, 1024)
+        broker.sendall(ACCEPTED)
+        await connecting
+        canceled = asyncio.create_task(getattr(client, method)("topic"))
+        late = await next_response()
+        await cancel_and_wait(canceled)
+        awaited = asyncio.create_task(getattr(client, method)("topic"))
+        broker.sendall(late + await next_response())
+        await awaited
+        await client.__aexit__(None, None, None)
+    assert "Unexpected message ID" not in caplog.text
