@@ -39,6 +39,7 @@ from edgekube.lib.net.metered_server import renew_allowance
 from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import REVOKED, DestinationConnection
 from edgekube.server.backups.key_change import PAUSED
+from edgekube.server.backups.last_backup import refuse_while_missing
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import FILE_NAME, FOLDERS
 from edgekube.server.backups.settings import BackupError
@@ -161,12 +162,14 @@ class BackupGateway:
         raise Expired(f"the backup of the volume {volume.metadata.name} has ended")
 
     async def _open_for_backup(self, name: str, node: str) -> RepositoryAccess:
-        namespace = (await self._require_backup(name, node)).spec.claim_namespace
+        volume = await self._require_backup(name, node)
+        namespace = volume.spec.claim_namespace
         if self._slots.used > BUSY_REQUESTS and self._open_requests.count(namespace) > 1:
             raise Conflict("the server is busy with the backups of other volumes")
         async with self._destination.open() as repositories:
             if await repositories.files.names(REVOKED):
                 raise Forbidden(PAUSED)
+            await refuse_while_missing(volume, repositories)
             repository = repositories.of(name, namespace=namespace)
             records = await repository.records()
             await repository.prepare_backup()

@@ -3,15 +3,13 @@
 import asyncio
 import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.edge.problems import shortened
 from edgekube.api.errors import StatusError
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.store.base import StoreError
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
@@ -22,7 +20,7 @@ from edgekube.lib.tasks import time_limit
 from edgekube.server.backups import key_change
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.images import ImageBackup, LocalImages
-from edgekube.server.backups.last_backup import is_missing
+from edgekube.server.backups.last_backup import LastBackups
 from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
 from edgekube.server.backups.retention import longest_retention
 from edgekube.server.backups.settings import Settings
@@ -33,8 +31,6 @@ FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
 LARGE = "ServerBackupsLarge"
-MISSING = "BackupMissing"
-UNCONFIRMED = "BackupsUnconfirmed"
 REMOVAL_STUCK = "BackupRemovalStuck"
 EARLY_RETENTION_PERCENT = 10
 LARGE_PERCENT = 25
@@ -99,15 +95,13 @@ class ServerSchedule:
     ) -> None:
         self._settings = settings
         self._destination = destination
-        self._client = client
         self._volumes = volumes
         self._snapshots = snapshots
         self._images = images
         self._problems = problems
         self._wake = asyncio.Event()
         self._is_outdated = False
-        self._missing: Collection[str] = ()
-        """The names of the volumes whose last backup is not at the destination."""
+        self._last_backups = LastBackups(client, destination, problems=problems)
         self.last_backup = 0
         """The Unix time of the newest backup, or 0 if it is unknown."""
         self.stored_images = frozenset[tuple[str, str]]()
@@ -124,6 +118,9 @@ class ServerSchedule:
 
     async def run(self) -> None:
         """Upload and verify snapshots until canceled."""
+        await race(self._follow_schedule(), self._last_backups.run())
+
+    async def _follow_schedule(self) -> None:
         backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         try:
             while True:
@@ -134,7 +131,7 @@ class ServerSchedule:
                         if await key_change.is_pending(repositories, configuration):
                             await self._change_key(repositories, configuration)
                             continue
-                        await self._check_last_backups(repositories)
+                        await self._last_backups.check_all(repositories)
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
                         self._report(DAMAGED, damage)
@@ -160,31 +157,8 @@ class ServerSchedule:
         finally:
             self.stored_images = frozenset()
             self.last_backup = 0
-            for reason in (FAILED, DAMAGED, OVER_LIMIT, MISSING, UNCONFIRMED, REMOVAL_STUCK):
+            for reason in (FAILED, DAMAGED, OVER_LIMIT, REMOVAL_STUCK):
                 self._report(reason, "")
-
-    async def _check_last_backups(self, repositories: Repositories, *, only_missing: bool = False) -> None:
-        """Report the volumes whose last backup has vanished, and those that cannot be checked."""
-        claims = {}
-        failure = ""
-        for volume in (await self._client.list(LOCAL_VOLUMES)).items:
-            name = volume.metadata.name
-            if only_missing and name not in self._missing:
-                continue
-            try:
-                if await is_missing(volume, repositories):
-                    claims[name] = f"{volume.spec.claim_namespace}/{volume.spec.claim_name}"
-            except StatusError as error:
-                await repositories.require_prepared()  # An outage is the problem `FAILED`.
-                failure = str(error)
-        if failure or not only_missing:
-            self._report(UNCONFIRMED, failure)
-        self._missing = claims.keys()
-        problems = []
-        if listed := sorted(claims.values()):
-            message = f"{repositories.files.url} lacks the last backup of {shortened(listed)}."
-            problems.append(Problem(reason=MISSING, message=message, values={"claim": listed[0]}))
-        self._problems.update(MISSING, problems)
 
     async def _finish_deletions(self, repositories: Repositories) -> None:
         """Free the space of removed backups. A failure must not delay or hide other work."""
@@ -266,15 +240,11 @@ class ServerSchedule:
                 async with self._destination.open(check=True) as repositories:
                     if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
-                    await self._check_last_backups(repositories)
+                    await self._last_backups.check_all(repositories)
                     await self._finish_deletions(repositories)
                     unchecked_seconds = 0.0
-            elif self._missing and unchecked_seconds:
-                async with self._destination.open() as repositories:
-                    await self._check_last_backups(repositories, only_missing=True)
-            pause = min(wait, FIRST_RETRY_SECONDS) if self._missing else wait
-            await wait_for_event(self._wake, pause)
-            unchecked_seconds += pause
+            await wait_for_event(self._wake, wait)
+            unchecked_seconds += wait
 
     async def _back_up(self, repositories: Repositories, configuration: BackupConfiguration) -> int:
         """Upload a snapshot if one is due, and return the time of the newest one."""

@@ -22,6 +22,7 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.server.backups.destination import DestinationConnection, Repositories
+from edgekube.server.backups.last_backup import SCHEDULED
 from edgekube.server.backups.records import CLOCK_CHECK_SECONDS, Record, plan_size_pruning, seconds_until_due
 from edgekube.server.backups.retention import longest_retention, was_limit_raised
 from edgekube.server.backups.settings import BackupError, Settings
@@ -207,7 +208,7 @@ class VolumeSchedule:
             group = plan_request(backup_group(volume, lambda name: self._volumes.get(Key("", name))))
             if not group:
                 return SIBLING_WAIT_SECONDS
-            spec = {"backupRequest": secrets.token_hex(8)}
+            spec = {"backupRequest": SCHEDULED + secrets.token_hex(8)}
             await self._writer.patch(key_of(volume), if_unchanged(volume, spec=spec))
             for sibling in group[1:]:
                 await self._writer.patch(key_of(sibling), {"spec": spec})

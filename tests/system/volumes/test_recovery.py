@@ -253,9 +253,12 @@ def test_vanished_backup_is_reported_and_replaced_only_on_request(backed_up, des
     elsewhere = folder.rename(destination.with_name("elsewhere"))
     shop.edgekube("backup", "add", "server")
     wait(is_reported, "the missing backup is reported")
+    shop.edgekube("backup", "configure", "--schedule=* * * * *")
+    wait(lambda: "scheduled backups wait" in shop.edgekube("status", check=False), "the backup is refused")
+    shop.edgekube("backup", "configure", "--schedule=0 0 29 2 *")
     assert not folder.exists()
     elsewhere.rename(folder)
-    wait(lambda: not is_reported(), "the problem ends when the files return")
+    wait(lambda: "lacks the last" not in shop.edgekube("status", check=False), "the files are found again")
     shop.edgekube("backup", "verify", "saved/data-db-0")
 
     shutil.rmtree(folder)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -14,6 +15,7 @@ from edgekube.api.errors import BadRequest, Conflict, Expired, Forbidden, NotFou
 from edgekube.apiserver.base.request import Request
 from edgekube.apiserver.base.user import User
 from edgekube.client.control.object_cache import ObjectCache
+from edgekube.lib.clock import format_time
 from edgekube.server.backups import gateway
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import CONFIGURATION, MemoryDestination, digest, volume
@@ -238,6 +240,33 @@ async def test_parent_of_a_backup_is_the_last_recorded_snapshot_while_that_exist
     assert json.loads((await server.send("POST", "open-for-backup")).body)["backup"] == recorded
     del server.disk.files[f"volumes/pv/snapshots/{recorded}"]
     assert "backup" not in json.loads((await server.send("POST", "open-for-backup")).body)
+
+
+@cases(
+    "requested, due_hours, is_refused",
+    {
+        "just due": ("scheduled-1", 0, True),
+        "sibling of a due volume": ("scheduled-1", None, True),
+        "due for 11 hours": ("scheduled-1", 11, True),
+        "due for 13 hours": ("scheduled-1", 13, False),
+        "requested by the owner": ("1", 0, False),
+    },
+)
+async def test_schedule_starts_no_second_repository_while_the_first_may_be_on_its_way(
+    server, requested, due_hours, is_refused
+):
+    status = {"id": await server.disk.add_backup(b"first")}
+    if due_hours is not None:
+        status["dueSince"] = format_time(time.time() - 3600 * due_hours)
+    server.live = volume(backupRequest=requested, backup=status, claimNamespace="shop", claimName="db")
+    complete = dict(server.disk.files)
+    server.disk.files = {path: content for path, content in complete.items() if "volumes/" not in path}
+    if is_refused:
+        with pytest.raises(BackupError, match=r"lacks the last backup.*edgekube backup add shop/db"):
+            await server.send("POST", "open-for-backup")
+        server.disk.files = complete
+    await server.send("POST", "open-for-backup")
+    assert ("init" not in server.disk.log) == is_refused
 
 
 async def test_upload_is_refused_when_the_destination_vanishes_during_a_backup(server):

@@ -1,7 +1,10 @@
 """Tests the check that the last backup of a volume still exists at the destination."""
 
+import time
+
 import pytest
 
+from edgekube.lib.clock import format_time
 from edgekube.server.backups.last_backup import is_missing
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import MemoryDestination, digest, volume
@@ -41,6 +44,15 @@ async def disk(monkeypatch):
 async def test_last_backup_is_missing_unless_it_or_a_later_one_exists(disk, status, deleted, expected):
     disk.files = {path: content for path, content in disk.files.items() if deleted not in path}
     assert await is_missing(volume(backup=status), disk.repositories) == expected
+
+
+async def test_older_backup_does_not_count_as_later_after_the_clock_was_set_back(disk, monkeypatch):
+    now = time.time() - 86_400
+    monkeypatch.setattr("time.time", lambda: now)
+    status = {"id": await disk.add_backup(b"newest"), "recordedAt": format_time(now)}
+    assert not await is_missing(volume(backup=status), disk.repositories)
+    disk.files = {path: content for path, content in disk.files.items() if status["id"] not in path}
+    assert await is_missing(volume(backup=status), disk.repositories)
 
 
 async def test_retained_volume_is_not_checked_because_it_cannot_get_a_new_backup(disk):

@@ -521,10 +521,29 @@ async def test_vanished_backup_of_a_volume_is_reported_until_it_returns_and_chan
 
 
 @pytest.mark.looptime
+@pytest.mark.parametrize("obstacle", ["BackupsOverLimit", "ServerBackupFailed"])
+async def test_returned_backup_is_noticed_while_the_schedule_waits_for_something_else(disk, obstacle):
+    status = {"id": await disk.add_backup(b"first")}
+    vanished = {path: disk.files.pop(path) for path in list(files_of_volume(disk))}
+    problems = Problems()
+    schedule = schedule_for(disk, problems, live_volume=volume(backup=status))
+    if obstacle == "BackupsOverLimit":
+        disk.repositories.back_up_images = AsyncMock(return_value=ImageBackup(refusal="too large"))
+    else:
+        disk.errors["backup"] = "disk error"
+    async with running(schedule.run()):
+        await asyncio.sleep(2000)
+        assert {each.reason for each in problems.current} == {"BackupMissing", obstacle}
+        disk.files |= vanished
+        await asyncio.sleep(61)
+        assert {each.reason for each in problems.current} == {obstacle}
+
+
+@pytest.mark.looptime
 async def test_failed_check_of_a_last_backup_is_reported_and_delays_no_backup(disk, monkeypatch):
     problems = Problems()
     check = AsyncMock(side_effect=BackupError("permission denied"), return_value=False)
-    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", check)
+    monkeypatch.setattr("edgekube.server.backups.last_backup.is_missing", check)
     async with running(schedule_for(disk, problems, live_volume=volume()).run()):
         await asyncio.sleep(1)
         assert [each.reason for each in problems.current] == ["BackupsUnconfirmed"]
@@ -557,10 +576,10 @@ async def test_only_missing_backups_are_checked_between_the_hourly_checks(disk, 
 
     calls = Counter()
     results = {"intact": False, "missing": True, "unreadable": BackupError("permission denied")}
-    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", check)
+    monkeypatch.setattr("edgekube.server.backups.last_backup.is_missing", check)
     problems = Problems()
     schedule = schedule_for(disk, problems)
-    schedule._client.list.return_value = Mock(items=list(map(volume, results)))
+    schedule._last_backups._client.list.return_value = Mock(items=list(map(volume, results)))
     async with running(schedule.run()):
         await asyncio.sleep(130)
         assert calls == {"intact": 1, "missing": 3, "unreadable": 1}
@@ -568,10 +587,14 @@ async def test_only_missing_backups_are_checked_between_the_hourly_checks(disk, 
 
         results["missing"] = BackupError("input/output error")
         await asyncio.sleep(60)
-        assert [each.message for each in problems.current] == ["input/output error"]
-        schedule._client.list.reset_mock()
+        assert {each.reason for each in problems.current} == {"BackupMissing", "BackupsUnconfirmed"}
+
+        results["missing"] = False
+        await asyncio.sleep(60)
+        assert [each.message for each in problems.current] == ["permission denied"]
+        schedule._last_backups._client.list.reset_mock()
         await asyncio.sleep(3000)
-        schedule._client.list.assert_not_called()
+        schedule._last_backups._client.list.assert_not_called()
 
 
 @pytest.mark.looptime
@@ -580,7 +603,7 @@ async def test_outage_during_the_check_of_last_backups_is_reported_once(disk, mo
         disk.files.clear()
         raise BackupError("the connection was lost")
 
-    monkeypatch.setattr("edgekube.server.backups.server_schedule.is_missing", lose_destination)
+    monkeypatch.setattr("edgekube.server.backups.last_backup.is_missing", lose_destination)
     problems = Problems()
     async with running(schedule_for(disk, problems, live_volume=volume()).run()):
         await asyncio.sleep(1)

@@ -146,7 +146,7 @@ async def test_due_backup_is_marked_and_then_requested_for_an_unchanged_volume(d
     (marked,) = await reconcile(disk, volume(backupRequest=""))
     current = volume(backupRequest="", backup=marked["status"]["backup"])
     (patch,) = await reconcile(disk, current)
-    assert patch["spec"]["backupRequest"]
+    assert patch["spec"]["backupRequest"].startswith("scheduled-")
     assert patch["metadata"] == {"resourceVersion": current.metadata.resource_version}
 
 
