@@ -3,9 +3,10 @@
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.lib.clock import format_time
-from edgekube.server.backups.last_backup import is_missing
+from edgekube.server.backups.last_backup import is_missing, refuse_while_missing
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import MemoryDestination, digest, volume
 from tests.support.tables import cases
@@ -58,6 +59,13 @@ async def test_older_backup_does_not_count_as_later_after_the_clock_was_set_back
 async def test_retained_volume_is_not_checked_because_it_cannot_get_a_new_backup(disk):
     retained = volume(backup=LATEST | {"id": "vanished"}, retention={"since": "2026-03-03T03:01:00Z"})
     assert not await is_missing(retained, disk.repositories)
+
+
+async def test_volume_without_a_backup_status_misses_nothing_and_is_not_refused(disk):
+    new = volume(backupRequest="scheduled-1")
+    new = replace(new, status=replace(new.status, backup=None))
+    assert not await is_missing(new, disk.repositories)
+    await refuse_while_missing(new, disk.repositories)
 
 
 async def test_unmounted_destination_does_not_count_as_empty(disk):

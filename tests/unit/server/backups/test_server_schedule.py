@@ -540,6 +540,15 @@ async def test_returned_backup_is_noticed_while_the_schedule_waits_for_something
 
 
 @pytest.mark.looptime
+async def test_missing_backup_is_no_longer_reported_by_a_server_that_has_stopped_leading(disk):
+    problems = Problems()
+    async with running(schedule_for(disk, problems, live_volume=volume(backup={"id": "vanished"})).run()):
+        await asyncio.sleep(1)
+        assert [each.reason for each in problems.current] == ["BackupMissing"]
+    assert not problems.current
+
+
+@pytest.mark.looptime
 async def test_failed_check_of_a_last_backup_is_reported_and_delays_no_backup(disk, monkeypatch):
     problems = Problems()
     check = AsyncMock(side_effect=BackupError("permission denied"), return_value=False)
@@ -595,6 +604,7 @@ async def test_only_missing_backups_are_checked_between_the_hourly_checks(disk, 
         schedule._last_backups._client.list.reset_mock()
         await asyncio.sleep(3000)
         schedule._last_backups._client.list.assert_not_called()
+    assert not problems.current
 
 
 @pytest.mark.looptime
