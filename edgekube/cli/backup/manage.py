@@ -29,7 +29,7 @@ from edgekube.cli.backup.prune import KINDS, prune
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import node_name, select
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, add_duration, describe
+from edgekube.cli.parsing import UsageError, add_duration, add_namespace, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
@@ -121,6 +121,10 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help="a claim, a volume, a local snapshot or `server`"
+    )
+    add_namespace(
+        parser,
+        "the namespace of the claims (default: for a NAME, the one in the context, and otherwise all)",
     )
     parser.add_argument(
         "--prune", action="store_true", help="delete the unused data of NAME, or all unused data"

@@ -16,7 +16,7 @@ from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.cli.backup import catalog
 from edgekube.cli.backup.configure import read_configuration
 from edgekube.cli.confirmation import confirm
-from edgekube.cli.names import select
+from edgekube.cli.names import require_namespace, select
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.problem_list import read_problems
@@ -142,7 +142,7 @@ def old_backups(backups: Sequence[Backup]) -> Iterator[Leftover]:
 
 
 def prune(session: Session, names: Sequence[str], *, options: argparse.Namespace) -> None:
-    """List the unused data of the named claims and volumes, or of all, and delete it after a confirmation."""
+    """List the unused data of the names, of one namespace or of all, and delete it after a confirmation."""
     paths = [each for each in names if each.startswith("/")]
     if paths and (len(paths) < len(names) or not options.node):
         raise UsageError("a path requires --node, and cannot be combined with other names")
@@ -154,6 +154,10 @@ def prune(session: Session, names: Sequence[str], *, options: argparse.Namespace
             for each in names
         }
         found = [each for each in found if selected & {each.source, each.volume}]
+    elif options.namespace:
+        found = [each for each in found if each.source.startswith(f"{options.namespace}/")]
+        if not found:
+            require_namespace(session, options.namespace)
     if not found:
         print("There is nothing to prune.")
         return

@@ -1,14 +1,18 @@
 """Tests which data `edgekube backup remove --prune` offers to delete."""
 
 import argparse
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from edgekube.api.edge.backups import Backup, BackupList
 from edgekube.api.edge.volume_inventories import HeldData, Holding
+from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.cli.backup import prune
 from edgekube.cli.backup.prune import data_on_nodes, old_backups, unclaimed
+from edgekube.cli.parsing import UsageError
 from edgekube.cli.volume.requests import VolumeError
 from tests.support.controllers.local_volumes import TIME, volume
 
@@ -55,7 +59,7 @@ def test_remedy_deletes_only_the_data_that_its_problem_names(monkeypatch, names,
     monkeypatch.setattr(prune.catalog, "list_backups", lambda _: BackupList(items=backups, size_bytes=2))
     online = {"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}}
     session = Mock(namespace="shop", get=lambda _: {"items": [online]})
-    prune.prune(session, names, options=argparse.Namespace(only=only, node=node, yes=True))
+    prune.prune(session, names, options=argparse.Namespace(only=only, node=node, yes=True, namespace=""))
     everything = ("Deleted", "old-backup", "a:/2", "b:/1", "b:/2", "hours")
     assert [each for each in everything if each in str(session.mock_calls)] == expected
 
@@ -69,5 +73,21 @@ def test_backups_of_the_server_are_pruned_if_their_images_are_at_the_limit(monke
     monkeypatch.setattr(prune, "read_configuration", lambda _: Mock(max_size_bytes=1))
     monkeypatch.setattr(prune.catalog, "list_backups", lambda _: listed)
     session = Mock(get=lambda _: {"items": []})
-    prune.prune(session, [], options=argparse.Namespace(only=["backups"], node=None, yes=True))
+    prune.prune(session, [], options=argparse.Namespace(only=["backups"], node=None, yes=True, namespace=""))
     assert session.client.send.called == is_at_limit
+
+
+@pytest.mark.parametrize(
+    ("namespace", "expected"), [("", ["shop", "shop2"]), ("shop", ["shop"]), ("empty", []), ("shpo", None)]
+)
+def test_namespace_limits_what_is_pruned(monkeypatch, namespace, expected):
+    volumes = [
+        replace(volume(retention={"since": TIME}, claimNamespace=each), metadata=ObjectMeta(name=each))
+        for each in ("shop", "shop2")
+    ]
+    monkeypatch.setattr(prune, "list_volumes", lambda _: volumes)
+    session = Mock(get=lambda _: {"items": []}, names=lambda _: ["shop", "empty"])
+    options = argparse.Namespace(only=["retained"], node=None, yes=True, namespace=namespace)
+    with pytest.raises(UsageError, match="shpo") if expected is None else nullcontext():
+        prune.prune(session, [], options=options)
+    assert [call.args[0].rpartition("/")[2] for call in session.patch.mock_calls] == (expected or [])
