@@ -319,6 +319,8 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     """The time of the data in the newest backup, as the node has reported it."""
     recorded_at: str = ""
     """The time at which the server recorded that backup. The schedule counts from it."""
+    missing_since: str = ""
+    """The time at which the server first did not find that backup at the destination."""
     size_limit: Literal["", "Reached", "Exhausted"] = ""
     """Reached means that the limit has stopped an upload, and Exhausted that no backup may be deleted."""
     due_since: str = ""

@@ -7,6 +7,7 @@ from msgspec.structs import asdict, replace
 
 from edgekube.api.edge.backups import (
     CONFIGURATION_PATH,
+    IN_USE,
     KEY_PATH,
     BackupConfiguration,
     Destination,
@@ -120,8 +121,12 @@ def run_configure(options: argparse.Namespace) -> None:
             volumes = [each for each in list_volumes(session) if not each.spec.is_ephemeral]
             confirm_conversion(session, options, volumes=volumes)
         if options.destination or settings != replace(current, key=""):
+            # A change of the schedule must not fill a disk that is unmounted or still being copied.
+            query = {} if options.destination else {IN_USE: "true"}
             with Progress("Testing the destination"):
-                saved = session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
+                saved = session.client.send(
+                    "PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings), query=query
+                )
             settings = msgspec.convert(saved, BackupConfiguration)
     print_configuration(settings)
     if options.destination:

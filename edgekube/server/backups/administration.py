@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from edgekube.api import cron, names
 from edgekube.api.edge.backups import (
+    IN_USE,
     Backup,
     BackupConfiguration,
     RepositoryName,
@@ -90,7 +91,7 @@ class Administration:
         validate(configuration)
         async with self._configuring:
             if configuration.destination.url:
-                configuration = await self._prepare(configuration)
+                configuration = await self._prepare(configuration, may_create=IN_USE not in request.query)
             else:
                 configuration = replace(configuration, key="")
             configuration = replace(configuration, revoked_key=self._settings.stored().revoked_key)
@@ -106,7 +107,7 @@ class Administration:
             )
         return b""
 
-    async def _prepare(self, configuration: BackupConfiguration) -> BackupConfiguration:
+    async def _prepare(self, configuration: BackupConfiguration, *, may_create: bool) -> BackupConfiguration:
         """Test the destination, and add its master key. An empty one gets the current backup key."""
         stored = self._settings.stored()
         async with run_rclone(configuration.destination) as files:
@@ -115,9 +116,16 @@ class Administration:
             key = configuration.key or (stored.key if is_in_use else self._snapshots.key())
             if name := await locate(files, key):
                 destination = subdirectory(configuration.destination, name)
-                return await self._prepare(replace(configuration, destination=destination))
+                return await self._prepare(
+                    replace(configuration, destination=destination), may_create=may_create
+                )
             key = await master_key(files, key)
-            await Repositories(files, key).prepare()
+            repositories = Repositories(files, key)
+            if may_create:
+                await repositories.prepare()
+            else:
+                await repositories.require_prepared()
+                await repositories.server.check_key()
             await save_retention(files, configuration)
         return replace(configuration, key=key)
 
@@ -216,7 +224,9 @@ class Administration:
             select_record(await repository.records(), "", owner=repository.owner)
             if volume and volume.status.backup:
                 # If the volume returns, it needs a new backup, even after an interrupted deletion.
-                await patch_status(self._volumes, volume, id="", time="", recordedAt="", damage="")
+                await patch_status(
+                    self._volumes, volume, id="", time="", recordedAt="", missingSince="", damage=""
+                )
             await repositories.delete(name)
 
 

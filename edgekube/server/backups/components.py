@@ -20,6 +20,7 @@ from edgekube.server.backups.administration import Administration
 from edgekube.server.backups.destination import DestinationConnection
 from edgekube.server.backups.gateway import BackupGateway
 from edgekube.server.backups.images import LocalImages
+from edgekube.server.backups.last_backup import watch_missing
 from edgekube.server.backups.recovery.deadlines import TimeLimitedTransport
 from edgekube.server.backups.recovery.service import Recoverer
 from edgekube.server.backups.recovery.sources import Sources
@@ -101,6 +102,10 @@ class Components:
             group.start(controller)
             group.start(self._events)
             group.start(Component("placement-snapshots", changes.run))
+            writer = ObjectWriter(self._client, volumes)
+            group.start(
+                Component("missing-backups", partial(watch_missing, volumes, self.destination, writer=writer))
+            )
             while True:
                 for volume in volumes:
                     controller.queue.add(key_of(volume))

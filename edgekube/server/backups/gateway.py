@@ -39,7 +39,7 @@ from edgekube.lib.net.metered_server import renew_allowance
 from edgekube.lib.tasks import time_limit
 from edgekube.server.backups.destination import REVOKED, DestinationConnection
 from edgekube.server.backups.key_change import PAUSED
-from edgekube.server.backups.last_backup import refuse_while_missing
+from edgekube.server.backups.last_backup import SCHEDULED, refuse_while_missing
 from edgekube.server.backups.records import select_record
 from edgekube.server.backups.repository import FILE_NAME, FOLDERS
 from edgekube.server.backups.settings import BackupError
@@ -169,7 +169,8 @@ class BackupGateway:
         async with self._destination.open() as repositories:
             if await repositories.files.names(REVOKED):
                 raise Forbidden(PAUSED)
-            await refuse_while_missing(volume, repositories)
+            if volume.spec.backup_request.startswith(SCHEDULED):
+                await refuse_while_missing(volume, repositories, writer=self._reader)
             repository = repositories.of(name, namespace=namespace)
             records = await repository.records()
             await repository.prepare_backup()

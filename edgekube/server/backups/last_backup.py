@@ -1,36 +1,38 @@
-"""Checks that the last backup in a volume's status is still at the destination.
+"""Checks that the last backup in a volume's status is still at the destination, and records if it is not.
 
 Files can be absent for a while, for example while the owner copies them to a new disk. A backup that started
-then would create a second repository in the same directory, and the copy would mix the two. A missing backup
-therefore causes no new one, and it delays the next scheduled one.
+then would create a second repository in the same directory, and the copy would mix the two. A verification
+would report damage. Both therefore wait for the files, unless the owner has requested them.
 """
 
 import asyncio
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import NoReturn
 
 from edgekube.api.edge.local_volumes import LocalVolume
-from edgekube.api.edge.problems import shortened
-from edgekube.api.errors import StatusError
-from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
-from edgekube.client.typed import Client
+from edgekube.api.errors import NotFound, StatusError
+from edgekube.api.resource import key_of
+from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.clock import format_time, parse_time
-from edgekube.lib.problems import Problem, Problems
 from edgekube.server.backups.destination import DestinationConnection, Repositories
 from edgekube.server.backups.settings import BackupError
 
-MISSING = "BackupMissing"
-UNCONFIRMED = "BackupsUnconfirmed"
 SCHEDULED = "scheduled-"
 """The start of `spec.backupRequest` if the schedule has requested the backup, and not the owner."""
 RETURN_SECONDS = 12 * 3600.0
-"""The time for which a due backup waits for missing files. A terabyte takes about 8 hours over USB 2."""
+"""The time for which the schedule waits for missing files. A terabyte takes about 8 hours over USB 2."""
 RECHECK_SECONDS = 60.0
 
 
+def is_awaited(missing_since: str, now: float) -> bool:
+    """Return whether the schedule still waits for a backup, given its `status.backup.missingSince`."""
+    return bool(missing_since) and now < parse_time(missing_since) + RETURN_SECONDS
+
+
 async def is_missing(volume: LocalVolume, repositories: Repositories) -> bool:
-    """Return whether the destination has neither the last backup of a volume in use nor a later one.
+    """Return whether the destination has neither the last backup of a volume nor a later one.
 
     Raises:
         BackupError: The destination is unavailable.
@@ -38,8 +40,6 @@ async def is_missing(volume: LocalVolume, repositories: Repositories) -> bool:
     status = volume.status.backup
     # The volume's schedule resets the status of another destination.
     if status is None or not status.id or status.destination != repositories.files.url:
-        return False
-    if volume.spec.retention:
         return False
     repository = repositories.of(volume.metadata.name)
     records = await repository.records()
@@ -57,77 +57,37 @@ async def is_missing(volume: LocalVolume, repositories: Repositories) -> bool:
     return True
 
 
-async def refuse_while_missing(volume: LocalVolume, repositories: Repositories) -> None:
-    """Raise BackupError if the volume's requested backup must wait for missing files to return."""
-    status = volume.status.backup
-    if status is None or not volume.spec.backup_request.startswith(SCHEDULED):
-        return
-    now = time.time()
-    deadline = (parse_time(status.due_since) if status.due_since else now) + RETURN_SECONDS
-    if now < deadline and await is_missing(volume, repositories):
-        raise BackupError(
-            f"{repositories.files.url} lacks the last backup, so scheduled backups wait until its files "
-            f"return, at most until {format_time(deadline)}. Unless you are copying the backups to a new "
-            f"disk, run: edgekube backup add {_claim_of(volume)}"
-        )
+async def check(volume: LocalVolume, repositories: Repositories, *, writer: ObjectWriter[LocalVolume]) -> str:
+    """Update `status.backup.missingSince`, and return its new value. A failed check changes nothing.
+
+    Raises:
+        StatusError: The destination or the API server is unavailable.
+    """
+    known = volume.status.backup.missing_since if volume.status.backup else ""
+    since = (known or format_time(time.time())) if await is_missing(volume, repositories) else ""
+    if since != known:
+        patch = {"status": {"backup": {"missingSince": since or None}}}
+        with suppress(NotFound):
+            await writer.patch(key_of(volume), patch, subresource="status")
+    return since
 
 
-def _claim_of(volume: LocalVolume) -> str:
-    return f"{volume.spec.claim_namespace}/{volume.spec.claim_name}"
+async def refuse_while_missing(
+    volume: LocalVolume, repositories: Repositories, *, writer: ObjectWriter[LocalVolume]
+) -> None:
+    """Check a volume's last backup now, and raise BackupError if the schedule must wait for it."""
+    if is_awaited(await check(volume, repositories, writer=writer), time.time()):
+        raise BackupError(f"{repositories.files.url} lacked the last backup of the volume")
 
 
-class LastBackups:
-    """Reports the volumes whose last backup has vanished, and those that cannot be checked."""
-
-    def __init__(self, client: Client, destination: DestinationConnection, *, problems: Problems) -> None:
-        self._client = client
-        self._destination = destination
-        self._problems = problems
-        self._checking = asyncio.Lock()
-        self._missing: dict[str, str] = {}
-        """The claim of each volume whose last backup is not at the destination, by the volume's name."""
-
-    async def run(self) -> NoReturn:
-        """Notice soon when a missing backup has returned or was replaced. Clear the problems at the end."""
-        try:
-            while True:
-                await asyncio.sleep(RECHECK_SECONDS)
-                if self._missing:
-                    with suppress(StatusError):  # The server's schedule reports an outage.
-                        async with self._destination.open() as repositories:
-                            await self._check(repositories, only_missing=True)
-        finally:
-            self._report_missing({})
-            self._problems.update(UNCONFIRMED, ())
-
-    async def check_all(self, repositories: Repositories) -> None:
-        """Check every volume. Raise BackupError only if the whole destination is unavailable."""
-        failure = await self._check(repositories, only_missing=False)
-        self._problems.update(UNCONFIRMED, [Problem(reason=UNCONFIRMED, message=failure)] if failure else ())
-
-    async def _check(self, repositories: Repositories, *, only_missing: bool) -> str:
-        """Report the missing backups, and return why a volume could not be checked, or ""."""
-        async with self._checking:
-            missing = {}
-            failure = ""
-            for volume in (await self._client.list(LOCAL_VOLUMES)).items:
-                name = volume.metadata.name
-                has_vanished = name in self._missing  # Only a successful check changes this.
-                if has_vanished or not only_missing:
-                    try:
-                        has_vanished = await is_missing(volume, repositories)
-                    except StatusError as error:
-                        await repositories.require_prepared()
-                        failure = str(error)
-                if has_vanished:
-                    missing[name] = _claim_of(volume)
-            self._report_missing(missing, url=repositories.files.url)
-            return failure
-
-    def _report_missing(self, missing: dict[str, str], *, url: str = "") -> None:
-        self._missing = missing
-        problems = []
-        if claims := sorted(missing.values()):
-            message = f"{url} lacks the last backup of {shortened(claims)}."
-            problems.append(Problem(reason=MISSING, message=message, values={"claim": claims[0]}))
-        self._problems.update(MISSING, problems)
+async def watch_missing(
+    volumes: Iterable[LocalVolume], destination: DestinationConnection, *, writer: ObjectWriter[LocalVolume]
+) -> NoReturn:
+    """Notice soon when the missing backup of a volume in use has returned. `volumes` must be a live view."""
+    while True:
+        await asyncio.sleep(RECHECK_SECONDS)
+        for volume in list(volumes):
+            if volume.status.backup and volume.status.backup.missing_since and not volume.spec.retention:
+                with suppress(StatusError):  # The server's schedule reports a lasting failure.
+                    async with destination.open() as repositories:
+                        await check(volume, repositories, writer=writer)

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from edgekube.api.edge.backups import BackupConfiguration
 from edgekube.api.edge.local_volumes import LocalVolume
 from edgekube.api.errors import StatusError
+from edgekube.api.kinds.edgekube_v1 import LOCAL_VOLUMES
 from edgekube.apiserver.store.base import StoreError
 from edgekube.client.control.writer import ObjectWriter
 from edgekube.client.typed import Client
@@ -17,13 +18,12 @@ from edgekube.lib.aio import race, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.problems import Problem, Problems
 from edgekube.lib.tasks import time_limit
-from edgekube.server.backups import key_change
+from edgekube.server.backups import key_change, last_backup
 from edgekube.server.backups.destination import VERIFIED, DestinationConnection, Repositories
 from edgekube.server.backups.images import ImageBackup, LocalImages
-from edgekube.server.backups.last_backup import LastBackups
 from edgekube.server.backups.records import Record, plan_retention, seconds_until_due
 from edgekube.server.backups.retention import longest_retention
-from edgekube.server.backups.settings import Settings
+from edgekube.server.backups.settings import BackupError, Settings
 from edgekube.server.backups.volume_schedule import FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS
 from edgekube.server.snapshots.archive import Snapshots
 
@@ -31,6 +31,7 @@ FAILED = "ServerBackupFailed"
 DAMAGED = "ServerBackupDamaged"
 OVER_LIMIT = "BackupsOverLimit"
 LARGE = "ServerBackupsLarge"
+UNCONFIRMED = "BackupsUnconfirmed"
 REMOVAL_STUCK = "BackupRemovalStuck"
 EARLY_RETENTION_PERCENT = 10
 LARGE_PERCENT = 25
@@ -95,13 +96,13 @@ class ServerSchedule:
     ) -> None:
         self._settings = settings
         self._destination = destination
+        self._client = client
         self._volumes = volumes
         self._snapshots = snapshots
         self._images = images
         self._problems = problems
         self._wake = asyncio.Event()
         self._is_outdated = False
-        self._last_backups = LastBackups(client, destination, problems=problems)
         self.last_backup = 0
         """The Unix time of the newest backup, or 0 if it is unknown."""
         self.stored_images = frozenset[tuple[str, str]]()
@@ -118,9 +119,6 @@ class ServerSchedule:
 
     async def run(self) -> None:
         """Upload and verify snapshots until canceled."""
-        await race(self._follow_schedule(), self._last_backups.run())
-
-    async def _follow_schedule(self) -> None:
         backoff = Backoff[str](first=FIRST_RETRY_SECONDS, limit=MAX_RETRY_SECONDS)
         try:
             while True:
@@ -131,7 +129,7 @@ class ServerSchedule:
                         if await key_change.is_pending(repositories, configuration):
                             await self._change_key(repositories, configuration)
                             continue
-                        await self._last_backups.check_all(repositories)
+                        await self._check_last_backups(repositories)
                         self.last_backup = await self._back_up(repositories, configuration)
                         damage = await self._maintain(repositories, configuration)
                         self._report(DAMAGED, damage)
@@ -157,8 +155,19 @@ class ServerSchedule:
         finally:
             self.stored_images = frozenset()
             self.last_backup = 0
-            for reason in (FAILED, DAMAGED, OVER_LIMIT, REMOVAL_STUCK):
+            for reason in (FAILED, DAMAGED, OVER_LIMIT, UNCONFIRMED, REMOVAL_STUCK):
                 self._report(reason, "")
+
+    async def _check_last_backups(self, repositories: Repositories) -> None:
+        """Mark the volumes whose last backup has vanished, and report if one cannot be checked."""
+        failure = ""
+        for volume in (await self._client.list(LOCAL_VOLUMES)).items:
+            try:
+                await last_backup.check(volume, repositories, writer=self._volumes)
+            except BackupError as error:
+                await repositories.require_prepared()  # An outage is the problem `FAILED`.
+                failure = str(error)
+        self._report(UNCONFIRMED, failure)
 
     async def _finish_deletions(self, repositories: Repositories) -> None:
         """Free the space of removed backups. A failure must not delay or hide other work."""
@@ -240,7 +249,7 @@ class ServerSchedule:
                 async with self._destination.open(check=True) as repositories:
                     if self._problems.has(LARGE) or await self._size_refusal(repositories):
                         return
-                    await self._last_backups.check_all(repositories)
+                    await self._check_last_backups(repositories)
                     await self._finish_deletions(repositories)
                     unchecked_seconds = 0.0
             await wait_for_event(self._wake, wait)

@@ -22,7 +22,7 @@ from edgekube.client.control.writer import ObjectWriter
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time, parse_time
 from edgekube.server.backups.destination import DestinationConnection, Repositories
-from edgekube.server.backups.last_backup import SCHEDULED
+from edgekube.server.backups.last_backup import SCHEDULED, is_awaited, refuse_while_missing
 from edgekube.server.backups.records import CLOCK_CHECK_SECONDS, Record, plan_size_pruning, seconds_until_due
 from edgekube.server.backups.retention import longest_retention, was_limit_raised
 from edgekube.server.backups.settings import BackupError, Settings
@@ -87,7 +87,7 @@ def plan(
         until_backup = CLOCK_CHECK_SECONDS
     if not (until_backup or status.due_since) and primary_of(volume):
         return Step.MARK_DUE
-    if not _is_settled(volume):
+    if not _is_settled(volume) or is_awaited(status.missing_since, now):
         return until_backup or CLOCK_CHECK_SECONDS
     verified = parse_time(status.verified_at) if status.verified_at else now
     until_maintenance = seconds_until_due(configuration.verify_schedule, last=verified, now=now)
@@ -172,6 +172,7 @@ class VolumeSchedule:
                         "id",
                         "time",
                         "recordedAt",
+                        "missingSince",
                         "sizeLimit",
                         "error",
                         "verifiedAt",
@@ -238,6 +239,7 @@ class VolumeSchedule:
             id=record.snapshot,
             time=format_time(record.data_time),
             recordedAt=format_time(record.time),
+            missingSince="",
             sizeLimit="",
             verifiedAt=status.verified_at or format_time(record.time),
             dueSince="",
@@ -277,6 +279,7 @@ class VolumeSchedule:
         size_limit = "Exhausted" if status.size_limit else ""
         try:
             async with self._destination.open() as repositories:
+                await refuse_while_missing(volume, repositories, writer=self._writer)
                 repository = repositories.of(volume.metadata.name, namespace=volume.spec.claim_namespace)
                 excess = await _backups_over_limit(volume, repositories, configuration=configuration)
                 discard = status.discard or [each.snapshot for each in excess]

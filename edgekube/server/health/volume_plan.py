@@ -74,6 +74,7 @@ def plan_summary(
     result = volume.status.result
     # A request that is withdrawn before its transition has begun keeps its last result.
     is_running = result and result.state == "Running" and (volume.spec.request or volume.spec.transition)
+    backup = volume.status.backup
     summary = VolumeSummary(
         metadata=meta_v1.ObjectMeta(
             name=volume.spec.claim_name,
@@ -88,7 +89,7 @@ def plan_summary(
         used_bytes=report.used_bytes,
         standby_nodes=tuple(_standby_nodes(volume, online)),
         copies=tuple(_copies(volume, report, online=online, confirmed=copy_ages(volume), now=now)),
-        backup_time=_valid_time(volume.status.backup.time) if volume.status.backup else "",
+        backup_time=_valid_time(backup.time) if backup and not backup.missing_since else "",
         set_aside=tuple(
             f"{each.node}:{printable(path, MAX_MESSAGE)}"
             for each in volume.status.nodes
@@ -118,13 +119,11 @@ def plan_summary(
         messages["CopyFailed"] = f"The copy to {failed[0].node} has failed: {failed[0].error.rstrip('.')}."
     elif summary.status == "Pending" and volume.status.message:
         messages["CopyMissing"] = volume.status.message
-    if volume.status.backup:
+    if backup:
         schedule = "" if volume.spec.is_ephemeral else backup_schedule
         delay = _backup_delay((volume, *siblings), report)
         is_waiting = report.backup is not None and report.backup.state == "Waiting"
-        messages.update(
-            _backup_problems(volume.status.backup, delay, schedule=schedule, now=now, is_waiting=is_waiting)
-        )
+        messages.update(_backup_problems(backup, delay, schedule=schedule, now=now, is_waiting=is_waiting))
     recovery = _recovery(volume, summary, online=online)
     needs_taint = lacks_taint and any(online[each.node] for each in summary.copies)
     problems = (
@@ -335,6 +334,9 @@ def _backup_problems(
 ) -> Iterator[tuple[str, str]]:
     if backup.damage:
         yield "BackupDamaged", backup.damage
+    if backup.missing_since:
+        yield "BackupMissing", f"{backup.destination} has lacked it since {backup.missing_since}."
+        return
     if backup.maintenance_error:
         yield "BackupUnverified", backup.maintenance_error
     if backup.error:
@@ -363,9 +365,8 @@ def _describe(
     if reason == "RestoreIncomplete":
         # The owner pastes this command into a shell, and a node can report any text.
         values["backup"] = missed_backup if re.fullmatch(r"[0-9a-f]{1,64}", missed_backup) else "ID"
-    can_run_command = {"FailoverWaiting": needs_taint, "BackupFailed": summary.status == "Ready"}.get(
-        reason, True
-    )
+    is_ready = summary.status == "Ready"
+    conditions = {"FailoverWaiting": needs_taint, "BackupFailed": is_ready, "BackupMissing": is_ready}
     if reason in {"DataMissing", "DataStranded"}:
         advice, command = recovery
         values |= {
@@ -378,7 +379,7 @@ def _describe(
         message=printable(message.strip(), 2 * MAX_MESSAGE),
         subject=Subject(kind="Volume", namespace=meta.namespace, name=meta.name),
         values=values,
-        variant="" if can_run_command else "OtherCause",
+        variant="" if conditions.get(reason, True) else "OtherCause",
         caused_by=(Subject.node(summary.node),) if reason == "VolumeOffline" else (),
     )
 
@@ -391,7 +392,8 @@ def _recovery(volume: LocalVolume, summary: VolumeSummary, *, online: Mapping[st
     holders = {each.node for each in reports if each.has_copy or has_promoted_copy(volume, each.node)}
     # The server refuses to replace the copy of a node that reports an error, which may be a missing disk.
     holders.update(each.node for each in reports if each.message and each.node in summary.standby_nodes)
-    if summary.backup_time and (summary.copies or not holders):
+    # If the last backup is missing, its files may return, or an earlier backup may exist.
+    if volume.status.backup and volume.status.backup.time and (summary.copies or not holders):
         flag = " --discard-standby" if summary.copies else ""
         return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
     holders.update(set(summary.standby_nodes) - {each.node for each in reports})

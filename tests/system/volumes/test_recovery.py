@@ -240,7 +240,11 @@ def test_retained_volume_whose_backups_were_removed_gets_a_new_one_when_it_retur
 
 def test_vanished_backup_is_reported_and_replaced_only_on_request(backed_up, destination):
     def is_reported():
-        return "lacks the last backup of saved/data-db-0" in shop.edgekube("status", check=False)
+        return "data-db-0 has lost its last backup" in shop.edgekube("status", check=False)
+
+    def backup_status():
+        (volume,) = (each for each in shop.volumes() if each["metadata"]["name"] == folder.name)
+        return volume["status"]["backup"]
 
     shop = backed_up
     shop.install()
@@ -251,19 +255,26 @@ def test_vanished_backup_is_reported_and_replaced_only_on_request(backed_up, des
 
     # The owner is copying the backups to a new disk, and has not reached this volume yet.
     elsewhere = folder.rename(destination.with_name("elsewhere"))
-    shop.edgekube("backup", "add", "server")
-    wait(is_reported, "the missing backup is reported")
     shop.edgekube("backup", "configure", "--schedule=* * * * *")
-    wait(lambda: "scheduled backups wait" in shop.edgekube("status", check=False), "the backup is refused")
+    wait(is_reported, "the missing backup is reported")
+    wait(lambda: "dueSince" in backup_status(), "a backup is due")
     shop.edgekube("backup", "configure", "--schedule=0 0 29 2 *")
     assert not folder.exists()
     elsewhere.rename(folder)
-    wait(lambda: "lacks the last" not in shop.edgekube("status", check=False), "the files are found again")
+    wait(lambda: not is_reported(), "the problem ends when the files return")
+    wait(lambda: "dueSince" not in backup_status(), "the due backup is taken")
     shop.edgekube("backup", "verify", "saved/data-db-0")
 
     shutil.rmtree(folder)
     shop.edgekube("backup", "add", "server")
     wait(is_reported, "the missing backup is reported")
-    assert "edgekube backup add saved/data-db-0" in shop.edgekube("status", check=False)
+    assert "edgekube backup add data-db-0 -n saved" in shop.edgekube("status", check=False)
     shop.edgekube("backup", "add", "saved/data-db-0")
     wait(lambda: not is_reported(), "the problem ends with a new backup")
+    shop.edgekube("backup", "verify", "saved/data-db-0")
+
+    (destination / "server").rename(elsewhere)
+    shop.edgekube("backup", "configure", "--schedule=0 9 * * *", check=False)
+    assert not (destination / "server").exists()
+    elsewhere.rename(destination / "server")
+    shop.edgekube("backup", "configure", "--schedule=0 9 * * *")

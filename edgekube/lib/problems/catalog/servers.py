@@ -262,14 +262,6 @@ ENTRIES = {
         command="sudo edgekube backup verify server",
         docs="volumes.md#a-backup-is-damaged",
     ),
-    "BackupMissing": Entry(
-        is_external=True,
-        summary="cannot find the last backup of a volume",
-        remedy="If you are copying the backups to a new disk, wait until that has finished. Otherwise, take "
-        "a new backup of each claim:",
-        command="edgekube backup add {claim}",
-        docs="volumes.md#a-backup-is-damaged",
-    ),
     "BackupRemovalStuck": Entry(
         severity="Warning",
         is_external=True,

@@ -136,6 +136,14 @@ ENTRIES = {
         command="edgekube backup verify {name} -n {namespace}",
         docs="volumes.md#a-backup-is-damaged",
     ),
+    "BackupMissing": Entry(
+        summary="has lost its last backup",
+        remedy="If you are copying the backups to a new disk, wait until that has finished. Otherwise, take "
+        "a new backup:",
+        command="edgekube backup add {name} -n {namespace}",
+        docs="volumes.md#a-backup-is-damaged",
+        variants={"OtherCause": Fix("Bring back the files of the backup, or the volume's node and data.")},
+    ),
     "BackupUnverified": Entry(
         severity="Warning",
         summary="has backups that could not be verified",

@@ -186,6 +186,18 @@ async def test_turning_backups_off_removes_the_key_and_needs_no_destination(admi
     assert (disk.settings.save.call_args.args[0].key, disk.log) == ("", [])
 
 
+@pytest.mark.parametrize(("has_keys", "message"), [(False, "disk is mounted"), (True, "restic cat failed")])
+async def test_change_of_the_schedule_creates_no_repository(admin, disk, has_keys, message):
+    change = replace(request(destination=DESTINATION, schedule="0 9 * * *"), query={"inUse": "true"})
+    await admin.configure(change)
+    disk.errors["cat"] = "no repository"
+    if not has_keys:
+        disk.files.clear()
+    with pytest.raises(BackupError, match=message):
+        await admin.configure(change)
+    assert ("init" in disk.log, disk.settings.save.call_count) == (False, 1)
+
+
 async def test_other_destination_is_not_opened_with_the_stored_key(admin, disk):
     await disk.add_backup(b"good")
     disk.url = "/other"
@@ -252,7 +264,7 @@ async def test_retained_volume_has_no_last_backup_after_the_removal(admin, disk,
     with pytest.raises(BackupError, match="interrupted") if is_interrupted else contextlib.nullcontext():
         await admin.delete(request(volume="pv"))
     assert volumes.patch.call_args.args[1]["status"]["backup"] == dict.fromkeys(
-        ("id", "time", "recordedAt", "damage")
+        ("id", "time", "recordedAt", "missingSince", "damage")
     )
 
 

@@ -243,26 +243,26 @@ async def test_parent_of_a_backup_is_the_last_recorded_snapshot_while_that_exist
 
 
 @cases(
-    "requested, due_hours, is_refused",
+    "requested, missing_hours, is_refused",
     {
-        "just due": ("scheduled-1", 0, True),
-        "sibling of a due volume": ("scheduled-1", None, True),
-        "due for 11 hours": ("scheduled-1", 11, True),
-        "due for 13 hours": ("scheduled-1", 13, False),
+        "not noticed before": ("scheduled-1", None, True),
+        "missing for 11 hours": ("scheduled-1", 11, True),
+        "missing for 13 hours": ("scheduled-1", 13, False),
         "requested by the owner": ("1", 0, False),
     },
 )
 async def test_schedule_starts_no_second_repository_while_the_first_may_be_on_its_way(
-    server, requested, due_hours, is_refused
+    server, requested, missing_hours, is_refused
 ):
-    status = {"id": await server.disk.add_backup(b"first")}
-    if due_hours is not None:
-        status["dueSince"] = format_time(time.time() - 3600 * due_hours)
-    server.live = volume(backupRequest=requested, backup=status, claimNamespace="shop", claimName="db")
+    # The backup has been due for long, because the disk was absent before the copy began.
+    status = {"id": await server.disk.add_backup(b"first"), "dueSince": "2020-01-01T00:00:00Z"}
+    if missing_hours is not None:
+        status["missingSince"] = format_time(time.time() - 3600 * missing_hours)
+    server.live = volume(backupRequest=requested, backup=status)
     complete = dict(server.disk.files)
     server.disk.files = {path: content for path, content in complete.items() if "volumes/" not in path}
     if is_refused:
-        with pytest.raises(BackupError, match=r"lacks the last backup.*edgekube backup add shop/db"):
+        with pytest.raises(BackupError, match="lacked the last backup"):
             await server.send("POST", "open-for-backup")
         server.disk.files = complete
     await server.send("POST", "open-for-backup")

@@ -1,19 +1,27 @@
 """Tests the check that the last backup of a volume still exists at the destination."""
 
+import asyncio
 import time
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
-from edgekube.lib.clock import format_time
-from edgekube.server.backups.last_backup import is_missing, refuse_while_missing
+from edgekube.api.errors import NotFound
+from edgekube.lib.clock import format_time, parse_time
+from edgekube.server.backups.last_backup import check, is_missing, watch_missing
 from edgekube.server.backups.settings import BackupError
 from tests.support.memory_backups import MemoryDestination, digest, volume
 from tests.support.tables import cases
+from tests.support.tasks import running
 
 OLD = digest(b"old")
 NEW = digest(b"new")
 LATEST = {"id": NEW, "recordedAt": "2999-01-01T00:00:00Z"}
+VANISHED = LATEST | {"id": "vanished"}
+EARLIER = "2026-03-03T03:00:00Z"
+NOW = "2026-03-03T04:00:00Z"
+MARKED = {"missingSince": EARLIER}
 
 
 @pytest.fixture
@@ -56,19 +64,45 @@ async def test_older_backup_does_not_count_as_later_after_the_clock_was_set_back
     assert await is_missing(volume(backup=status), disk.repositories)
 
 
-async def test_retained_volume_is_not_checked_because_it_cannot_get_a_new_backup(disk):
-    retained = volume(backup=LATEST | {"id": "vanished"}, retention={"since": "2026-03-03T03:01:00Z"})
-    assert not await is_missing(retained, disk.repositories)
-
-
-async def test_volume_without_a_backup_status_misses_nothing_and_is_not_refused(disk):
-    new = volume(backupRequest="scheduled-1")
-    new = replace(new, status=replace(new.status, backup=None))
-    assert not await is_missing(new, disk.repositories)
-    await refuse_while_missing(new, disk.repositories)
-
-
 async def test_unmounted_destination_does_not_count_as_empty(disk):
     disk.files.clear()
     with pytest.raises(BackupError, match="is mounted"):
         await is_missing(volume(backup=LATEST), disk.repositories)
+
+
+def recorded(writer):
+    return [call.args[1]["status"]["backup"]["missingSince"] for call in writer.patch.mock_calls]
+
+
+@cases(
+    "current, expected, patches",
+    {
+        "intact": (volume(backup=LATEST), "", []),
+        "vanished": (volume(backup=VANISHED), NOW, [NOW]),
+        "retained": (volume(backup=VANISHED, retention={"since": EARLIER}), NOW, [NOW]),
+        "still missing": (volume(backup=VANISHED | MARKED), EARLIER, []),
+        "returned": (volume(backup=LATEST | MARKED), "", [None]),
+        "no status": (replace(volume(), status=replace(volume().status, backup=None)), "", []),
+    },
+)
+async def test_status_records_when_a_backup_was_first_missed(disk, monkeypatch, current, expected, patches):
+    monkeypatch.setattr("time.time", lambda: parse_time(NOW))
+    writer = Mock(patch=AsyncMock(side_effect=NotFound("the volume was deleted in the meantime")))
+    assert (await check(current, disk.repositories, writer=writer), recorded(writer)) == (expected, patches)
+
+
+@pytest.mark.looptime
+async def test_only_missing_backups_of_volumes_in_use_are_checked_each_minute(disk):
+    volumes = [
+        volume(backup=LATEST | MARKED),
+        volume(backup=LATEST | MARKED, retention={"since": EARLIER}),
+        volume(backup=VANISHED),
+        replace(volume(), status=replace(volume().status, backup=None)),
+    ]
+    files, disk.files = disk.files, {}
+    async with running(watch_missing(volumes, disk.connection, writer=(writer := AsyncMock()))):
+        await asyncio.sleep(61)
+        assert not recorded(writer), "an outage must not end the problem"
+        disk.files = files
+        await asyncio.sleep(60)
+        assert recorded(writer) == [None]

@@ -23,6 +23,6 @@ async def test_only_the_owner_can_shorten_the_retention(monkeypatch, name):
         await disk.add_backup(content, name)
     for configured, count in ((Retention(), 3), (ONLY_THE_LAST, 1)):
         configuration = msgspec.structs.replace(CONFIGURATION, retention=configured)
-        await admin.configure(Mock(body=msgspec.json.encode(configuration)))
+        await admin.configure(Mock(body=msgspec.json.encode(configuration), query={}))
         await disk.repositories.of(name).maintain(ONLY_THE_LAST)
         assert len(await disk.repositories.records()) == count

@@ -1,7 +1,6 @@
 """Tests that the server's own backups stay current, and that their failures are reported."""
 
 import asyncio
-from collections import Counter
 from contextlib import suppress
 from unittest.mock import AsyncMock, Mock
 
@@ -500,52 +499,18 @@ async def test_schedule_does_not_compete_with_a_running_removal(disk, monkeypatc
 
 @pytest.mark.looptime
 @pytest.mark.parametrize("is_running", [False, True])
-async def test_vanished_backup_of_a_volume_is_reported_until_it_returns_and_changes_nothing(disk, is_running):
+async def test_vanished_backup_of_a_volume_is_noticed_at_the_start_and_every_hour(disk, is_running):
     status = {"id": await disk.add_backup(b"first")}
-    problems = Problems()
-    schedule = schedule_for(
-        disk, problems, live_volume=volume(backup=status, claimNamespace="shop", claimName="db")
-    )
+    schedule = schedule_for(disk, Problems(), live_volume=volume(backup=status))
     async with running(schedule.run()):
         if is_running:
             await asyncio.sleep(1)
-        assert not problems.current
-        vanished = {path: disk.files.pop(path) for path in list(files_of_volume(disk))}
+        schedule._volumes.patch.assert_not_called()
+        for path in list(files_of_volume(disk)):
+            del disk.files[path]
         await asyncio.sleep(3700 if is_running else 1)
-        (problem,) = problems.current
-        assert (problem.reason, problem.values) == ("BackupMissing", {"claim": "shop/db"})
-        disk.files |= vanished
-        await asyncio.sleep(61)
-        assert not problems.current
-    schedule._volumes.patch.assert_not_called()
-
-
-@pytest.mark.looptime
-@pytest.mark.parametrize("obstacle", ["BackupsOverLimit", "ServerBackupFailed"])
-async def test_returned_backup_is_noticed_while_the_schedule_waits_for_something_else(disk, obstacle):
-    status = {"id": await disk.add_backup(b"first")}
-    vanished = {path: disk.files.pop(path) for path in list(files_of_volume(disk))}
-    problems = Problems()
-    schedule = schedule_for(disk, problems, live_volume=volume(backup=status))
-    if obstacle == "BackupsOverLimit":
-        disk.repositories.back_up_images = AsyncMock(return_value=ImageBackup(refusal="too large"))
-    else:
-        disk.errors["backup"] = "disk error"
-    async with running(schedule.run()):
-        await asyncio.sleep(2000)
-        assert {each.reason for each in problems.current} == {"BackupMissing", obstacle}
-        disk.files |= vanished
-        await asyncio.sleep(61)
-        assert {each.reason for each in problems.current} == {obstacle}
-
-
-@pytest.mark.looptime
-async def test_missing_backup_is_no_longer_reported_by_a_server_that_has_stopped_leading(disk):
-    problems = Problems()
-    async with running(schedule_for(disk, problems, live_volume=volume(backup={"id": "vanished"})).run()):
-        await asyncio.sleep(1)
-        assert [each.reason for each in problems.current] == ["BackupMissing"]
-    assert not problems.current
+    (call,) = schedule._volumes.patch.mock_calls
+    assert list(call.args[1]["status"]["backup"]) == ["missingSince"]
 
 
 @pytest.mark.looptime
@@ -573,38 +538,6 @@ async def test_outage_during_a_cleanup_is_no_stuck_removal(disk):
     async with running(schedule_for(disk, problems).run()):
         await asyncio.sleep(1)
         assert [each.reason for each in problems.current] == ["ServerBackupFailed"]
-
-
-@pytest.mark.looptime
-async def test_only_missing_backups_are_checked_between_the_hourly_checks(disk, monkeypatch):
-    async def check(checked, _repositories):
-        calls[checked.metadata.name] += 1
-        if isinstance(result := results[checked.metadata.name], Exception):
-            raise result
-        return result
-
-    calls = Counter()
-    results = {"intact": False, "missing": True, "unreadable": BackupError("permission denied")}
-    monkeypatch.setattr("edgekube.server.backups.last_backup.is_missing", check)
-    problems = Problems()
-    schedule = schedule_for(disk, problems)
-    schedule._last_backups._client.list.return_value = Mock(items=list(map(volume, results)))
-    async with running(schedule.run()):
-        await asyncio.sleep(130)
-        assert calls == {"intact": 1, "missing": 3, "unreadable": 1}
-        assert {each.reason for each in problems.current} == {"BackupMissing", "BackupsUnconfirmed"}
-
-        results["missing"] = BackupError("input/output error")
-        await asyncio.sleep(60)
-        assert {each.reason for each in problems.current} == {"BackupMissing", "BackupsUnconfirmed"}
-
-        results["missing"] = False
-        await asyncio.sleep(60)
-        assert [each.message for each in problems.current] == ["permission denied"]
-        schedule._last_backups._client.list.reset_mock()
-        await asyncio.sleep(3000)
-        schedule._last_backups._client.list.assert_not_called()
-    assert not problems.current
 
 
 @pytest.mark.looptime

@@ -35,6 +35,9 @@ SUCCEEDED = {"backup": {"request": "new", "state": "Succeeded"}}
         ({}, {}, {"recordedAt": LAST_MONTH}, Step.MARK_DUE),
         ({}, {}, {"recordedAt": "2099-01-01T00:00:00Z"}, Step.MARK_DUE),
         ({}, {}, DUE, Step.REQUEST),
+        ({}, {}, DUE | {"missingSince": "2026-03-03T15:00:00Z"}, 60),
+        ({}, {}, {"verifiedAt": LAST_MONTH, "missingSince": "2026-03-03T15:00:00Z"}, 60),
+        ({}, {}, DUE | {"missingSince": "2026-03-03T14:58:00Z"}, Step.REQUEST),
         ({"placements": []}, {}, {"recordedAt": ""}, 600),
         ({"retention": {"since": YESTERDAY}}, {}, {"recordedAt": ""}, 600),
         (EPHEMERAL, {}, {"recordedAt": ""}, 600),
@@ -152,7 +155,9 @@ async def test_due_backup_is_marked_and_then_requested_for_an_unchanged_volume(d
 
 async def test_status_does_not_show_the_backups_of_a_former_destination(disk):
     (patch,) = await reconcile(disk, volume(backup={"destination": "/old"}))
-    assert patch["status"]["backup"].items() >= {("id", None), ("time", None), ("verifiedAt", None)}
+    assert patch["status"]["backup"].items() >= {
+        (name, None) for name in ("id", "time", "verifiedAt", "missingSince")
+    }
     disk.settings.encoded = lambda: ""
     assert await reconcile(disk, volume()) == [
         {"spec": {"backupRequest": None}},
@@ -210,7 +215,11 @@ async def test_backup_shows_the_time_of_its_data_but_is_kept_and_selected_by_the
     attempt = {"request": "now", "state": "Succeeded", "id": disk.add("volumes/pv/snapshots", b"good")}
     current = volume(report={"backup": attempt | {"time": reported}})
     (patch,) = await reconcile(disk, current)
-    assert patch["status"]["backup"].items() >= {("time", shown), ("recordedAt", YESTERDAY)}
+    assert patch["status"]["backup"].items() >= {
+        ("time", shown),
+        ("recordedAt", YESTERDAY),
+        ("missingSince", None),
+    }
     (record,) = await disk.repositories.records()
     disk.files[f"records/volumes/pv/{record.name}"] = b"damaged"
     (backup,) = await disk.repositories.backups()
@@ -246,6 +255,21 @@ async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
     assert ("prune --max-repack-size=0" in disk.log) == (not damage)
     outcome = (end["status"]["backup"]["sizeLimit"], events.normal.called)
     assert outcome == (("Exhausted", False) if 1 in kept else (None, True))
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+async def test_verification_does_not_mistake_an_unfinished_copy_for_damage(disk, is_complete):
+    status = {
+        "id": await disk.add_backup(b"good"),
+        "verifiedAt": LAST_MONTH,
+        "recordedAt": "2999-01-01T00:00:00Z",
+    }
+    if not is_complete:
+        del disk.files[f"volumes/pv/snapshots/{status['id']}"]
+    *_, end = await reconcile(disk, volume(backupRequest="", backup=status | DUE))
+    outcome = end["status"]["backup"]
+    assert not outcome.get("damage")
+    assert ("lacked the last backup" not in str(outcome["maintenanceError"])) == is_complete
 
 
 @pytest.mark.looptime

@@ -57,6 +57,7 @@ def summarize(online=ONLINE, *, confirmed=None, options=(), **state):
         ({"backup": {"error": "refused", "sizeLimit": "Exhausted"}}, "Ready", ["BackupTooLarge"]),
         ({"backup": {"dueSince": OLD}}, "Ready", ["BackupOverdue"]),
         ({"backup": {"dueSince": OLD, "error": "refused"}}, "Ready", ["BackupFailed"]),
+        ({"backup": {"missingSince": OLD, "dueSince": OLD, "error": "lacked"}}, "Ready", ["BackupMissing"]),
         ({"backup": {"damage": "bad pack"}}, "Ready", ["BackupDamaged"]),
         ({"backup": {"maintenanceError": "killed"}}, "Ready", ["BackupUnverified"]),
     ],
@@ -64,6 +65,11 @@ def summarize(online=ONLINE, *, confirmed=None, options=(), **state):
 def test_status_and_problems(state, status, problems):
     summary = summarize(**state)
     assert (summary.status, [each.reason for each in summary.problems]) == (status, problems)
+
+
+def test_missing_backup_does_not_count_as_a_backup():
+    assert summarize(backup={"time": OLD}).backup_time == OLD
+    assert summarize(backup={"time": OLD, "missingSince": RECENT}).backup_time == ""
 
 
 @pytest.mark.parametrize(
@@ -75,12 +81,14 @@ def test_status_and_problems(state, status, problems):
         (INCOMPLETE | {"standby": {"hasCopy": True}}, "volume use-standby"),
         (INCOMPLETE | {"standby": {"hasCopy": True}, "backup": {"time": OLD}}, "volume use-standby"),
         ({"backup": {"time": OLD}}, "backup restore"),
+        ({"backup": {"time": OLD, "missingSince": RECENT}}, "backup restore"),
+        ({"backup": {"time": RECENT, "missingSince": RECENT}, "copy": {"time": OLD}}, "volume use-standby"),
         ({"backup": {"time": OLD}, "copy": {"time": RECENT}}, "volume use-standby"),
         ({"backup": {"time": RECENT}, "copy": {"time": OLD}}, "backup restore --discard-standby"),
     ],
 )
 def test_lost_volume_is_recovered_from_the_newest_data(state, command):
-    (problem,) = summarize(state="Missing", **state).problems
+    problem, *_ = summarize(state="Missing", **state).problems
     assert problem.command == f"edgekube {command} db -n default"
 
 
