@@ -103,6 +103,12 @@ class MemoryDestination(Rclone):
         self.log.clear()
         return snapshot
 
+    async def add_complete_backup(self, content, name="pv"):
+        """Like `add_backup`, but the repository of the volume also gets a key and an index."""
+        self.add(f"volumes/{name}/keys", b"key")
+        self.add(f"volumes/{name}/index", b"index")
+        return await self.add_backup(content, name)
+
     async def _run_restic(self, *arguments, **_options):
         command = arguments[len(repository.RESTIC_OPTIONS) :]
         self.log.append(" ".join(command))

@@ -332,7 +332,10 @@ class VolumeBackupStatus(_Value, frozen=True, kw_only=True):
     destination: str = ""
     """The URL of the destination that holds these backups."""
     verified_at: str = ""
-    """The time at which the server last tried to verify the backups, or recorded the first one."""
+    """The time at which the server last tried to verify the backups, or recorded the first one.
+
+    A backup that replaces a missing one sets it to 1970, which makes a verification due.
+    """
     damage: str = ""
     """The damage that the last complete verification found. No backup is deleted while there is some."""
     maintenance_error: str = ""

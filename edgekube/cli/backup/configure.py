@@ -114,6 +114,7 @@ def add_disable(parser: argparse.ArgumentParser) -> None:
 
 def run_configure(options: argparse.Namespace) -> None:
     """Change the backup settings, and print them."""
+    _refuse_namespace(options)
     with open_backup_session(options) as session:
         current = read_configuration(session)
         settings = _with_options(current, options)
@@ -157,11 +158,17 @@ def run_key(session: Session, _options: argparse.Namespace) -> None:
 
 def run_disable(session: Session, options: argparse.Namespace) -> None:
     """Turn backups off."""
+    _refuse_namespace(options)
     current = read_configuration(session)
     confirm(options, "Volumes will no longer be backed up.")
     settings = replace(current, destination=Destination(url=""))
     session.client.send("PUT", CONFIGURATION_PATH, msgspec.to_builtins(settings))
     print("The servers now take only local snapshots. The existing backups stay at the destination.")
+
+
+def _refuse_namespace(options: argparse.Namespace) -> None:
+    if options.namespace:
+        raise UsageError("the backup settings apply to all namespaces. Run the command without --namespace")
 
 
 def read_configuration(session: Session) -> BackupConfiguration:

@@ -34,23 +34,30 @@ def is_awaited(missing_since: str, now: float) -> bool:
 async def is_missing(volume: LocalVolume, repositories: Repositories) -> bool:
     """Return whether the destination has neither the last backup of a volume nor a later one.
 
+    The status names no backup after a change of the destination. The backups that are recorded there count
+    then, because the owner may be copying them from the previous one.
+
     Raises:
         BackupError: The destination is unavailable.
     """
     status = volume.status.backup
     # The volume's schedule resets the status of another destination.
-    if status is None or not status.id or status.destination != repositories.files.url:
+    if status is None or status.destination != repositories.files.url:
         return False
     repository = repositories.of(volume.metadata.name)
     records = await repository.records()
+    if status.id:
+        # After a restore of the server, the status can name a backup that the retention has deleted since.
+        # A record from the future is older, because the clock was set back after it was written.
+        recorded_at = parse_time(status.recorded_at)
+        records = [
+            each for each in records if each.snapshot == status.id or recorded_at < each.time <= time.time()
+        ]
+    elif not records:
+        return False
     snapshots = await repository.names("snapshots")
-    # After a restore of the server, the status can name a backup that the retention has deleted since.
-    # A record from the future is older, because the clock was set back after it was written.
-    recorded_at = parse_time(status.recorded_at)
-    if any(
-        each.snapshot in snapshots and (each.snapshot == status.id or recorded_at < each.time <= time.time())
-        for each in records
-    ):
+    has_snapshot = any(each.snapshot in snapshots for each in records)
+    if has_snapshot and await repository.names("keys") and await repository.names("index"):
         return False
     # A disk that was unmounted in the meantime also has no files.
     await repositories.require_prepared()

@@ -159,8 +159,6 @@ class Repository:
     async def prepare_backup(self) -> None:
         """Create a volume's repository if necessary, and clean up after an interrupted backup."""
         if await self.is_empty():
-            for vanished in await self.records():
-                await self.files.delete(self._record_path(vanished))
             await self.create()
             return
         await self.repair_index()

@@ -232,6 +232,8 @@ class VolumeSchedule:
             await patch_status(self._writer, volume, request=request, dueSince=due_since, error=str(error))
             return
         self._forget_failures(key)
+        # Lost backups are still recorded, and only a verification reports them.
+        verified_at = format_time(1) if status.missing_since else status.verified_at
         await patch_status(
             self._writer,
             volume,
@@ -241,7 +243,7 @@ class VolumeSchedule:
             recordedAt=format_time(record.time),
             missingSince="",
             sizeLimit="",
-            verifiedAt=status.verified_at or format_time(record.time),
+            verifiedAt=verified_at or format_time(record.time),
             dueSince="",
             error="",
         )

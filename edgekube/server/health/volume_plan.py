@@ -335,9 +335,11 @@ def _backup_problems(
     if backup.damage:
         yield "BackupDamaged", backup.damage
     if backup.missing_since:
-        yield "BackupMissing", f"{backup.destination} has lacked it since {backup.missing_since}."
-        return
-    if backup.maintenance_error:
+        failure = f"The last attempt has failed: {backup.error}" if backup.error else ""
+        yield "BackupMissing", f"{backup.destination} has lacked it since {backup.missing_since}. {failure}"
+        if not backup.size_limit:
+            return
+    elif backup.maintenance_error:
         yield "BackupUnverified", backup.maintenance_error
     if backup.error:
         yield "BackupTooLarge" if backup.size_limit else "BackupFailed", backup.error
@@ -392,8 +394,14 @@ def _recovery(volume: LocalVolume, summary: VolumeSummary, *, online: Mapping[st
     holders = {each.node for each in reports if each.has_copy or has_promoted_copy(volume, each.node)}
     # The server refuses to replace the copy of a node that reports an error, which may be a missing disk.
     holders.update(each.node for each in reports if each.message and each.node in summary.standby_nodes)
-    # If the last backup is missing, its files may return, or an earlier backup may exist.
-    if volume.status.backup and volume.status.backup.time and (summary.copies or not holders):
+    if volume.status.backup and volume.status.backup.missing_since and not holders:
+        advice = (
+            "Otherwise, bring back the files of the last backup, restore an earlier one with "
+            "`edgekube backup restore --backup ID`, or run `edgekube volume start-empty`. To list the "
+            "backups, run:"
+        )
+        return advice, "edgekube backup list {claim}"
+    if summary.backup_time and (summary.copies or not holders):
         flag = " --discard-standby" if summary.copies else ""
         return "Otherwise, restore the newest backup:", f"edgekube backup restore{flag} {{claim}}"
     holders.update(set(summary.standby_nodes) - {each.node for each in reports})

@@ -271,7 +271,12 @@ def test_vanished_backup_is_reported_and_replaced_only_on_request(backed_up, des
     assert "edgekube backup add data-db-0 -n saved" in shop.edgekube("status", check=False)
     shop.edgekube("backup", "add", "saved/data-db-0")
     wait(lambda: not is_reported(), "the problem ends with a new backup")
+    wait(lambda: "is missing" in backup_status().get("damage", ""), "the lost backups are reported")
+    shutil.rmtree(folder)
+    shutil.rmtree(destination / "records" / "volumes" / folder.name)
+    shop.edgekube("backup", "add", "saved/data-db-0")
     shop.edgekube("backup", "verify", "saved/data-db-0")
+    wait(lambda: "damage" not in backup_status(), "the new repository is intact")
 
     (destination / "server").rename(elsewhere)
     shop.edgekube("backup", "configure", "--schedule=0 9 * * *", check=False)

@@ -132,7 +132,8 @@ ENTRIES = {
     ),
     "BackupDamaged": Entry(
         summary="has a damaged backup",
-        remedy="Check the disk of the backup destination, replace the repository, and verify the new one:",
+        remedy="Unless the backups were being copied to a new disk, check the destination's disk and replace "
+        "the repository. Then verify again:",
         command="edgekube backup verify {name} -n {namespace}",
         docs="volumes.md#a-backup-is-damaged",
     ),

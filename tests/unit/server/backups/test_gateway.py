@@ -255,7 +255,7 @@ async def test_schedule_starts_no_second_repository_while_the_first_may_be_on_it
     server, requested, missing_hours, is_refused
 ):
     # The backup has been due for long, because the disk was absent before the copy began.
-    status = {"id": await server.disk.add_backup(b"first"), "dueSince": "2020-01-01T00:00:00Z"}
+    status = {"id": await server.disk.add_complete_backup(b"first"), "dueSince": "2020-01-01T00:00:00Z"}
     if missing_hours is not None:
         status["missingSince"] = format_time(time.time() - 3600 * missing_hours)
     server.live = volume(backupRequest=requested, backup=status)

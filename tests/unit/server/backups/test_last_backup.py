@@ -27,8 +27,8 @@ MARKED = {"missingSince": EARLIER}
 @pytest.fixture
 async def disk(monkeypatch):
     disk = MemoryDestination(monkeypatch)
-    await disk.add_backup(b"old")
-    await disk.add_backup(b"new")
+    await disk.add_complete_backup(b"old")
+    await disk.add_complete_backup(b"new")
     return disk
 
 
@@ -47,7 +47,11 @@ async def disk(monkeypatch):
             False,
         ),
         "other destination": (LATEST | {"destination": "/old"}, NEW, False),
+        "keys not copied yet": (LATEST, "pv/keys/", True),
+        "index not copied yet": (LATEST, "index/", True),
         "no backup yet": ({}, "volumes/pv", False),
+        "new destination with a complete copy": ({}, "nothing", False),
+        "new destination with only the records": ({}, "snapshots/", True),
     },
 )
 async def test_last_backup_is_missing_unless_it_or_a_later_one_exists(disk, status, deleted, expected):
@@ -58,7 +62,7 @@ async def test_last_backup_is_missing_unless_it_or_a_later_one_exists(disk, stat
 async def test_older_backup_does_not_count_as_later_after_the_clock_was_set_back(disk, monkeypatch):
     now = time.time() - 86_400
     monkeypatch.setattr("time.time", lambda: now)
-    status = {"id": await disk.add_backup(b"newest"), "recordedAt": format_time(now)}
+    status = {"id": await disk.add_complete_backup(b"newest"), "recordedAt": format_time(now)}
     assert not await is_missing(volume(backup=status), disk.repositories)
     disk.files = {path: content for path, content in disk.files.items() if status["id"] not in path}
     assert await is_missing(volume(backup=status), disk.repositories)

@@ -137,15 +137,6 @@ async def test_remains_of_an_interrupted_backup_do_not_block_the_next_one(disk, 
     assert disk.log == log
 
 
-@pytest.mark.parametrize("has_vanished", [False, True])
-async def test_new_repository_does_not_list_the_backups_of_the_vanished_one(disk, repository, has_vanished):
-    snapshot = await disk.add_backup(b"good")
-    if has_vanished:
-        del disk.files[f"volumes/pv/snapshots/{snapshot}"]
-    await repository.prepare_backup()
-    assert bool(await repository.records()) != has_vanished
-
-
 async def test_deletion_flushes_the_removal_of_the_records_first_and_affects_one_volume(disk, repository):
     await disk.add_backup(b"other", "pv2")
     others = dict(disk.files)

@@ -500,7 +500,7 @@ async def test_schedule_does_not_compete_with_a_running_removal(disk, monkeypatc
 @pytest.mark.looptime
 @pytest.mark.parametrize("is_running", [False, True])
 async def test_vanished_backup_of_a_volume_is_noticed_at_the_start_and_every_hour(disk, is_running):
-    status = {"id": await disk.add_backup(b"first")}
+    status = {"id": await disk.add_complete_backup(b"first")}
     schedule = schedule_for(disk, Problems(), live_volume=volume(backup=status))
     async with running(schedule.run()):
         if is_running:

@@ -117,7 +117,7 @@ async def test_backup_stays_due_unless_it_has_succeeded_and_exists(disk, state, 
 
 
 async def test_backups_are_pruned_only_after_the_gateways_were_closed_for_an_unchanged_volume(disk):
-    await disk.add_backup(b"good")
+    await disk.add_complete_backup(b"good")
     current = volume(
         backupRequest="", backup=DUE | {"verifiedAt": "2001-01-01T00:00:00Z", "error": "backup failed"}
     )
@@ -245,7 +245,7 @@ async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
         CONFIGURATION, retention=Retention(last=last), max_size_bytes=1000
     )
     for content in (b"1", b"2", b"3", b"4"):
-        await disk.add_backup(content)
+        await disk.add_complete_backup(content)
     disk.errors["check"] = damage
     current = volume(
         backupRequest="", report={"usedBytes": used_bytes}, backup=DUE | {"sizeLimit": "Reached"}
@@ -257,10 +257,20 @@ async def test_size_limit_deletes_old_backups_only_if_that_is_safe_and_can_help(
     assert outcome == (("Exhausted", False) if 1 in kept else (None, True))
 
 
+@pytest.mark.parametrize("missing_since", ["", YESTERDAY])
+async def test_backup_that_replaces_a_missing_one_is_followed_by_a_verification(disk, missing_since):
+    attempt = {"request": "now", "state": "Succeeded", "id": disk.add("volumes/pv/snapshots", b"new")}
+    current = volume(report={"backup": attempt}, backup={"missingSince": missing_since})
+    (patch,) = await reconcile(disk, current)
+    status = {name: value for name, value in patch["status"]["backup"].items() if value}
+    step = plan(volume(backup=status), CONFIGURATION, now=parse_time(status["recordedAt"]))
+    assert (step == Step.MAINTAIN) == bool(missing_since)
+
+
 @pytest.mark.parametrize("is_complete", [False, True])
 async def test_verification_does_not_mistake_an_unfinished_copy_for_damage(disk, is_complete):
     status = {
-        "id": await disk.add_backup(b"good"),
+        "id": await disk.add_complete_backup(b"good"),
         "verifiedAt": LAST_MONTH,
         "recordedAt": "2999-01-01T00:00:00Z",
     }
@@ -281,7 +291,7 @@ async def test_slow_verification_delays_neither_another_namespace_nor_a_due_back
     checked = []
     volumes = {}
     for name in ("a1", "a2", "b1", "c1"):
-        await disk.add_backup(b"good", name)
+        await disk.add_complete_backup(b"good", name)
         status = DUE | {"verifiedAt": "2001-01-01T00:00:00Z"}
         volumes[Key("", name)] = volume(name, claimNamespace=name[0], backupRequest="", backup=status)
     disk.restic.side_effect = hang
@@ -342,7 +352,7 @@ async def test_size_limit_deletes_backups_only_after_a_refusal_that_still_applie
     disk.settings.current = lambda: configuration
     await save_retention(disk, msgspec.structs.replace(configuration, max_size_bytes=saved_limit))
     for content in (b"1", b"2", b"3"):
-        await disk.add_backup(content)
+        await disk.add_complete_backup(content)
     *_, end = await reconcile(disk, volume(backup={"isInMaintenance": True} | status), events=Mock())
     assert len(await disk.repositories.records()) == kept
     assert end["status"]["backup"]["sizeLimit"] == size_limit
@@ -356,7 +366,7 @@ async def test_volumes_of_a_namespace_are_maintained_one_after_another(disk):
 
     volumes = {Key("", name): volume(name, backup={"isInMaintenance": True}) for name in "ab"}
     for name in "ab":
-        await disk.add_backup(b"good", name)
+        await disk.add_complete_backup(b"good", name)
     disk.restic.side_effect = check
     schedule = VolumeSchedule(
         volumes,
