@@ -78,13 +78,17 @@ def small_socket(address):
 @pytest.fixture
 def serving(make_server, store, pod):
     @contextlib.asynccontextmanager
-    async def serving(used_bytes):
-        """Yield a server with 1 GiB of memory, and a session of a user who may edit one namespace."""
+    async def serving(used_bytes=None):
+        """Yield a server with 1 GiB of memory, and a session of a user who may edit one namespace.
+
+        By default, the server uses 150 MiB and what this process gains. Its size depends on earlier tests.
+        """
+        offset = 150 * MIB - resident_bytes()
         async with (
             asyncio.timeout(30 * SLOWDOWN),
             running(make_server(store, gateway=StalledPod())) as server,
         ):
-            server.http.budget = ConnectionBudget(GIB, used_bytes)
+            server.http.budget = ConnectionBudget(GIB, used_bytes or (lambda: offset + resident_bytes()))
             api = Api(server)
             rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
             rules = [
@@ -382,7 +386,7 @@ def test_proxy_frees_a_request_body_that_the_pod_does_not_read(serving, backend)
             response = await session.post(PAGE, data=body, headers={"Connection": "close"})
             assert await response.read() == b"ok"
 
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, respond) as server:
                 # Small segments keep the kernel's send buffer as small as it is on a real network.
                 server.sockets[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
@@ -405,7 +409,7 @@ def test_proxied_tag_with_many_attributes_is_not_parsed(serving, backend):
         writer.write(PAGE_HEAD % len(page) + page)
 
     async def check():
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, respond):
                 tracemalloc.start()
                 try:
@@ -477,7 +481,7 @@ def test_watch_that_fails_before_its_first_event_is_removed_from_the_cache(
     serving, resource, accept, refusal
 ):
     async def check():
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             watchers = api.server.caches.of(resource)._watchers
             before = len(list(watchers.all()))
             url = f"/api/v1/namespaces/default/{resource.plural}?watch=true"
@@ -508,7 +512,7 @@ async def status_of(session, target):
 @pytest.mark.parametrize("template", ["/?{}\N{GRINNING FACE}", "http://a/?{}", "http://{}/"])
 def test_long_url_that_would_fill_the_url_caches_is_refused(serving, template):
     async def check():
-        async with serving(resident_bytes) as (_, session):
+        async with serving() as (_, session):
             assert await status_of(session, template.format("a" * 200_000)) == 431
             assert await status_of(session, template.format("a")) != 431
             assert await status_of(session, f"{MAPS}?{'a' * 200_000}") == 200
@@ -532,7 +536,7 @@ def test_pod_cannot_fill_the_memory_with_simultaneous_floods_of_responses(
 
     async def check():
         writers = asyncio.Queue()
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, writers.put):
                 requests = [asyncio.ensure_future(session.get(PAGE)) for _ in range(20)]
                 waiting = [await writers.get() for _ in requests]
@@ -563,7 +567,7 @@ def test_pod_cannot_fill_the_memory_with_unfinished_headers(serving, backend, st
 
     async def check():
         writers = asyncio.Queue()
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, writers.put):
                 requests = [asyncio.ensure_future(session.get(PAGE)) for _ in range(20)]
                 waiting = [await writers.get() for _ in requests]
@@ -585,7 +589,7 @@ def test_tiny_chunks_from_a_pod_do_not_block_the_event_loop(serving, backend, co
 
     async def check():
         writers = asyncio.Queue()
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, writers.put):
 
                 async def fetch():
@@ -613,7 +617,7 @@ def test_content_type_from_a_pod_does_not_block_the_event_loop(serving, backend,
 
     async def check():
         writers = asyncio.Queue()
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, writers.put):
                 requests = asyncio.gather(*(session.get(PAGE) for _ in range(10)))
                 for number, writer in enumerate([await writers.get() for _ in range(10)]):
@@ -640,7 +644,7 @@ def test_watches_do_not_convert_large_events_all_at_once(serving, has_backlog):
         await api.post(MAPS, {"metadata": {"name": name, "labels": {"a": "b"}}, "data": {"a": "x" * size}})
 
     async def check():
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             server = (await session.get("/version")).url
             clients = []
             for _ in range(20 if has_backlog else 300):
@@ -692,7 +696,7 @@ def test_document_of_an_extension_server_cannot_fill_the_memory(serving, backend
         writer.write(body)
 
     async def check():
-        async with serving(resident_bytes) as (api, _):
+        async with serving() as (api, _):
             with await backend(api, respond, tls):
                 Path("/proc/self/clear_refs").write_text("5")  # This resets the peak of resident memory.
                 start = resident_bytes()
@@ -719,7 +723,7 @@ def test_long_proxied_urls_do_not_stay_in_memory(serving, backend, separator):
         writer.write(PAGE_HEAD % 2 + b"ok")
 
     async def check():
-        async with serving(resident_bytes) as (api, session):
+        async with serving() as (api, session):
             with await backend(api, respond):
                 assert await status_of(session, f"{PAGE}{separator}{'{' * 8000}") == 200
                 start = resident_bytes()
