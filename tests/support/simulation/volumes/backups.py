@@ -58,6 +58,8 @@ class Backups:
         )
 
     def add(self, volume, data):
+        for folder in ("keys", "index"):
+            self.destination.add(f"volumes/{volume}/{folder}", folder.encode())
         return self.destination.add(f"volumes/{volume}/snapshots", os.urandom(SALT_BYTES) + data)
 
     def read(self, volume, backup):
