@@ -103,7 +103,8 @@ async def test_only_missing_backups_of_volumes_in_use_are_checked_each_minute(di
         volume(backup=VANISHED),
         replace(volume(), status=replace(volume().status, backup=None)),
     ]
-    files, disk.files = disk.files, {}
+    files = disk.files
+    disk.files = {}
     async with running(watch_missing(volumes, disk.connection, writer=(writer := AsyncMock()))):
         await asyncio.sleep(61)
         assert not recorded(writer), "an outage must not end the problem"
