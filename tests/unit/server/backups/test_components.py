@@ -1,7 +1,7 @@
-"""Tests which changes reach the destination before the next scheduled backup of the server."""
+"""Tests which changes the leader's loops react to before the next scheduled backup."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -40,3 +40,23 @@ async def test_new_placement_and_new_push_cause_a_backup_of_the_server(monkeypat
             cache.set(changed)
             await asyncio.sleep(70)
             assert request.call_count == count
+
+
+@pytest.mark.looptime
+async def test_leader_checks_a_missing_backup_again(monkeypatch):
+    monkeypatch.setattr(components, "ObjectWriter", Mock())
+    monkeypatch.setattr(components, "DestinationConnection", MagicMock())
+    monkeypatch.setattr(components.VolumeSchedule, "reconcile", AsyncMock(return_value=None))
+    monkeypatch.setattr("edgekube.server.backups.last_backup.check", check := AsyncMock())
+    missing = volume(backup={"missingSince": "2026-03-03T03:00:00Z"})
+    volumes = ObjectCache([missing])
+    images = ObjectCache()
+    volumes.synced.set()
+    images.synced.set()
+    settings = Mock(encoded=lambda: "", changed=Signal())
+    parts = components.Components(
+        Mock(), settings, volumes=volumes, snapshots=None, images=None, scheme=None, problems=None
+    )
+    async with running(parts.schedules(volumes, images)()):
+        await asyncio.sleep(61)
+    assert [call.args[0] for call in check.call_args_list] == [missing]

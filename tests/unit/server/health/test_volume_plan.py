@@ -72,6 +72,13 @@ def test_status_and_problems(state, status, problems):
     assert (summary.status, [each.reason for each in summary.problems]) == (status, problems)
 
 
+@pytest.mark.parametrize("is_online", [False, True])
+def test_missing_backup_is_replaced_only_while_the_node_can_take_one(is_online):
+    problems = summarize({"barn": is_online}, backup={"missingSince": OLD}).problems
+    (problem,) = (each for each in problems if each.reason == "BackupMissing")
+    assert bool(problem.command) == is_online
+
+
 def test_missing_backup_does_not_count_as_a_backup():
     assert summarize(backup={"time": OLD}).backup_time == OLD
     assert summarize(backup={"time": OLD, "missingSince": RECENT}).backup_time == ""
