@@ -50,11 +50,12 @@ __all__ = ["api_config", "background", "fleet", "isolated", "options", "served"]
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("isolated")]
 TOWNS = ("Aurich", "Bergen", "Celle", "Emden", "Flensburg", "Husum", "Kiel", "Leer", "Stade", "Wismar")
 ROLES = ("till-1", "till-2", "oven", "screen", "camera")
-COUNT_RENDERS_SCRIPT = """() => {
+COUNT_RENDERS_SCRIPT = """async () => {
+  const { options } = await import("./vendor/preact.js");
   window.seen = { frames: 0, drawn: [], times: [], cells: new Set(), zones: 0, page: 0 };
   (function frame() { seen.frames++; requestAnimationFrame(frame); })();
   new PerformanceObserver((list) => seen.times.push(...list.getEntries().map((each) => each.duration))).observe({ type: "measure" });
-  preact.options.vnode = ({ type, props }) => {
+  options.vnode = ({ type, props }) => {
     if (type?.name === "Page") seen.drawn.push(seen.frames);
     if (props?.["data-says"]?.includes(":")) seen.cells.add(props["data-says"].split(":")[0]);
   };

@@ -26,22 +26,22 @@ export class Permissions extends Component {
 /* A modal dialog. It calls `run(values)` with the values of its form when the user confirms, and shows the error if that fails.
    `close` receives the result of `run`, or nothing if the user cancels. */
 export class Confirm extends Component {
-  componentDidMount() { this.base.showModal(); }
+  componentDidMount() { this.dialog.showModal(); }
   submit = async (event) => {
     event.preventDefault();
     const values = Object.fromEntries(new FormData(event.target));
     this.setState({ isBusy: true, failure: null });
     try {
       this.result = await this.props.run(values);
-      this.base?.close();
+      this.dialog?.close();
     } catch (error) {
       this.setState({ isBusy: false, failure: error.status && error.status !== 502 ? `The request failed: ${error.message}` : "The server did not respond. The change may or may not have been made." });
     }
   };
   render({ title, verb, close, isReady = true, children }, { isBusy, failure }) {
-    return html`<dialog aria-labelledby="question" onClose=${() => close(this.result)}><form onSubmit=${this.submit}>
+    return html`<dialog ref=${(e) => (this.dialog = e)} aria-labelledby="question" onClose=${() => close(this.result)}><form onSubmit=${this.submit}>
       <h2 id="question">${title}</h2>${children}${failure && html`<p class="advice is-critical" role="alert">${failure}</p>`}
-      <div class="buttons"><button type="button" onClick=${() => this.base.close()}>${isBusy ? "Stop waiting" : "Cancel"}</button>
+      <div class="buttons"><button type="button" onClick=${() => this.dialog.close()}>${isBusy ? "Stop waiting" : "Cancel"}</button>
         <button class="primary" disabled=${isBusy || !isReady || state.connection !== "live"}>${verb}</button></div></form></dialog>`;
   }
 }

@@ -8,6 +8,7 @@ import { Joining } from "./joining.js";
 import { Command, Component, Icon, StatusLight, Picture, html } from "./parts.js";
 import { ServicesPage, VolumesPage, isSystem } from "./resources.js";
 import { connect, onChange, set, sources, state } from "./state.js";
+import { render } from "./vendor/preact.js";
 import { clockTime, when } from "./words.js";
 import { Workload, WorkloadsPage } from "./workloads.js";
 
@@ -86,7 +87,7 @@ const TAB = { healthy: ["2c8461", "M10 17l4 4 8-9"], warning: ["a86200", "M16 10
 
 function draw() {
   const { connection, now } = state, { title } = session(), level = connection === "live" && !sources[state.namespace ? "pods" : "boards"].isDenied ? overallLevel() : "gone";
-  preact.render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
+  render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
   const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [color, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
   const tab = [...new Set([{ gone: "No response from the server", paused: `At ${clockTime(now)}: ${heading}` }[connection] || heading, title, "edgekube"])].filter(Boolean).join(" | ");
   const image = `data:image/svg+xml,${encodeURIComponent(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect y="5" width="32" height="22" rx="5" fill="#${color}"/>

@@ -1,9 +1,10 @@
 // Components that all pages share. Always render data as text, never as HTML, because a node may be compromised.
 
+import { Component, h } from "./vendor/preact.js";
 import { nonBreaking } from "./words.js";
 
-export const { Component } = preact;
-export const html = htm.bind(preact.h);
+export { Component };
+export const html = htm.bind(h);
 
 const ICONS = {
   fleet: "M2 5h7v4H2zM11 5h7v4h-7zM2 12h7v4H2zM11 12h7v4h-7z", workloads: "M10 2l7 4v8l-7 4-7-4V6zM3 6l7 4 7-4M10 10v8",

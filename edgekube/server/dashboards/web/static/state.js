@@ -4,6 +4,7 @@ import { ingressOf, serviceOf } from "./addresses.js";
 import { Source, Watch, session } from "./api.js";
 import { joinRequestOf, boardOf, claimOf, fleetOf, interruptionOf, volumeOf, workloadOf } from "./model.js";
 import { taskOf } from "./tasks.js";
+import { Component } from "./vendor/preact.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
 const PROBLEMS_PER_HEARTBEAT = 4, MAX_HEARTBEATS_PER_POLL = 10;
@@ -87,7 +88,7 @@ export function connect() {
 
 /* Watch a collection that only one page needs, and render `draw(source)`.
    Give this component a key that changes whenever the path or the query changes. */
-export class Watched extends preact.Component {
+export class Watched extends Component {
   source = new Source(this.props.path, this.props.query);
   componentDidMount() { this.componentDidUpdate(); }
   componentDidUpdate() {
