@@ -85,6 +85,8 @@ def _open_and_configure(path: Path) -> sqlite3.Connection:
     try:
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous = FULL")
+        # A deleted Secret must not remain in the file. Only some builds of SQLite erase by default.
+        connection.execute("PRAGMA secure_delete = ON")
         connection.execute(f"PRAGMA wal_autocheckpoint = {AUTOCHECKPOINT_PAGES}")
         connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     except BaseException:

@@ -11,7 +11,7 @@ import pytest
 
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import KeyExists, Record, StoreDamaged
-from edgekube.apiserver.store.sqlite import SqliteStore, backup, restore
+from edgekube.apiserver.store.sqlite import SqliteStore, backup, restore, schema
 from edgekube.apiserver.store.sqlite.schema import PAGE_SIZE
 from tests.support.waiting import until
 
@@ -72,6 +72,26 @@ def wal(path):
 
 def revision_file(path):
     return path.with_name("state.db-revision")
+
+
+async def test_deleted_and_replaced_values_are_erased_whatever_the_default_of_sqlite(path, monkeypatch):
+    open_connection = schema.open_connection
+
+    def open_with_upstream_default(*args, **options):
+        connection = open_connection(*args, **options)
+        connection.execute("PRAGMA secure_delete = OFF")
+        return connection
+
+    monkeypatch.setattr(schema, "open_connection", open_with_upstream_default)
+    records = await closed_store(path)
+    store = SqliteStore(path)
+    for record in records[1:15]:
+        await store.delete(record.key, expected=record.revision)
+    for record in records[15:]:
+        await store.put(record.key, b"new", expected=record.revision)
+    await store.close()
+    files = b"".join(each.read_bytes() for each in path.parent.iterdir())
+    assert [record.key for record in records[1:] if record.value[-30:] in files] == []
 
 
 async def test_changed_value_marks_only_its_record_as_damaged_until_it_is_overwritten(path):
