@@ -78,7 +78,7 @@ def resolve(output: Path, arguments: Sequence[str | Path]) -> list[Pin]:
     """
     # Ignore the developer's own indexes, because they may contain locally built wheels.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
-    options = ("--quiet", "--no-config", "--native-tls", "--universal", "--python-version=3.11")
+    options = ("--quiet", "--no-config", "--system-certs", "--universal", "--python-version=3.11")
     uv = (sys.executable, "-m", "uv", "pip", "compile", *options, "--generate-hashes", "--no-annotate")
     subprocess.run([*uv, "--output-file", output, *arguments], cwd=TOP, env=environment, check=True)
     return read_pins(output)

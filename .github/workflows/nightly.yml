@@ -36,6 +36,7 @@ jobs:
           - system-test SUITE=outages/damage
           - system-test SUITE=outages/power_cuts
           - system-test SUITE=platforms/debian13
+          - system-test SUITE=platforms/newest_python
           - system-test SUITE=platforms/cgroup_v2
           - system-test SUITE=platforms/adapters
           - system-test SUITE=platforms/armhf

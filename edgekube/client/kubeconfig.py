@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from edgekube.client.errors import KubeconfigError
 from edgekube.lib.formats import yaml
+from edgekube.lib.libc import memfd_create
 from edgekube.lib.net.tls import verifying_context
 
 SECTIONS = ("contexts", "clusters", "users")
@@ -71,7 +72,7 @@ def _temporary_file(data: bytes) -> Iterator[str]:
     """Yield the path of a temporary file with `data`, because `ssl` only loads keys from files."""
     if sys.platform == "linux":
         # Keep the file in memory, so that the key is never written to flash.
-        descriptor = os.memfd_create("key", os.MFD_CLOEXEC)
+        descriptor = memfd_create("key")
         try:
             os.write(descriptor, data)
             yield f"/proc/self/fd/{descriptor}"

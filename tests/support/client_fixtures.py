@@ -7,6 +7,13 @@ import pytest
 
 from tests.support.served_api import controlled, serving
 
+IGNORE_KR8S_WARNINGS = pytest.mark.filterwarnings(
+    # kr8s warns about every Kubernetes version that is newer than its own release.
+    "ignore:Kubernetes version .* is not supported:UserWarning",
+    # kr8s does not close the files in which it stores the credentials.
+    "ignore:Implicitly cleaning up <_TemporaryFileWrapper:ResourceWarning",
+)
+
 
 @pytest.fixture(autouse=True)
 def _ignore_leaked_client_sockets():

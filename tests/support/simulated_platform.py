@@ -20,11 +20,12 @@ import tempfile  # noqa: F401
 import threading  # noqa: F401
 import zoneinfo  # noqa: F401
 
+from edgekube.lib import libc
+
 UNIX_ONLY = (
     "geteuid",
     "getuid",
     "fchmod",
-    "memfd_create",
     "fork",
     "O_DIRECTORY",
     "O_CLOEXEC",
@@ -61,6 +62,7 @@ def main():
         for name in UNIX_ONLY:
             delattr(os, name)
         del signal.SIGWINCH
+        libc.libc = None
     sys.platform = platform
     print(json.dumps([run(args) for args in json.load(sys.stdin)]))
 

@@ -31,6 +31,7 @@ from edgekube.host.runtime.registry.http_proxy import ProxySettings
 from edgekube.lib.aio import abort, race, wait_until_readable
 from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
 from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.libc import TCP_NOTSENT_LOWAT
 from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnectionLimit
 from edgekube.lib.net.hosts import is_loopback
 from edgekube.lib.net.http1 import ClientConnection
@@ -192,10 +193,11 @@ class WebSocketForwarder:
                 else:
                     streams = await asyncio.open_connection(host, port, ssl=self._context)
                     connection = ClientConnection(*streams)
-                stack.callback(abort, connection.writer.transport)
+                # The stack must refer to the writer, which warns if it is dropped while it is open.
+                stack.callback(lambda: abort(connection.writer.transport))
                 connection.writer.transport.set_write_buffer_limits(BUFFER_BYTES)
                 outer = connection.writer.get_extra_info("socket")
-                outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BUFFER_BYTES)
+                outer.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, BUFFER_BYTES)
                 return await self._upgrade(connection, target, proof=proof)
         except OSError as error:
             route = f"through the proxy {proxy.host} port {proxy.port}" if proxy else "without a proxy"

@@ -12,7 +12,7 @@ import socket
 import struct
 from collections.abc import Iterator
 
-from edgekube.lib.libc import libc
+from edgekube.lib.libc import libc, pidfd_open
 
 SYS_PIDFD_GETFD = 438
 """The system call number on both ARM and x86. glibc has a wrapper only from version 2.36."""
@@ -115,7 +115,7 @@ def _sockets_at(pid: int, port: int) -> Iterator[socket.SocketType]:
 def _sockets_of(pid: int) -> Iterator[socket.SocketType]:
     """Yield duplicates of a process's sockets. Each is closed when the next one is requested."""
     with contextlib.ExitStack() as stack:
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
         stack.callback(os.close, process)
         for entry in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208 - Path objects are too slow here
             copy = libc().syscall(SYS_PIDFD_GETFD, process, int(entry), 0)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from edgekube.lib.libc import memfd_create
 from edgekube.lib.process.liveness import unless_hung
 from edgekube.lib.tasks import gather
 
@@ -62,7 +63,7 @@ async def run_program(
 @contextlib.contextmanager
 def memory_file(content: bytes) -> Iterator[int]:
     """Yield the descriptor of a file that is never written to a disk."""
-    with os.fdopen(os.memfd_create("edgekube"), "w+b") as file:
+    with os.fdopen(memfd_create("edgekube"), "w+b") as file:
         file.write(content)
         file.flush()
         file.seek(0)

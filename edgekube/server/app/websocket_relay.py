@@ -30,6 +30,7 @@ from edgekube.config.listeners import listen_on
 from edgekube.config.options import ServerOptions
 from edgekube.config.websocket import RELAYED_CIDR
 from edgekube.lib import pki
+from edgekube.lib.libc import TCP_NOTSENT_LOWAT
 from edgekube.lib.net.connection_limit import ConnectionHandlers, FairConnectionLimit, network_of
 from edgekube.lib.net.hosts import local_address
 from edgekube.lib.tasks import TaskGroup, time_limit
@@ -192,7 +193,7 @@ class WebSocketRelay:
         with suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # Unlike a small send buffer, this does not limit the data in flight to a distant proxy.
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, READ_BYTES)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(STALL_SECONDS * 1000))
             self._before_request.add("", sock, sock)
             async with time_limit(REQUEST_TIMEOUT_SECONDS):
@@ -229,7 +230,7 @@ class WebSocketRelay:
         with socket.socket() as upstream, ExitStack() as stack:
             upstream.settimeout(0)
             upstream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UPSTREAM_BUFFER_BYTES)
-            upstream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
+            upstream.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, READ_BYTES)
             upstream.bind((self._source_address(owner, node), 0))
             source = upstream.getsockname()
             if target == API:

@@ -7,6 +7,7 @@ import os
 import ssl
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.libc import memfd_create
 from edgekube.lib.net.tls import empty_context
 from edgekube.lib.problems import Problem
 
@@ -67,7 +68,7 @@ def _load(context: ssl.SSLContext, pem: bytes) -> None:
         # Without this callback, OpenSSL would prompt for the passphrase on the terminal and block.
         raise _PassPhraseNeeded
 
-    descriptor = os.memfd_create("certificate")
+    descriptor = memfd_create("certificate")
     with os.fdopen(descriptor, "wb", buffering=0) as file:
         file.write(pem)
         context.load_cert_chain(f"/proc/self/fd/{descriptor}", password=refuse)

@@ -5,11 +5,12 @@ from contextlib import aclosing
 
 import pytest
 
+from tests.support.client_fixtures import IGNORE_KR8S_WARNINGS
+
 kr8s = pytest.importorskip("kr8s")
 from kr8s.asyncio import objects  # noqa: E402 - must follow importorskip
 
-# kr8s warns about every Kubernetes version that is newer than its own release.
-pytestmark = pytest.mark.filterwarnings("ignore:Kubernetes version .* is not supported:UserWarning")
+pytestmark = IGNORE_KR8S_WARNINGS
 
 DEPLOYMENT = {
     "apiVersion": "apps/v1",

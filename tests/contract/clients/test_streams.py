@@ -9,6 +9,7 @@ import re
 
 import pytest
 
+from tests.support.client_fixtures import IGNORE_KR8S_WARNINGS
 from tests.support.stream_cluster import cluster
 
 __all__ = ["cluster"]
@@ -97,7 +98,7 @@ async def test_python_client_can_read_pod_logs_and_exec(cluster, in_thread):
     await in_thread(scenario)
 
 
-@pytest.mark.filterwarnings("ignore:Kubernetes version .* is not supported:UserWarning")
+@IGNORE_KR8S_WARNINGS
 async def test_kr8s_can_read_pod_logs_exec_and_forward_ports(cluster):
     kr8s = pytest.importorskip("kr8s")
     from kr8s.asyncio import objects  # noqa: PLC0415 - must follow importorskip

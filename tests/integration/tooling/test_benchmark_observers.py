@@ -66,4 +66,6 @@ def test_cipher_is_read_from_the_handshake_on_the_wire(init, tmp_path):
         for suite in ("TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_256_GCM_SHA384"):
             with subprocess.Popen((*client, "-ciphersuites", suite), stdin=subprocess.PIPE):
                 context.wrap_socket(listener.accept()[0], server_side=True).close()
-        assert [observers.next_cipher(capture, 8883) for _ in range(3)] == ["ChaCha20", "AES-256-GCM", None]
+        # The kernel sends a segment again if a busy client is slow to acknowledge it.
+        ciphers = dict.fromkeys(iter(lambda: observers.next_cipher(capture, 8883), None))
+        assert list(ciphers) == ["ChaCha20", "AES-256-GCM"]

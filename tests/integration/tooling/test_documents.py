@@ -133,7 +133,8 @@ def test_every_system_test_suite_has_a_runner_a_nightly_job_and_documentation():
     suites = long_suites()
     root = REPO_ROOT / "tests/system"
     folders = {str(path.parent.relative_to(root)) for path in root.rglob("test_*.py")}
-    assert suites == folders | parts_of("edge_cases") | {"platforms/cgroup_v2", "platforms/debian13"}
+    repeated = {"platforms/cgroup_v2", "platforms/debian13", "platforms/newest_python"}
+    assert suites == folders | parts_of("edge_cases") | repeated
     nightly = (REPO_ROOT / ".github/workflows/nightly.yml").read_text()
     assert {part for name in re.findall(r"SUITE=([\w/]+)", nightly) for part in parts_of(name)} == suites
     guide = (REPO_ROOT / "docs/development/testing.md").read_text()

@@ -3,8 +3,10 @@
 import asyncio
 import socket
 import ssl
+import tempfile
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -21,6 +23,7 @@ from edgekube.api.errors import (
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.client import kubeconfig
 from edgekube.client.base import Unreachable
 from edgekube.client.errors import KubeconfigError, error_of
 from edgekube.client.https import HttpsTransport
@@ -121,6 +124,20 @@ async def test_https_request_without_credentials_is_rejected(access):
     async with HttpsTransport(access._replace(certificate=b"", key=b"")) as transport:
         with pytest.raises((Unauthorized, Forbidden)):
             await Client(transport).list(core.SECRETS)
+
+
+@pytest.mark.parametrize("platform", ["darwin", "win32"])
+async def test_client_certificate_works_outside_linux_and_leaves_no_file(
+    access, tmp_path, monkeypatch, platform
+):
+    folder = tmp_path / "temporary"
+    folder.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    monkeypatch.setattr(kubeconfig, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.delattr(kubeconfig, "memfd_create")
+    async with HttpsTransport(access) as transport:
+        assert await Client(transport).get(core.NAMESPACES, Key("", "default"))
+    assert list(folder.iterdir()) == []
 
 
 async def test_https_client_rejects_server_certificate_from_another_ca(access):

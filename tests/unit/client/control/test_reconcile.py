@@ -9,6 +9,7 @@ from edgekube.api.resource import Key
 from edgekube.client.base import Unreachable
 from edgekube.client.control.object_cache import ObjectCache
 from edgekube.client.control.reconcile import Controller, TerminalError
+from edgekube.lib.tasks import TaskGroup
 from tests.support.memory import reference_cycles
 from tests.support.tasks import running
 
@@ -134,7 +135,7 @@ async def test_error_from_a_task_group_of_a_reconciler_leaves_no_reference_cycle
     class GroupReconciler(ScriptedReconciler):
         async def reconcile(self, key):
             try:
-                async with asyncio.TaskGroup() as group:
+                async with TaskGroup() as group:
                     group.create_task(super().reconcile(key))
             except ExceptionGroup as errors:
                 raise errors.exceptions[0] from errors

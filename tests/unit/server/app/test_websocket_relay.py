@@ -13,6 +13,7 @@ from wsproto.events import BytesMessage, Pong, TextMessage
 
 from edgekube.apiserver.base.user import User
 from edgekube.lib import pki
+from edgekube.lib.libc import TCP_NOTSENT_LOWAT
 from edgekube.protocol import websocket as framing
 from edgekube.server.app import websocket_relay
 from edgekube.server.app.signing import board_signer
@@ -137,7 +138,7 @@ async def test_client_that_does_not_read_holds_little_data_and_is_dropped(monkey
     total = asyncio.Future()
 
     async def send_until_closed(_relay, _reader, writer):
-        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1)
+        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 1)
         sent = 0
         with contextlib.closing(writer), contextlib.suppress(OSError):
             while sent < 64 << 20:

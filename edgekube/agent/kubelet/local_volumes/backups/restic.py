@@ -25,6 +25,7 @@ from edgekube.lib.aio import cancel_and_wait, open_in_thread, race, run_until_ev
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.filesystem.files import closing_descriptor
 from edgekube.lib.health_checks import keep_reporting
+from edgekube.lib.libc import memfd_create
 from edgekube.lib.problems import Problem
 from edgekube.lib.process.expendable import BACKGROUND, URGENT, killed_message
 from edgekube.lib.process.liveness import SLEEPING, CommandHung, thread_states, transferred_bytes, unless_hung
@@ -65,7 +66,7 @@ class Restic:
 
     async def size_of(self, backup: str) -> int:
         """Return the total size of a snapshot's files. Raise BackupError if that fails."""
-        with closing_descriptor(os.memfd_create("stats")) as output:
+        with closing_descriptor(memfd_create("stats")) as output:
             await self.run("stats", backup, "--no-lock", "--json", stdout=output)
             found = re.search(rb'"total_size":(\d+)', os.pread(output, 1024, 0))
         return int(found[1]) if found else 0

@@ -30,6 +30,7 @@ from edgekube.host.runtime.podman.private_files.bundles import read_process
 from edgekube.host.runtime.podman.private_files.handlers import RuntimeHandlers, is_gvisor
 from edgekube.lib.aio import wait_for_event
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.libc import memfd_create
 from edgekube.lib.process.apparmor import RUN_NEXT_UNCONFINED
 
 DRAIN_SECONDS = 0.1
@@ -112,7 +113,7 @@ class OciExecutor:
         if not is_gvisor(program):
             return await self._run(container, command)
         # The command is no process of the node, so only gVisor can kill it.
-        with os.fdopen(os.memfd_create("pid")) as file:
+        with os.fdopen(memfd_create("pid")) as file:
             flags = ("--internal-pid-file", f"/proc/self/fd/{file.fileno()}")
             try:
                 return await self._run(container, command, flags=flags, pass_fds=(file.fileno(),))
@@ -181,7 +182,7 @@ class OciExecutor:
             if tty and not any(entry.startswith("TERM=") for entry in process["env"]):
                 process["env"].append("TERM=xterm")
             # Use an in-memory file, because the environment may contain Secrets.
-            with os.fdopen(os.memfd_create("process.json"), "wb") as file:
+            with os.fdopen(memfd_create("process.json"), "wb") as file:
                 file.write(msgspec.json.encode(process))
                 file.flush()
                 transport, _ = await asyncio.get_running_loop().subprocess_exec(
