@@ -167,6 +167,24 @@ TERMINATED = wire.PodTerminated("a", "web", "uid-web")
 VOLUME_DELETED = wire.VolumeDeleted("pv", "uid-pv")
 
 
+async def test_pod_report_that_arrives_during_a_write_is_written_next(monkeypatch):
+    cluster = FixedObjects((PODS, changed(POD, DELETED)))
+    mark_written = Mock()
+    writer = PodReportWriter({"pi": cluster.client}.get, cluster.informers(), mark_written)
+    write_status = writer._write_status
+
+    async def write_and_receive(*args):
+        await write_status(*args)
+        writer.enqueue("pi", 2, TERMINATED)
+
+    monkeypatch.setattr(writer, "_write_status", write_and_receive)
+    writer.enqueue("pi", 1, FINAL_STATUS)
+    for _ in range(2):
+        await writer.reconcile(PodKey("pi", "a", "web", "uid-web"))
+    assert cluster.written == ["patch pods/web/status", "delete pods/web"]
+    assert [call.args for call in mark_written.call_args_list] == [("pi", (1,)), ("pi", (2,))]
+
+
 @pytest.mark.parametrize(
     ("report", "is_cordoned", "action", "expected"),
     [
