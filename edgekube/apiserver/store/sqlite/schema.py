@@ -85,8 +85,6 @@ def _open_and_configure(path: Path) -> sqlite3.Connection:
     try:
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous = FULL")
-        # A deleted Secret must not remain in the file. Only some builds of SQLite erase by default.
-        connection.execute("PRAGMA secure_delete = ON")
         connection.execute(f"PRAGMA wal_autocheckpoint = {AUTOCHECKPOINT_PAGES}")
         connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     except BaseException:
@@ -105,13 +103,16 @@ def _enable_wal(connection: sqlite3.Connection, path: Path) -> None:
 
 def open_connection(path: Path, *, mode: str = "rw") -> sqlite3.Connection:
     """Open a connection that uses explicit transactions. Only one thread may use it at a time."""
-    return sqlite3.connect(
+    connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode={mode}",
         uri=True,
         timeout=BUSY_TIMEOUT_SECONDS,
         isolation_level=None,
         check_same_thread=False,
     )
+    # A deleted Secret must not remain in the file. Only some builds of SQLite erase by default.
+    connection.execute("PRAGMA secure_delete = ON")
+    return connection
 
 
 def open_read_only(path: Path) -> sqlite3.Connection:

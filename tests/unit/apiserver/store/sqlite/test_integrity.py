@@ -11,7 +11,7 @@ import pytest
 
 from edgekube.api.resource import Durability
 from edgekube.apiserver.store.base import KeyExists, Record, StoreDamaged
-from edgekube.apiserver.store.sqlite import SqliteStore, backup, restore, schema
+from edgekube.apiserver.store.sqlite import SqliteStore, backup, restore
 from edgekube.apiserver.store.sqlite.schema import PAGE_SIZE
 from tests.support.waiting import until
 
@@ -74,16 +74,21 @@ def revision_file(path):
     return path.with_name("state.db-revision")
 
 
-async def test_deleted_and_replaced_values_are_erased_whatever_the_default_of_sqlite(path, monkeypatch):
-    open_connection = schema.open_connection
+@pytest.mark.parametrize("is_rebuilt", [False, True])
+async def test_deleted_and_replaced_values_are_erased_whatever_the_default_of_sqlite(
+    path, monkeypatch, is_rebuilt
+):
+    connect = sqlite3.connect
 
     def open_with_upstream_default(*args, **options):
-        connection = open_connection(*args, **options)
+        connection = connect(*args, **options)
         connection.execute("PRAGMA secure_delete = OFF")
         return connection
 
-    monkeypatch.setattr(schema, "open_connection", open_with_upstream_default)
+    monkeypatch.setattr(sqlite3, "connect", open_with_upstream_default)
     records = await closed_store(path)
+    if is_rebuilt:
+        backup.rebuild(path)
     store = SqliteStore(path)
     for record in records[1:15]:
         await store.delete(record.key, expected=record.revision)
