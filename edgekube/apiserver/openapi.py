@@ -4,8 +4,9 @@ import asyncio
 import gzip
 import hashlib
 import io
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -29,6 +30,14 @@ GNOSTIC = (
 COMPRESSION_LEVEL = 6
 IMMUTABLE = ("Cache-Control", "public, immutable, max-age=31536000")
 """The header for documents that are requested by hash, and therefore never change."""
+
+
+class _Key(NamedTuple):
+    """Identifies a document. A new `digest` makes all documents of the same `root` path outdated."""
+
+    root: str
+    name: str
+    digest: str
 
 
 class _Body(list[bytes]):
@@ -59,8 +68,8 @@ class OpenApiHandler:
         self._resources = resources
         self._version = version
         self._schema_of = schema_of
-        self._documents: dict[tuple[str, str], bytes] = {}
-        self._building = asyncio.Lock()
+        self._documents: Mapping[_Key, bytes] = {}
+        """The compressed documents. Only `_build_once` replaces this mapping, in one thread at a time."""
         self._uncompressed: WeakValueDictionary[bytes, _Body] = WeakValueDictionary()
         """The uncompressed documents that are being sent, by their compressed form."""
         self._decompressing = asyncio.Lock()
@@ -96,18 +105,10 @@ class OpenApiHandler:
         headers = [("ETag", tag), ("Vary", "Accept, Accept-Encoding")]
         if request.headers.get("if-none-match") == tag:
             return Response(code=304, headers=headers)
-        key = (V2_PATH + protobuf_type, digest)
-        async with self._building:
-            if key not in self._documents:
-                # Drop outdated documents.
-                for outdated in [k for k in self._documents if k[0].startswith(V2_PATH) and k[1] != digest]:
-                    del self._documents[outdated]
-                self._documents[key] = await self._workers.run(
-                    V2_PATH, partial(self._build_v2, others, protobuf=bool(protobuf_type))
-                )
+        build = partial(self._build_v2, others, protobuf=bool(protobuf_type))
+        body = await self._compressed(_Key(V2_PATH, protobuf_type, digest), build)
         # Always respond with the current name. The legacy name contains `@`, which is invalid here.
         kind = GNOSTIC[0] if protobuf_type else JSON
-        body = self._documents[key]
         if "gzip" in request.headers.get("accept-encoding", ""):
             return Response(body=body, content_type=kind, headers=[*headers, ("Content-Encoding", "gzip")])
         return Response(body=await self._decompress(body), content_type=kind, headers=headers)
@@ -143,24 +144,25 @@ class OpenApiHandler:
         digest = self._digest(path)
         if request.headers.get("if-none-match") == f'"{digest}"':
             return await self._document_response(request, b"", digest, immutable=immutable)
-        return await self._document_response(
-            request, await self._compressed(resource, path), digest, immutable=immutable
+        build = partial(self._build, resource.group, resource.version)
+        body = await self._compressed(_Key(V3_PATH, path, self._digest("")), build)
+        return await self._document_response(request, body, digest, immutable=immutable)
+
+    async def _compressed(self, key: _Key, build: Callable[[], bytes]) -> bytes:
+        # Building is slow on a small board, so use a thread to keep serving requests.
+        return self._documents.get(key) or await self._workers.run(
+            "openapi", partial(self._build_once, key, build)
         )
 
-    async def _compressed(self, resource: AnyResource, path: str) -> bytes:
-        digest = self._digest("")
-        key = (path, digest)
-        async with self._building:
-            if key not in self._documents:
-                # Drop outdated documents.
-                for outdated in [
-                    k for k in self._documents if not k[0].startswith(V2_PATH) and k[1] != digest
-                ]:
-                    del self._documents[outdated]
-                # Building is slow on a small board, so use a thread to keep serving requests.
-                self._documents[key] = await self._workers.run(
-                    V3_PATH, partial(self._build, resource.group, resource.version)
-                )
+    def _build_once(self, key: _Key, build: Callable[[], bytes]) -> bytes:
+        """Build and keep a document, even if its client has left. The client's retry then succeeds."""
+        if key not in self._documents:
+            self._documents = {
+                other: document
+                for other, document in self._documents.items()
+                if other.root != key.root or other.digest == key.digest
+            }
+            self._documents = {**self._documents, key: build()}
         return self._documents[key]
 
     def _build(self, group: str, version: str) -> bytes:

@@ -1,12 +1,17 @@
-"""Tests the memory that the responses of the OpenAPI handler hold."""
+"""Tests what the OpenAPI handler keeps between requests, and the memory that its responses hold."""
 
+import asyncio
 import gc
+import gzip
 import socket
+import threading
 import tracemalloc
 
 import pytest
 
+from edgekube.apiserver.openapi import OpenApiHandler
 from tests.support.apiserver.connections import listening, request
+from tests.support.waiting import until
 
 CLIENTS = 8
 
@@ -38,3 +43,32 @@ async def test_clients_that_do_not_read_share_one_uncompressed_document(api, pat
         finally:
             tracemalloc.stop()
         assert len(copies) == 1, f"{len(copies)} copies of {length} bytes"
+
+
+@pytest.mark.parametrize(
+    ("path", "builder"), [("/openapi/v2", "_build_v2"), ("/openapi/v3/api/v1", "_build")]
+)
+async def test_document_is_kept_if_its_client_gives_up_during_the_build(api, monkeypatch, path, builder):
+    builds = []
+    may_finish = threading.Event()
+
+    def build_slowly(*_arguments, **_keywords):
+        builds.append(path)
+        may_finish.wait(30)
+        return gzip.compress(b'{"paths": "built"}')
+
+    monkeypatch.setattr(OpenApiHandler, builder, build_slowly)
+    async with listening(api.server) as connect:
+        impatient = await connect()
+        impatient.writer.write(request("GET", path))
+        await until(lambda: builds)
+        impatient.writer.transport.abort()
+        await until(lambda: not api.server.http.protocols.connections)
+        await asyncio.sleep(0)
+        may_finish.set()
+
+        retry = await connect()
+        retry.writer.write(request("GET", path))
+        code, _, document = await retry.answer()
+    assert (code, document) == (200, {"paths": "built"})
+    assert len(builds) == 1
