@@ -57,6 +57,7 @@ COMPLETE_STATUSES = {
     "pod has no node": (_complete(""), "Progressing", "does not run on any node"),
     "needs no pods": (_complete("", needsPods=False), "Complete", "It is stable."),
     "node is offline": (_complete("Offline"), "Complete", "It is stable."),
+    "node is deferred": (_complete("Deferred"), "Complete", "It is stable."),
     "never worked offline": (_complete("Offline", testedRevision=""), "Progressing", "not run on any node"),
     "missing ConfigMap": (_complete(configObstacle="It is missing."), "Blocked", "It is missing."),
     "node catches up": (_complete("Downloading"), "Progressing", "Node barn is downloading."),

@@ -21,7 +21,9 @@ NODE_OFFLINE = "NodeOffline"
 """The reason of a node that is offline or not ready, even if it is pinned."""
 AWAITS_REPAIR = "AwaitsRepair"
 """The reason of a node that keeps an older revision, because a later one is failing on other nodes."""
-FINAL_NODE_STATES = frozenset({"Updated", "Failed", "Offline", "Pinned"})
+SKIPPED_NODE_STATES = frozenset({"Offline", "Deferred"})
+"""The states of the nodes that cannot be updated now, and that catch up later."""
+FINAL_NODE_STATES = SKIPPED_NODE_STATES | {"Updated", "Failed", "Pinned"}
 """The states of the nodes for which a client of a complete rollout does not wait."""
 NODE_LOST = "NodeLost"
 """The reason of a rollout that is blocked because its revision may have harmed a node."""

@@ -17,7 +17,16 @@ ReportedPhase = Literal[Phase, "Failed"]
 """The phase that users see. It also covers the work that remains after the last wave."""
 WavePhase = Literal["Pending", "Updating", "Soaking", "Complete", "RolledBack"]
 NodeState = Literal[
-    "Pending", "Downloading", "Waiting", "Switching", "Updated", "Failed", "Reverting", "Offline", "Pinned"
+    "Pending",
+    "Downloading",
+    "Waiting",
+    "Switching",
+    "Updated",
+    "Failed",
+    "Reverting",
+    "Offline",
+    "Deferred",
+    "Pinned",
 ]
 LAST_WAVE = "rest"
 """The name of the wave that holds the nodes that belong to no wave of the policy."""
@@ -104,7 +113,7 @@ class WaveStatus(_Value, frozen=True, kw_only=True):
     failed: int = 0
     """The number of nodes on which the update has failed."""
     offline: int = 0
-    """The number of nodes that are offline, or that cannot be updated for another reason."""
+    """The number of nodes that are offline."""
 
 
 class NodeProgress(_Value, frozen=True, kw_only=True):
@@ -113,7 +122,10 @@ class NodeProgress(_Value, frozen=True, kw_only=True):
     name: str
     """The name of the node."""
     state: NodeState
-    """Pending, Downloading, Waiting, Switching, Updated, Failed, Reverting, Offline or Pinned."""
+    """Pending, Downloading, Waiting, Switching, Updated, Failed, Reverting, Offline, Deferred or Pinned.
+
+    A deferred node is online, but cannot be updated now, for example because its disk is full.
+    """
     wave: str = ""
     """The name of the node's wave. A node has none if it is pinned, or if the change does not affect it."""
     revision: str = ""

@@ -13,7 +13,7 @@ import msgspec
 from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.edge.pod_rollouts import only_downloads, replacement_of
 from edgekube.api.edge.problems import ListedProblem
-from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, update_state
+from edgekube.api.edge.staged_rollouts import NODE_OFFLINE, SKIPPED_NODE_STATES, update_state
 from edgekube.api.errors import Forbidden, StatusError
 from edgekube.api.helpers import selectors
 from edgekube.api.helpers.conditions import has_condition
@@ -117,16 +117,12 @@ def _is_released(target: Target) -> bool:
     return status is not None and (status.updated_replicas or 0) >= (status.replicas or 0)
 
 
-def _is_offline(node: NodeProgress) -> bool:
-    return node.state == "Offline" or node.reason == NODE_OFFLINE
-
-
 def _is_excused(node: NodeProgress) -> bool:
-    return node.state == "Failed" or _is_offline(node)
+    return node.state in {"Failed", *SKIPPED_NODE_STATES} or node.reason == NODE_OFFLINE
 
 
 def _awaits_pods(staged: StagedRolloutStatus, workload: Workload, *, pods: Sequence[Pod]) -> bool:
-    """Return whether a complete rollout lacks ready pods, other than those on offline or failed nodes."""
+    """Return whether a complete rollout lacks ready pods, other than those on skipped or failed nodes."""
     if update_state(staged)[0] != "Complete":
         return False
     working = [node for node in staged.nodes if not _is_excused(node)]

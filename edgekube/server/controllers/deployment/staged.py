@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from edgekube.api.edge.offline_pods import offline_reason
 from edgekube.api.edge.offline_policy import REPLACEABLE
-from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, PREVIOUS_POD_ANNOTATION
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, PREVIOUS_POD_ANNOTATION, SKIPPED_NODE_STATES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.server.controllers.controller_refs import get_controller_of
 from edgekube.server.controllers.deployment import replica_counts
@@ -123,10 +123,10 @@ def plan_scaling(
     planned = replica_set_plan.plan(whole, replicas, replicas, now)
     active = {pod.metadata.name for pod in pods if is_active(pod)}
     terminating = {pod.metadata.name for pod in pods if pod.metadata.deletion_timestamp}
-    offline = {
+    skipped = {
         node.name
         for node in status.nodes
-        if node.state == "Offline" and node.reason != AWAITS_REPAIR and not is_recreate(deployment)
+        if node.state in SKIPPED_NODE_STATES and node.reason != AWAITS_REPAIR and not is_recreate(deployment)
     }
     owed = [(name, node) for name, node in status.replacements.items() if name not in active][
         : planned.create
@@ -138,7 +138,7 @@ def plan_scaling(
     create = [
         _replacing(directions.replacement(name, build), name)
         for name, node in owed
-        if name not in terminating or node in offline
+        if name not in terminating or node in skipped
     ]
     create += [directions.replacement("", build)] * (planned.create - len(owed))
     is_current = all(pod.metadata.name in active for pod in pods_before if is_active(pod))

@@ -12,7 +12,7 @@ from edgekube.api.edge import pod_rollouts
 from edgekube.api.edge.host_changes import failure_of, is_carrier, needs_trial
 from edgekube.api.edge.os_updates import read_os_updates
 from edgekube.api.edge.pod_readiness import is_marked_not_ready
-from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NODE_OFFLINE, UNSCHEDULABLE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NODE_OFFLINE, SKIPPED_NODE_STATES, UNSCHEDULABLE
 from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.helpers.pod_phases import TERMINAL_PHASES, is_victim_of_full_disk
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
@@ -323,7 +323,7 @@ def _is_abandoned(observed: ObservedRollout, replica: Replica, *, status: Staged
 
 def was_due(before: NodeProgress) -> bool:
     """Return whether the previous plan has given the new revision to a node."""
-    if before.state == "Offline":
+    if before.state in SKIPPED_NODE_STATES:
         return before.soaked or before.reason in {LOST.reason, _DISK_FULL.reason}
     return before.state not in {"Pending", "Reverting", "Pinned"}
 

@@ -13,7 +13,7 @@ from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeState,
     StagedRolloutStatus,
 )
-from edgekube.server.controllers.rollouts.members import NOT_DOWNLOADED, Member
+from edgekube.server.controllers.rollouts.members import LOST, NOT_DOWNLOADED, Member
 from edgekube.server.controllers.rollouts.observed import PROOF_SECONDS, ObservedRollout, is_in_progress
 from edgekube.server.controllers.rollouts.steps import (
     Decision,
@@ -53,7 +53,8 @@ def node_progress(
     elif member.pin:
         decision = _pinned(member, decision, is_known=member.pin in status.revisions)
     elif member.outage:
-        decision = Decision("Offline", *member.outage)
+        is_offline = member.outage.reason in {NODE_OFFLINE, LOST.reason}
+        decision = Decision("Offline" if is_offline else "Deferred", *member.outage)
     elif member.lacks_images:
         decision = Decision("Waiting", *NOT_DOWNLOADED)
     elif decision and (goal.revision != status.revision or decision.state == "Failed"):

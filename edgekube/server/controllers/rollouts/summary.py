@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NO_USABLE_NODE, NODE_OFFLINE
+from edgekube.api.edge.staged_rollouts import AWAITS_REPAIR, NO_USABLE_NODE, NODE_OFFLINE, SKIPPED_NODE_STATES
 from edgekube.api.kinds.edgekube_rollouts_v1 import (
     NodeProgress,
     Phase,
@@ -106,7 +106,7 @@ def _advance(
 
 def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence: Evidence) -> Halt:
     """Explain what a wave is waiting for."""
-    if any(node.state not in {"Failed", "Offline", "Pending"} for node in members):
+    if any(node.state not in {"Failed", "Pending", *SKIPPED_NODE_STATES} for node in members):
         updated = sum(node.state == "Updated" for node in members)
         message = f"Revision {revision} runs on {updated} of {len(members)} nodes of wave {wave}."
         if any(node.reason == "Soaking" for node in members):
@@ -120,8 +120,8 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
             "To skip the remaining waves, run `edgekube rollout promote`."
         )
         return Halt("Progressing", "WaitingForNodes", message)
-    offline = next((node for node in members if node.state == "Offline"), None)
-    cause = f" Node {offline.name}: {offline.message}" if offline else ""
+    skipped = next((node for node in members if node.state in SKIPPED_NODE_STATES), None)
+    cause = f" Node {skipped.name}: {skipped.message}" if skipped else ""
     message = (
         f"No node of wave {wave} can test the new revision.{cause} Wait until one is online and schedulable, "
         "pin those nodes, or skip the waves with `edgekube rollout promote`."
@@ -132,7 +132,7 @@ def _wait(members: Sequence[NodeProgress], wave: str, *, revision: str, evidence
 
 
 def _is_awaited(node: NodeProgress) -> bool:
-    return not node.soaked and node.state not in {"Failed", "Offline"}
+    return not node.soaked and node.state not in {"Failed", *SKIPPED_NODE_STATES}
 
 
 def _completion(status: StagedRolloutStatus, halt: Halt | None) -> str:

@@ -61,6 +61,7 @@ NODE_ORDER = (
     "Switching",
     "Downloading",
     "Waiting",
+    "Deferred",
     "Offline",
     "Pinned",
     "Pending",

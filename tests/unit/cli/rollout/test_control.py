@@ -12,9 +12,9 @@ from edgekube.cli.rollout.workloads import Target
 from tests.support.rollout_states import owner, stored
 
 
-@pytest.mark.parametrize(("reason", "is_named"), [("AwaitsRepair", True), ("NodeOffline", False)])
+@pytest.mark.parametrize(("reason", "is_named"), [("AwaitsRepair", True), ("Unschedulable", False)])
 def test_promote_names_a_node_that_it_does_not_release(monkeypatch, capsys, reason, is_named):
-    status = StagedRolloutStatus(**stored("barn", "Offline", reason=reason, message="It waits."))
+    status = StagedRolloutStatus(**stored("barn", "Deferred", reason=reason, message="It waits."))
     target = Target(Name("deployment", "default", "app"), owner(), StagedRollout(status=status))
     monkeypatch.setattr(control, "find", lambda _session, _words: target)
     control.run_promote(Mock(), Namespace(workload=["app"]))

@@ -15,6 +15,7 @@ from tests.support.tables import cases
 READY = NodeProgress(name="pi", state="Updated")
 STARTING = NodeProgress(name="pi", state="Updated", reason="NotReady")
 OFFLINE = NodeProgress(name="barn", state="Offline")
+DEFERRED = NodeProgress(name="barn", state="Deferred")
 PINNED = NodeProgress(name="pi", state="Pinned")
 PINNED_OFFLINE = NodeProgress(name="barn", state="Pinned", reason="NodeOffline")
 DOWNLOADING = NodeProgress(name="pi", state="Downloading")
@@ -76,6 +77,7 @@ def test_only_existing_pods_are_described_as_ready(count, text):
         ((STARTING, STARTING), "Progressing"),
         ((READY, STARTING), "Progressing"),
         ((OFFLINE, OFFLINE), "Progressing"),
+        ((READY, DEFERRED), "Complete"),
         ((READY,), "Progressing"),
         ((PINNED, PINNED), "Progressing"),
         ((READY, PINNED), "Progressing"),

@@ -9,9 +9,9 @@ import { count, plural } from "./words.js";
 
 const MAX_ROWS = 20;
 const PHASES = { Progressing: ["gone", "In progress"], Paused: ["autonomous", "Paused"], Blocked: ["critical", "Blocked"], Complete: ["healthy", "Complete"], RolledBack: ["critical", "Rolled back"], Failed: ["critical", "Failed"] };
-const FINAL_STATES = ["Updated", "Failed", "Offline", "Pinned"];
+const FINAL_STATES = ["Updated", "Failed", "Offline", "Deferred", "Pinned"];
 /* The level of each node state. Nodes are listed in this order, so those that need attention come first. */
-const LEVELS = { Failed: "critical", Reverting: "warning", Switching: "gone", Downloading: "gone", Waiting: "gone", Offline: "autonomous", Pinned: "autonomous", Pending: "gone", Updated: "healthy" };
+const LEVELS = { Failed: "critical", Reverting: "warning", Switching: "gone", Downloading: "gone", Waiting: "gone", Deferred: "warning", Offline: "autonomous", Pinned: "autonomous", Pending: "gone", Updated: "healthy" };
 const STATES = Object.keys(LEVELS);
 
 const dialog = (command, verb, text, notice) => ({ subject: { metadata: { name, namespace, uid }, status }, close }) => {

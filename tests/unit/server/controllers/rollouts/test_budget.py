@@ -37,7 +37,7 @@ UPDATED = [pod("a", "new")]
         "offline after its soak": (UPDATED, OFFLINE, SOAKED, "NodeLost"),
         "offline and evicted": ([], OFFLINE, stored("a", "Updated", revision="new"), "NodeLost"),
         "evicted from a full disk": ([], FULL, stored("a", "Updated", revision="new"), "NodeLost"),
-        "disk is still full": ([], FULL, stored("a", "Offline", reason="DiskFullAfterSwitch"), "NodeLost"),
+        "disk is still full": ([], FULL, stored("a", "Deferred", reason="DiskFullAfterSwitch"), "NodeLost"),
         "shop is offline in its soak": (UPDATED, SHOP, {}, "NodeLost"),
         "shop is offline after its soak": (UPDATED, SHOP, SOAKED, "WaitingForNodes"),
         "not ready after its soak": ([pod("a", "new", ready=False)], {}, SOAKED, "WaitingForNodes"),
@@ -259,7 +259,7 @@ def behind(pods, *, a=(), b=(), status=(), age=90, **state):
 def test_broken_node_keeps_an_older_node_from_later_revisions(pods, state):
     planned = behind([*pods, OLDER], **state)
     assert actions(planned).get("b") != "SWITCH"
-    assert planned.status.nodes[1].reason == "AwaitsRepair"
+    assert (planned.status.nodes[1].state, planned.status.nodes[1].reason) == ("Deferred", "AwaitsRepair")
     assert planned.status.nodes[0].needs_repair
 
 

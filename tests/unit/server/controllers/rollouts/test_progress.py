@@ -10,10 +10,27 @@ from tests.support.rollout_states import OFFLINE, announced, observe, pod, store
 from tests.support.tables import cases
 
 WITHDRAWN = {"withdrawn_revisions": ("older",)}
+FULL = {"conditions": [{"type": "DiskPressure", "status": "True"}]}
+SWITCHED = stored("a", "Updated", revision="new")
 
 
 def progress(observed):
     return plan(observed).status.nodes[0]
+
+
+@cases(
+    "pods, state, expected",
+    {
+        "offline": ([pod("a")], {"nodes": {"a": OFFLINE}}, "Offline NodeOffline"),
+        "lost": ([], {"nodes": {"a": OFFLINE}, "status": SWITCHED}, "Offline OfflineAfterSwitch"),
+        "full disk": ([pod("a")], {"nodes": {"a": FULL}}, "Deferred Unschedulable"),
+        "evicted": ([], {"nodes": {"a": FULL}, "status": SWITCHED}, "Deferred DiskFullAfterSwitch"),
+        "no ConfigMap": ([pod("a")], {"missing_config": lambda *_: "It is gone."}, "Deferred ConfigMissing"),
+    },
+)
+def test_node_is_shown_as_offline_only_if_it_is(pods, state, expected):
+    node = progress(observe(pods, **state))
+    assert [node.state, node.reason] == expected.split()
 
 
 @pytest.mark.parametrize(("responded", "has_passed"), [("a", True), ("", False)])

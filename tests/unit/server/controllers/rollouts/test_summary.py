@@ -31,6 +31,8 @@ def summary(first, last, *, current=0, phase="Progressing", halt=None):
         "updating": ("Updated Switching", "Pending", 0, "Progressing Updating Pending"),
         "soaking": ("Updated Offline", "Pending", 0, "Progressing Soaking Pending"),
         "offline": ("Offline", "Pending", 0, "Blocked Updating Pending"),
+        "deferred": ("Deferred", "Pending", 0, "Blocked Updating Pending"),
+        "passed without a deferred node": ("Soaked Deferred", "Pending", 0, "Progressing Complete Updating"),
         "failed": ("Failed", "Pending", 0, "RolledBack RolledBack Pending"),
         "passed": ("Soaked", "Pending", 0, "Progressing Complete Updating"),
         "later wave is offline": ("Soaked", "Offline", 1, "Blocked Complete Updating"),
@@ -46,10 +48,10 @@ def test_phases_of_the_rollout_and_of_its_waves(first, last, current, expected):
 
 
 def test_wave_counts_its_own_nodes():
-    status = summary("Updated Failed Failed Offline Offline Offline", "Offline")
+    status = summary("Updated Failed Failed Offline Offline Offline Deferred", "Offline")
     wave = status.waves[0]
-    assert (wave.total, wave.updated, wave.failed, wave.offline) == (6, 1, 2, 3)
-    assert "runs on 1 of 6 nodes" in status.message
+    assert (wave.total, wave.updated, wave.failed, wave.offline) == (7, 1, 2, 3)
+    assert "runs on 1 of 7 nodes" in status.message
 
 
 def test_failure_after_the_end_of_a_rollout_is_reported():
