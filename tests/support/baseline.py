@@ -2,7 +2,7 @@
 
 import os
 
-BASELINE = "771d9d409b9a2aa022ffbb74c683fafced2ccb8e"
+BASELINE = "7ce430f33e358ba4af739148d524e2215ab4cebc"
 """The last commit that users may have installed. docs/development/compatibility.md explains when it moves."""
 
 
