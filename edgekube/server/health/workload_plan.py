@@ -86,6 +86,8 @@ class ObservedWorkload(ObservedCluster):
             for kinds of workload that this module does not know.
         replica_sets: The ReplicaSets of a Deployment.
         rollout: The workload's staged rollout, or None if it has no RolloutPolicy.
+        is_namespace_terminating: Whether the workload's namespace is being deleted. That removes the pods
+            first, so the workload exists for a while without them and without a deletion timestamp.
         setbacks: The recent streaks of lost pods since the last change of the workload's spec.
         unreported_since: The previous result of `unreported_since`.
         failing_probes: The previous result of `failing_probes`.
@@ -99,6 +101,7 @@ class ObservedWorkload(ObservedCluster):
     replica_sets: Sequence[apps_v1.ReplicaSet] = ()
     services: Iterable[core_v1.Service] = ()
     rollout: StagedRollout | None = None
+    is_namespace_terminating: bool = False
     setbacks: Sequence[Setback] = ()
     unreported_since: float | None = None
     failing_probes: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
@@ -201,7 +204,7 @@ def _long_outage(workload: ObservedWorkload) -> Problem | None:
 
 def _findings(workload: ObservedWorkload) -> Iterator[Problem | None]:
     owner = workload.owner
-    if owner is not None and owner.metadata.deletion_timestamp:
+    if workload.is_namespace_terminating or (owner is not None and owner.metadata.deletion_timestamp):
         return
     if isinstance(owner, batch_v1.Job):
         yield _job_failure(workload, owner)

@@ -11,6 +11,7 @@ from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, REPLICA_SETS, S
 from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
 from edgekube.api.kinds.core_v1 import (
     EVENTS,
+    NAMESPACES,
     NODES,
     PERSISTENT_VOLUME_CLAIMS,
     PERSISTENT_VOLUMES,
@@ -114,6 +115,7 @@ class WorkloadController:
         self._classes = informers.of(STORAGE_CLASSES)
         self._images = informers.of(PUSHED_IMAGES)
         self._services = informers.of(SERVICES)
+        self._namespaces = informers.of(NAMESPACES)
         self._nodes = informers.of(NODES)
         self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
         self._volumes = informers.of(PERSISTENT_VOLUMES)
@@ -127,6 +129,7 @@ class WorkloadController:
         self._caches: list[Lister[Any]] = [
             pods,
             warnings,
+            self._namespaces,
             self._nodes,
             self._claims,
             self._volumes,
@@ -174,6 +177,7 @@ class WorkloadController:
             The seconds until the next check, or None if the workload is healthy.
         """
         owner = self._owner_of(key)
+        namespace = self._namespaces.get(Key("", key.namespace))
         workload = ObservedWorkload(
             key=key,
             owner=None if owner and _deployments_of(owner) else owner,
@@ -186,6 +190,7 @@ class WorkloadController:
             images=self._images,
             services=self._services,
             replica_sets=self._sets_of.of(key),
+            is_namespace_terminating=bool(namespace and namespace.metadata.deletion_timestamp),
             setbacks=self._recent_setbacks(key),
             unreported_since=self._unreported_since.pop(key, None),
             failing_probes=self._failing_probes.pop(key, {}),

@@ -532,6 +532,40 @@ def controller_with_caches(clock):
     return workloads.WorkloadController(informers, clock=clock), caches
 
 
+@pytest.mark.parametrize(
+    "kind", [apps_v1.Deployment, apps_v1.StatefulSet, apps_v1.DaemonSet, apps_v1.ReplicaSet, batch_v1.Job]
+)
+async def test_workload_needs_no_pods_while_its_namespace_is_deleted(kind):
+    controller, caches = controller_with_caches(lambda: NOW)
+    status = {
+        "desiredNumberScheduled": 1,
+        "currentNumberScheduled": 0,
+        "numberMisscheduled": 0,
+        "numberReady": 0,
+    }
+    caches[kind.__name__].set(workload(kind, **status))
+    for deleted in ("other", "shop"):
+        meta = meta_v1.ObjectMeta(name=deleted, deletion_timestamp=format_time(NOW))
+        caches["Namespace"].set(core_v1.Namespace(metadata=meta))
+        await controller.reconcile(Subject(kind.__name__, "shop", "web"))
+        assert bool(controller.check().find()) == (deleted == "other")
+
+
+async def test_pod_that_blocks_the_deletion_of_its_namespace_is_reported():
+    controller, caches = controller_with_caches(lambda: NOW)
+    deleted = format_time(NOW - 600)
+    meta = meta_v1.ObjectMeta(name="shop", deletion_timestamp=deleted)
+    caches["Namespace"].set(core_v1.Namespace(metadata=meta))
+    ready = {"type": "Ready", "status": "True", "lastTransitionTime": deleted}
+    node = {"metadata": {"name": "n1"}, "status": {"conditions": [ready]}}
+    caches["Node"].set(msgspec.convert(node, core_v1.Node))
+    tree = pod()
+    tree["metadata"] |= {"deletionTimestamp": deleted, "deletionGracePeriodSeconds": 30}
+    caches["Pod"].set(msgspec.convert(tree, core_v1.Pod))
+    await controller.reconcile(Subject("Pod", "shop", "web-1"))
+    assert [each.reason for each in controller.check().find()] == ["PodStuckTerminating"]
+
+
 @pytest.mark.parametrize(("was_ready", "expected"), [(False, ["PodNotReady"]), (True, [])])
 async def test_new_pod_does_not_extend_an_unreported_outage(was_ready, expected):
     clock = SimpleNamespace(now=NOW)
