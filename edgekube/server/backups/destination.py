@@ -94,7 +94,8 @@ class Repositories:
         if not await self.server.names("keys"):
             raise BackupError(
                 f"{self.files.url} holds no backups of edgekube. Check the path, and that its disk is "
-                "mounted. With several servers, all must reach the same files"
+                "mounted. With several servers, all must reach the same files. To start new backups there "
+                "instead, pass the destination to `edgekube backup configure`"
             )
 
     async def records(self) -> list[Record]:

@@ -322,7 +322,11 @@ async def _start(backend: Backend, password: str, *, log: _RcloneLog, stack: Asy
         # A FAT disk or an NFS share cannot be given to another user.
         user = HelperUser(os.geteuid())
         if not await asyncio.to_thread(Path(backend.path).is_dir):
-            raise BackupError(f"the server has no directory {backend.path}. Mount its disk, or create it")
+            raise BackupError(
+                f"the server has no directory {backend.path}. Check the path, and that its disk is mounted. "
+                "To start new backups there instead, create the directory and pass it to "
+                "`edgekube backup configure`"
+            )
     files = {name: stack.enter_context(memory_file(text.encode())) for name, text in backend.files.items()}
     options = {**backend.options, **{name: f"/proc/self/fd/{file}" for name, file in files.items()}}
     variables = {f"RCLONE_{backend.type}_{name}".upper(): value for name, value in options.items()}

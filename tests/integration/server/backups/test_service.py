@@ -13,6 +13,7 @@ from edgekube.api.edge.backups import (
     BACKUPS_PATH,
     CONFIGURATION_PATH,
     DELETE_PATH,
+    IN_USE,
     SERVER_BACKUP_PATH,
     gateway_path,
 )
@@ -42,6 +43,24 @@ async def test_server_refuses_an_invalid_configuration(server):
         _, status = await server.request("PUT", CONFIGURATION_PATH, json=server.configuration(**change))
         assert message in status["message"]
     assert await server.call("GET", CONFIGURATION_PATH) == {}
+
+
+@pytest.mark.extended
+async def test_remedy_for_a_lost_directory_lets_backups_continue(server):
+    await server.configure()
+    server.destination.rename(server.folder / "lost")
+    for cause in ("has no directory", "holds no backups"):
+        # A change of the schedule tests the destination as a backup does.
+        _, status = await server.request(
+            "PUT", f"{CONFIGURATION_PATH}?{IN_USE}=true", json=server.configuration()
+        )
+        assert cause in status["message"]
+        assert "edgekube backup configure" in status["message"]
+        server.destination.mkdir(exist_ok=True)
+    await server.configure()
+    taken = await server.call("POST", SERVER_BACKUP_PATH, json={})
+    assert not taken.get("error")
+    assert any(not each.get("path") for each in taken["items"])
 
 
 @pytest.mark.extended
