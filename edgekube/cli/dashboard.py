@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from edgekube.cli.hints import ssh_tunnel_advice
 from edgekube.cli.names import require_namespace
-from edgekube.cli.parsing import UsageError, add_namespace, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, add_namespace, describe
 from edgekube.cli.session import Session
 from edgekube.config.paths import CLUSTER_NAME_PATH, DASHBOARD_LINK_PATH
 from edgekube.lib.net.hosts import is_loopback, url_host
@@ -37,6 +37,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         """,
     )
     add_namespace(parser, "show only this namespace (default: the whole cluster, if you may view it)")
+    add_all_namespaces(parser)
     parser.add_argument(
         "--port",
         type=int,

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from edgekube.api.errors import AlreadyExists, NotFound
 from edgekube.cli.commands import Command
-from edgekube.cli.names import select
+from edgekube.cli.names import parse_name, select
 from edgekube.cli.output import add_output, print_records
 from edgekube.cli.parsing import UsageError, add_duration, describe
 from edgekube.cli.progress import Progress, poll
@@ -221,7 +221,8 @@ def run_add(session: Session, options: argparse.Namespace) -> None:
 def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Remove an external broker, or a user of the server's own broker."""
     known = {f"{entry_type}/{name}": secret for entry_type, name, secret in _entries(session)}
-    found = [key for key in known if options.name in {key, key.partition("/")[2]}]
+    text = str(parse_name(options.name, ("mqttconnection",))._replace(kind=""))
+    found = [key for key in known if text in {key, key.partition("/")[2]}]
     name = select("broker or user", options.name, known, matches=found)
     session.client.request("DELETE", f"{SECRETS}/{known[name]['metadata']['name']}")
     print(f"{name} removed")

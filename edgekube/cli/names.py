@@ -95,7 +95,7 @@ def get_object(session: Session, collection: str, *, what: str, name: str) -> An
 
 def listed_namespace(session: Session, options: argparse.Namespace) -> str:
     """Return the existing namespace that a listing covers, or "" with `--all-namespaces`."""
-    if options.all_namespaces:
+    if options.lists_all:
         return ""
     require_namespace(session, session.namespace)
     return session.namespace

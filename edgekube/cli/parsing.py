@@ -146,6 +146,8 @@ class Parser(argparse.ArgumentParser):
             hint = suggestion(name, list(self.flags))
             self.error(f"unknown option: {name}{hint}")
         options.command = command
+        if getattr(options, "lists_all", False):
+            options.namespace = ""
         return options
 
     def _to_argparse_syntax(self, word: str) -> Sequence[str]:
@@ -204,6 +206,12 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
 def add_namespace(parser: ArgumentGroup, text: str) -> None:
     """Add `--namespace` with the given help text."""
     parser.add_argument("-n", "--namespace", default="", metavar="NAME", help=text)
+
+
+def add_all_namespaces(parser: argparse.ArgumentParser) -> None:
+    """Add `-A` to a command that shows namespaced objects. As in kubectl, it overrides `--namespace`."""
+    text = "include all namespaces, and ignore --namespace"
+    parser.add_argument("-A", "--all-namespaces", dest="lists_all", action="store_true", help=text)
 
 
 def add_api_options(parser: argparse.ArgumentParser) -> None:

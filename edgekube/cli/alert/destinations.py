@@ -10,7 +10,7 @@ from edgekube.api.edge.problems import ALERT_SECRET_TYPE, CLUSTER_NAMESPACE
 from edgekube.cli.alert.silence import read_silences
 from edgekube.cli.names import parse_name, select
 from edgekube.cli.output import add_output, print_data, print_records
-from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.server.alerts.settings import NAME_PREFIX, Destination, parse_destination
@@ -64,6 +64,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube alert list
         """,
     )
+    add_all_namespaces(parser)
     add_output(parser)
 
 

@@ -7,7 +7,7 @@ import argparse
 import time
 from collections.abc import Collection, Mapping
 
-from edgekube.api.edge.problems import INCOMPLETE, SILENCES, problem_id
+from edgekube.api.edge.problems import INCOMPLETE, SILENCES, problem_id, problem_name
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.cli.names import get_object, not_found, parse_name, select
@@ -125,15 +125,18 @@ def _of_object(session: Session, options: argparse.Namespace) -> set[str]:
 
 def _matching(ids: Collection[str], options: argparse.Namespace) -> set[str]:
     """Return the IDs that the arguments name. An ID is NAMESPACE/KIND.NAME.REASON."""
-    subject = " ".join(options.subject)
+    subject = "/".join(" ".join(options.subject).split())
     selected = set()
     for key in ids:
         namespace, _, full_name = key.partition("/")
         rest, _, reason = full_name.rpartition(".")
         kind, _, name = rest.partition(".")
         if options.reason.lower() in {reason, full_name, key}:
-            forms = {"", name, f"{kind}/{name}", f"{namespace}/{name}", f"{kind}/{namespace}/{name}"}
-            if "/".join(subject.lower().split()) in forms:
+            prefixes = ("", f"{kind}/", f"{namespace}/", f"{kind}/{namespace}/")
+            names = [subject[len(each) :] for each in prefixes if f"{subject.lower()}/".startswith(each)]
+            # An ID contains only the hash of a name such as `shop/app:1`.
+            encoded = (problem_name("", Subject(name=each)) for each in names)
+            if not subject or name in {*map(str.lower, names), *encoded}:
                 selected.add(key)
     return selected
 

@@ -29,7 +29,7 @@ from edgekube.cli.backup.prune import KINDS, prune
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import node_name, select
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, add_duration, add_namespace, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, add_duration, add_namespace, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import escape_controls
@@ -37,6 +37,7 @@ from edgekube.cli.volume.requests import VolumeError, claim_of, list_volumes
 from edgekube.client.errors import OUTAGE_ERRORS
 
 POLL_SECONDS = 1.0
+SET_DESTINATION = "To set one, run: edgekube backup configure DESTINATION"
 
 
 def add_list(parser: argparse.ArgumentParser) -> None:
@@ -54,6 +55,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         """,
     )
     catalog.add_selection(parser)
+    add_all_namespaces(parser)
     server.add_sources(parser)
     add_output(parser)
 
@@ -151,10 +153,11 @@ def run_list(options: argparse.Namespace) -> None:
                 selection = catalog.read_selection(
                     session, listed, name=options.name, namespace=options.namespace
                 )
+                advice = "" if selection.backups else _first_backup_advice(session, selection, options)
         except OUTAGE_ERRORS as error:
             unreachable = f"{error}\n{server.FROM_HINT}"
         else:
-            _print_backups(options, listed, backups=selection.backups)
+            _print_backups(options, listed, backups=selection.backups, advice=advice)
             return
     listed = BackupList(error=unreachable)
     with suppress(UsageError, OSError) if unreachable else nullcontext():
@@ -167,7 +170,24 @@ def run_list(options: argparse.Namespace) -> None:
     _print_backups(options, listed, backups=backups)
 
 
-def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: Sequence[Backup]) -> None:
+def _first_backup_advice(session: Session, selection: catalog.Selection, options: argparse.Namespace) -> str:
+    """Return how to take the first backup of a selection, or why that is not possible."""
+    try:
+        volumes = catalog.selected_volumes(session, selection)
+    except VolumeError as error:
+        return f"None can be taken, because {error}."
+    if volumes and not read_configuration(session).destination.url:
+        return f"Volumes need a destination. {SET_DESTINATION}"
+    if selection.name or not options.namespace:
+        return f"To take one, run: edgekube backup add {selection.name}".rstrip()
+    if volumes:
+        return f"To take one, run: edgekube backup add --namespace {options.namespace}"
+    return f"The namespace {options.namespace} has no local-path volume to back up."
+
+
+def _print_backups(
+    options: argparse.Namespace, listed: BackupList, *, backups: Sequence[Backup], advice: str = ""
+) -> None:
     backups = sorted(backups, key=lambda each: (each.claim_namespace, each.claim_name, each.time))
     rows = [
         [source_of(each), short_id(each), each.time, "local" if each.path else "destination", each.volume]
@@ -175,7 +195,7 @@ def _print_backups(options: argparse.Namespace, listed: BackupList, *, backups: 
     ]
     if rows or not listed.error:
         header = ["SOURCE", "ID", "TIME", "STORED", "VOLUME"]
-        empty = "There is no backup yet. To take one, run: edgekube backup add"
+        empty = f"There is no backup yet. {advice}".rstrip()
         print_listing(options, msgspec.to_builtins(backups), header, rows, empty=empty)
     catalog.require_complete(listed)
 
@@ -194,7 +214,7 @@ def run_add(options: argparse.Namespace) -> None:
         if not (volumes or has_server):
             raise UsageError(f"{options.name or options.namespace} has no local-path volume to back up")
         if volumes and not read_configuration(session).destination.url:
-            failures = ["volumes need a destination. To set one, run: edgekube backup configure DESTINATION"]
+            failures = [f"volumes need a destination. {SET_DESTINATION}"]
         else:
             failures = _back_up_volumes(session, volumes, timeout_seconds=options.timeout)
         if has_server:
@@ -269,12 +289,11 @@ def run_verify(options: argparse.Namespace) -> None:
     failures = []
     with catalog.open_backup_session(options) as session:
         catalog.require_complete(listed := catalog.list_backups(session))
-        backups = catalog.read_selection(
-            session, listed, name=options.name, namespace=options.namespace
-        ).backups
-        repositories = sorted({(source_of(each), each.volume) for each in backups})
+        selection = catalog.read_selection(session, listed, name=options.name, namespace=options.namespace)
+        repositories = sorted({(source_of(each), each.volume) for each in selection.backups})
         if not repositories:
-            raise UsageError("there are no backups to verify. To take one, run: edgekube backup add")
+            advice = _first_backup_advice(session, selection, options)
+            raise UsageError(f"there are no backups to verify. {advice}")
         for claim, volume in repositories:
             name = f"{claim} ({volume})" if volume else claim
             if error := _verify(session, volume, name=name):

@@ -14,9 +14,10 @@ from edgekube.api.edge.pushed_images import (
 )
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.edgekube_v1 import PUSHED_IMAGES
+from edgekube.api.resource import Key, key_of
 from edgekube.cli.names import get_object, listed_namespace, node_name, require_namespace, select
 from edgekube.cli.output import add_output, print_listing
-from edgekube.cli.parsing import UsageError, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, describe
 from edgekube.cli.session import Session, list_objects
 
 HEADER = ("NAMESPACE", "IMAGE", "DIGEST", "PLATFORMS", "SIZE", "COPIES", "PUSHED")
@@ -38,7 +39,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube image list --node pi2
         """,
     )
-    parser.add_argument("-A", "--all-namespaces", action="store_true", help="include all namespaces")
+    add_all_namespaces(parser)
     parser.add_argument(
         "--node",
         type=node_name,
@@ -57,9 +58,17 @@ def add_remove(parser: argparse.ArgumentParser) -> None:
         examples="""
         # Delete an old version
         edgekube image remove myapp:1
+
+        # Delete an image of the namespace shop
+        edgekube image remove shop/myapp:1
         """,
     )
-    parser.add_argument("images", nargs="+", metavar="IMAGE", help="the name or the digest of a pushed image")
+    parser.add_argument(
+        "images",
+        nargs="+",
+        metavar="IMAGE",
+        help="the name or the digest of a pushed image, optionally after `NAMESPACE/`",
+    )
     parser.add_argument("--force", action="store_true", help="delete the image even if pods use it")
 
 
@@ -82,29 +91,54 @@ def run_list(session: Session, options: argparse.Namespace) -> None:
 def run_remove(session: Session, options: argparse.Namespace) -> None:
     """Delete pushed images. If one of them is unknown or in use, none is deleted."""
     require_namespace(session, session.namespace)
-    pushed = list_objects(session, PUSHED_IMAGES, session.namespace)
-    selected = (select_image(text, pushed) for text in options.images)
-    images = {each.metadata.name: each.spec.image for each in selected}
-    for pod in () if options.force else list_objects(session, PODS, session.namespace):
-        if used := images.keys() & pushed_image_names(pod):
-            raise UsageError(f"the pod {pod.metadata.name} uses {images[min(used)]}. Stop it, or add --force")
-    for name, image in images.items():
-        session.client.request("DELETE", PUSHED_IMAGES.path(session.namespace, name))
-        print(f'image "{image}" removed')
+    listed = session.get_permitted(PUSHED_IMAGES.path, options.namespace)
+    pushed = msgspec.convert(listed["items"], list[PushedImage])
+    selected = (select_image(text, pushed, namespace=session.namespace) for text in options.images)
+    images = {key_of(each): each.spec.image for each in selected}
+    for namespace in () if options.force else sorted({key.namespace for key in images}):
+        for pod in list_objects(session, PODS, namespace):
+            if used := images.keys() & {Key(namespace, name) for name in pushed_image_names(pod)}:
+                raise UsageError(
+                    f"the pod {pod.metadata.name} uses {images[min(used)]}. Stop it, or add --force"
+                )
+    for key, image in images.items():
+        session.client.request("DELETE", PUSHED_IMAGES.path(*key))
+        print(f'image "{image}" removed from the namespace {key.namespace}')
 
 
-def select_image(text: str, pushed: Sequence[PushedImage]) -> PushedImage:
-    """Return the image with this name, object name or digest, or raise UsageError."""
+def select_image(text: str, pushed: Sequence[PushedImage], *, namespace: str) -> PushedImage:
+    """Return the image that IMAGE or NAMESPACE/IMAGE names. The former must be in `namespace`.
+
+    Raises:
+        UsageError: No image matches, or several do. An image's own name can contain slashes, so
+            NAMESPACE/IMAGE is ambiguous if any namespace has an image with that whole name.
+    """
+    text = text.removeprefix("Image ").removeprefix("PushedImage ")
+    prefix, _, rest = text.partition("/")
+    qualified = [each for each in pushed if each.metadata.namespace == prefix and _has_name(each, rest)]
+    found = {f"{each.spec.image} -n {prefix}": each for each in qualified}
+    for each in pushed:
+        if (
+            _has_name(each, text)
+            and each not in qualified
+            and (qualified or each.metadata.namespace == namespace)
+        ):
+            found[_full_name(each)] = each
+    return found[select("pushed image", text, map(_full_name, pushed), matches=found)]
+
+
+def _full_name(pushed: PushedImage) -> str:
+    return f"{pushed.metadata.namespace}/{pushed.spec.image}"
+
+
+def _has_name(pushed: PushedImage, text: str) -> bool:
+    """Return whether a text is an image's name, object name, name on a node or digest."""
     digest = text.rpartition("sha256:")[2]
-    found = [each for each in pushed if each.metadata.name == pushed_image_name(text)] or [
-        each
-        for each in pushed
-        if text.removeprefix(f"{each.metadata.namespace}/") in {each.metadata.name, each.spec.image}
-        or text == local_reference(each)
-        or (len(digest) >= SHORT_DIGEST_LENGTH and each.spec.digest.startswith(f"sha256:{digest}"))
-    ]
-    by_image = {each.spec.image: each for each in found}
-    return by_image[select("pushed image", text, (each.spec.image for each in pushed), matches=by_image)]
+    return (
+        pushed.metadata.name in {text, pushed_image_name(text)}
+        or text in {pushed.spec.image, local_reference(pushed)}
+        or (len(digest) >= SHORT_DIGEST_LENGTH and pushed.spec.digest.startswith(f"sha256:{digest}"))
+    )
 
 
 def _record(pushed: PushedImage) -> dict[str, Any]:

@@ -4,6 +4,7 @@ The `node list`, `node approve` and `node deny` commands share this module.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -81,9 +82,9 @@ def select_application(applications: Sequence[Application], word: str) -> Applic
         NotWaiting: No request matches.
         UsageError: Several requests match.
     """
-    word = (
-        parse_name(word, ("node", "board", "csr", "certificatesigningrequest")).name if "/" in word else word
-    )
+    with suppress(UsageError):  # A code can contain spaces.
+        parsed = parse_name(word, ("node", "board", "csr", "certificatesigningrequest"))
+        word = parsed.name if parsed.kind else word
     # Match codes first, because an attacker could use another board's code as its name.
     found = [each for each in applications if normalized(each.code) == normalized(word)] or [
         each for each in applications if word and word in {each.name, each.requested_name, each.request}

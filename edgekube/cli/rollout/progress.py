@@ -14,7 +14,7 @@ from edgekube.api.helpers.rollouts import Workload
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRolloutStatus
 from edgekube.cli.names import Name, listed_namespace
 from edgekube.cli.output import add_output, print_data, print_records, print_table
-from edgekube.cli.parsing import UsageError, add_duration, deadline_after, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, add_duration, deadline_after, describe
 from edgekube.cli.progress import retry_during_outage
 from edgekube.cli.rollout import workloads
 from edgekube.cli.rollout.revisions import history_rows
@@ -44,7 +44,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube rollout list -A
         """,
     )
-    parser.add_argument("-A", "--all-namespaces", action="store_true", help="include all namespaces")
+    add_all_namespaces(parser)
     add_output(parser)
 
 

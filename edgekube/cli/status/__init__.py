@@ -20,7 +20,14 @@ from edgekube.api.errors import StatusError
 from edgekube.cli.commands import COMMAND_WORDS
 from edgekube.cli.hints import pasteable
 from edgekube.cli.output import add_json_output
-from edgekube.cli.parsing import UsageError, add_api_options, add_cluster_dir, add_namespace, describe
+from edgekube.cli.parsing import (
+    UsageError,
+    add_all_namespaces,
+    add_api_options,
+    add_cluster_dir,
+    add_namespace,
+    describe,
+)
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
 from edgekube.cli.status.cluster import check_cluster
 from edgekube.cli.status.connection import explain, is_loopback, unauthorized
@@ -94,6 +101,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="like --local, but also start a pod, and show only failures that roll back a change",
     )
     add_namespace(parser, "check only this namespace (default: the whole cluster)")
+    add_all_namespaces(parser)
     add_api_options(parser)
     parser.set_defaults(request_timeout=REQUEST_SECONDS)
 

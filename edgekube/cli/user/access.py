@@ -20,7 +20,7 @@ from edgekube.api.edge.users import NAMESPACE, NOT_CONFINED
 from edgekube.api.errors import AlreadyExists, Forbidden, NotFound
 from edgekube.cli.names import not_found
 from edgekube.cli.output import add_output, print_records
-from edgekube.cli.parsing import UsageError, add_duration, add_namespace, describe
+from edgekube.cli.parsing import UsageError, add_all_namespaces, add_duration, add_namespace, describe
 from edgekube.cli.session import Session
 from edgekube.cli.terminal import warn
 from edgekube.cli.token import current_authority
@@ -92,6 +92,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         edgekube user list
         """,
     )
+    add_all_namespaces(parser)
     add_output(parser)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, add_namespace, describe
+from edgekube.cli.volume.requests import full_name
 from edgekube.config.paths import NODE_RUN
 from edgekube.config.waiting_volumes import waiting_volumes
 from edgekube.install import settings
@@ -45,7 +46,11 @@ def run(options: argparse.Namespace) -> None:
     selected = [
         each
         for each in waiting_volumes(run_dir)
-        if options.claim in {None, each.claim} and options.namespace in {"", each.namespace}
+        if options.namespace in {"", each.namespace}
+        and (
+            options.claim in {None, each.volume}
+            or full_name(options.claim, each.namespace) in {f"{each.namespace}/{each.claim}", each.volume}
+        )
     ]
     if not selected:
         raise UsageError(

@@ -10,7 +10,7 @@ from edgekube.api.kinds.edgekube_v1 import VOLUME_SUMMARIES, VolumeSummary
 from edgekube.cli.confirmation import add_yes, confirm
 from edgekube.cli.names import require_namespace
 from edgekube.cli.output import TABLE, add_output, format_cell, print_listing, table_rows
-from edgekube.cli.parsing import add_namespace, describe
+from edgekube.cli.parsing import add_all_namespaces, add_namespace, describe
 from edgekube.cli.problem_list import drop_silenced
 from edgekube.cli.session import Session, list_objects
 from edgekube.cli.terminal import escape_controls
@@ -44,6 +44,7 @@ def add_list(parser: argparse.ArgumentParser) -> None:
         """,
     )
     add_namespace(parser, "list only the volumes in this namespace (default: all namespaces)")
+    add_all_namespaces(parser)
     parser.add_argument("claim", nargs="?", metavar="CLAIM", help="list only this claim")
     add_output(parser, "wide")
 
