@@ -76,6 +76,57 @@ table inet mine {
   chain other { type nat hook postrouting priority 0; policy accept; masquerade; }
 }
 """
+OWN_FIREWALL = """
+table inet mine {{
+  set large {{ type ipv4_addr; elements = {{ {large} }} }}
+  chain forward {{
+    type filter hook forward priority 0; policy drop;
+    ct state established,related accept
+    {condition} accept
+  }}
+}}
+"""
+LARGE_SET = ", ".join(f"192.0.2.{number}" for number in range(100))
+OTHER_TRAFFIC = (
+    "iif lo",
+    "oif lo",
+    "iif { lo, 999 }",
+    "ip saddr 192.168.1.0/24",
+    "ip daddr 172.16.0.0/12",
+    "ip6 saddr fd00::/8",
+    "ip saddr != 10.0.0.0/8",
+    "ip saddr { 10.243.0.0/16, 10.245.0.0/16, 255.0.0.0/8 }",
+    "ip saddr != { 10.244.0.0/16, 192.168.0.0/16 }",
+    "ip saddr 192.168.1.10-192.168.1.20",
+    "tcp dport 60000-61000",
+    "tcp dport != 1024-65535",
+    "tcp dport { 22, 6000-6010 }",
+    "tcp dport < 1024",
+    "tcp dport > 65000",
+    "tcp sport 20",
+    "tcp sport 20 tcp dport 21",
+    "meta pkttype { broadcast, multicast }",
+)
+"""Conditions of common firewalls that no packet between pods meets."""
+POD_TRAFFIC = (
+    "iif != lo",
+    "ip saddr 10.244.0.0/16",
+    "ip saddr { 10.244.1.0/24, 192.168.0.0/16 }",
+    "ip saddr { 1.1.1.1, 10.0.0.0-255.255.255.255 }",
+    "ip saddr != { 172.16.0.0/12, 192.168.0.0/16 }",
+    "ip saddr 10.244.1.2-10.244.1.3",
+    "tcp dport 1024-65535",
+    "tcp dport >= 1024",
+    "tcp sport > 1023",
+    "meta pkttype host",
+)
+UNREADABLE = (
+    "ip saddr @large",
+    "ip saddr . tcp dport { 192.0.2.1 . 22 }",
+    "ct mark 7",
+    "ip saddr 10.244.0.0/16 fib daddr type local",
+)
+"""Conditions that no packet between pods meets, and that the agent cannot evaluate."""
 WEB = Frontend("10.96.7.1", TCP, 80)
 CIDRS = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
 IPV4_PACKETS = sample_packets("10.244.1.2", "10.96.0.10")
@@ -192,6 +243,31 @@ async def test_firewall_that_is_not_iptables_is_reported_until_the_suggested_com
     paste(problem.command)
     assert await firewall.check() == ()
     assert names(node.ask(Frontend(node.pods[1].address, TCP, 8080), pod=0)) == {"pod-1": 1}
+
+
+async def test_rule_for_other_traffic_never_hides_a_chain_that_drops_pod_traffic(node):
+    target = Frontend(node.pods[1].address, TCP, 8080)
+    firewall = FirewallUnderTest()
+    expected = {
+        **dict.fromkeys(OTHER_TRAFFIC, "FirewallBlocksPods"),
+        **dict.fromkeys(POD_TRAFFIC, ""),
+        **dict.fromkeys(UNREADABLE, "FirewallMayBlockPods"),
+    }
+    found = {}
+    for condition, reason in expected.items():
+        load("flush ruleset" + OWN_FIREWALL.format(large=LARGE_SET, condition=condition))
+        problems = await firewall.check()
+        found[condition] = "".join(each.reason for each in problems)
+        if reason:
+            with pytest.raises(TimeoutError):
+                node.ask(target, pod=0, timeout=0.05)
+        else:
+            assert names(node.ask(target, pod=0)) == {"pod-1": 1}, condition
+    assert found == expected
+
+    paste(problems[0].command)
+    assert await firewall.check() == ()
+    assert names(node.ask(target, pod=0)) == {"pod-1": 1}
 
 
 async def test_conntrack_timeout_for_half_closed_connections_is_one_hour(node):

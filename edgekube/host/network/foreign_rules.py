@@ -28,6 +28,8 @@ class Field(Enum):
     DESTINATION = "daddr"
     PROTOCOL = "l4proto"
     PORT = "dport"
+    PORTS = "sport . dport"
+    PACKET_TYPE = "pkttype"
     FAMILY = "nfproto"
     STATE = "ct state"
     STATUS = "ct status"
@@ -46,6 +48,8 @@ class Match(NamedTuple):
     mask: bytes = b""
     """The bit mask, which has the length of the field. An empty mask compares the whole field."""
     equal: bool = True
+    last: bytes = b""
+    """If this is not empty, the condition holds for all values from `value` to `last`."""
 
 
 def match_mark(value: int, mask: int) -> Match:

@@ -1,13 +1,13 @@
 """Find nftables chains that belong to other programs and drop pod traffic.
 
-Each chain is evaluated against sample packets, and is reported only if it certainly drops one of them. If a
-rule has a condition that this module cannot evaluate, the rule might accept the packet, so the drop is not
-certain.
+Each chain is evaluated against sample packets. If a rule has a condition that this module cannot evaluate,
+the rule might accept the packet, so the drop is not certain.
 """
 
+import socket
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from ipaddress import ip_address
 
@@ -69,7 +69,8 @@ def sample_packets(pod: str, dns: str, *, lan: str = "eth0") -> list[SamplePacke
             Field.IN: _name(interfaces[0]),
             Field.OUT: _name(interfaces[1]),
             Field.PROTOCOL: bytes([protocol]),
-            Field.PORT: port.to_bytes(2, "big"),
+            **_ports(port),
+            Field.PACKET_TYPE: bytes([socket.PACKET_HOST]),
             Field.FAMILY: bytes([10 if family == "ip6" else 2]),
             Field.STATE: _NEW,
             Field.STATUS: bytes(4),
@@ -112,7 +113,7 @@ def sample_node_packet(source: str, target: str, *, lan: str, port: int) -> Samp
         Field.IN: _name(lan),
         Field.OUT: _name(""),
         Field.PROTOCOL: bytes([17]),
-        Field.PORT: port.to_bytes(2, "big"),
+        **_ports(port),
     }
     return SamplePacket(f"UDP port {port} from other nodes", Hook.INPUT, template.family, fields)
 
@@ -128,7 +129,7 @@ def sample_kubelet_packet(pod: str, node: str, *, port: int) -> SamplePacket:
         **template.fields,
         Field.DESTINATION: _packed(node),
         Field.OUT: _name(""),
-        Field.PORT: port.to_bytes(2, "big"),
+        **_ports(port),
     }
     return SamplePacket(f"TCP port {port} from pods", Hook.INPUT, template.family, fields)
 
@@ -157,6 +158,19 @@ def find_blocking_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket
         if dropped:
             found.append(BlockingChain(chain, tuple(dict.fromkeys(dropped))))
     return found
+
+
+def find_suspect_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket]) -> list[BlockingChain]:
+    """Return the base chains that drop a packet unless a rule with an unknown condition accepts it.
+
+    iptables' built-in chains are left out, because edgekube's own rule replaces their default action.
+    """
+    known = [
+        replace(chain, rules=tuple(rule for rule in chain.rules if all(test.field for test in rule.matches)))
+        for chain in chains
+        if not chain.is_built_in
+    ]
+    return find_blocking_chains(known, packets)
 
 
 class _ChainResult(Enum):
@@ -225,7 +239,12 @@ def _field_matches(test: Match, fields: Mapping[Field, bytes]) -> bool | None:
         return None
     if test.mask:
         value = bytes(one & other for one, other in zip(value, test.mask, strict=False))
-    return (value == test.value) is test.equal
+    return (test.value <= value <= (test.last or test.value)) is test.equal
+
+
+def _ports(destination: int) -> dict[Field, bytes]:
+    port = destination.to_bytes(2)
+    return {Field.PORT: port, Field.PORTS: _PORT.to_bytes(2) + port}
 
 
 def _packed(address: str) -> bytes:

@@ -10,7 +10,11 @@ import logging
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
 
-from edgekube.agent.network.routing.blocking_chains import BlockingChain, SamplePacket, find_blocking_chains
+from edgekube.agent.network.routing.blocking_chains import (
+    SamplePacket,
+    find_blocking_chains,
+    find_suspect_chains,
+)
 from edgekube.host.network.base import NetworkError
 from edgekube.host.network.foreign_rules import (
     ACCEPT_ARGUMENTS,
@@ -74,13 +78,23 @@ def _always_drops(rule: Rule, chain: Chain, chains: Sequence[Chain]) -> bool:
     return rule.verdict is Verdict.DROP
 
 
-def plan_problem(blocking: Sequence[BlockingChain], traffic: ClusterTraffic) -> Problem:
+def plan_problem(
+    chains: Sequence[Chain], packets: Sequence[SamplePacket], *, traffic: ClusterTraffic
+) -> Problem | None:
     """Describe the chains that drop cluster traffic, with a command that makes all of them accept it."""
+    if blocking := find_blocking_chains(chains, packets):
+        reason = REASON
+        verdict = "This node's firewall blocks the cluster"
+    elif blocking := find_suspect_chains(chains, packets):
+        reason = "FirewallMayBlockPods"
+        verdict = "The agent cannot evaluate all rules of this node's firewall. Unless one of those applies"
+    else:
+        return None
     commands = dict.fromkeys(_command(each.chain, traffic) for each in blocking)
     is_permanent = all(each.chain.table == "firewalld" for each in blocking)
     return Problem(
-        reason=REASON,
-        message=f"This node's firewall blocks the cluster: {'; '.join(map(str, blocking))}",
+        reason=reason,
+        message=f"{verdict}: {'; '.join(map(str, blocking))}",
         variant="Firewalld" if is_permanent else "",
         values={"command": " && ".join(commands)},
     )
@@ -149,10 +163,7 @@ class FirewallKeeper:
         except NetworkError as error:
             message = f"The agent cannot allow the cluster's traffic in this node's firewall: {error}"
             problem = Problem(reason=REASON, message=message, variant="Error")
-        if problem is None:
-            self._problems.clear(REASON)
-        else:
-            self._problems.report(problem)
+        self._problems.update("firewall", [problem] if problem else [])
 
     async def _open(self, chains: Sequence[Chain]) -> Problem | None:
         can_drop = any(
@@ -167,5 +178,4 @@ class FirewallKeeper:
                 break
             await self._firewall.apply(change)
             chains = await self._firewall.chains()
-        blocking = find_blocking_chains(chains, await self._sample_packets()) if traffic else []
-        return plan_problem(blocking, traffic) if traffic and blocking else None
+        return plan_problem(chains, await self._sample_packets(), traffic=traffic) if traffic else None

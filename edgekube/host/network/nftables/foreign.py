@@ -4,7 +4,9 @@ This module never changes a rule. It expands a lookup in a small set or map into
 resulting rules contain only simple comparisons.
 """
 
+import socket
 import struct
+import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import product
@@ -27,8 +29,22 @@ _VERDICTS = {
     -4: Verdict.GOTO,
     -5: Verdict.RETURN,
 }
-_META = {3: Field.MARK, 6: Field.IN, 7: Field.OUT, 15: Field.FAMILY, 16: Field.PROTOCOL}
-_CT = {0: Field.STATE, 2: Field.STATUS}
+_META = {
+    3: (Field.MARK, 4),
+    4: (Field.IN, 4),
+    5: (Field.OUT, 4),
+    6: (Field.IN, 16),
+    7: (Field.OUT, 16),
+    15: (Field.FAMILY, 1),
+    16: (Field.PROTOCOL, 1),
+    19: (Field.PACKET_TYPE, 1),
+}
+"""The fields and their sizes, by the values of nft_meta_keys in nf_tables.h."""
+_INDEX_SIZE = 4
+"""The size of an interface that is given by its index, as in `iif lo`, and not by its name."""
+_CT = {0: (Field.STATE, 4), 2: (Field.STATUS, 4)}
+_PORTS = {(0, 2): Field.PORTS, (0, 4): Field.PORTS, (2, 2): Field.PORT}
+"""The fields of the transport header, by offset and length."""
 _HEADERS = {
     "ip": {9: (Field.PROTOCOL, 1), 12: (Field.SOURCE, 4), 16: (Field.DESTINATION, 4)},
     "ip6": {6: (Field.PROTOCOL, 1), 8: (Field.SOURCE, 16), 24: (Field.DESTINATION, 16)},
@@ -37,26 +53,18 @@ _HEADERS = {
 
 A prefix match loads only the start of a field.
 """
-_SIZES = {
-    Field.IN: 16,
-    Field.OUT: 16,
-    Field.PROTOCOL: 1,
-    Field.PORT: 2,
-    Field.FAMILY: 1,
-    Field.STATE: 4,
-    Field.STATUS: 4,
-    Field.MARK: 4,
-}
 _HARMLESS = frozenset({"counter", "log", "notrack", "objref", "last", "immediate"})
 _DROPPING_TARGETS = frozenset({b"REJECT", b"DROP"})
 _MARKING = frozenset({b"LOG", b"MARK", b"NFLOG", b"CONNMARK"})
-_UNREADABLE = 4 | 0x10 | 0x20
-"""The flags of sets whose elements are ranges or change dynamically."""
+_EQUAL, _NOT_EQUAL, _LESS, _AT_MOST, _GREATER, _AT_LEAST = range(6)
+_HAS_RANGES = 4
+_IS_DYNAMIC = 0x10 | 0x20
+_ENDS_RANGE = 1
 _MAX_EXPANDED_ELEMENTS = 64
 """The size of the largest set that is expanded into one rule per element."""
 
-Element = tuple[bytes, Mapping[int, bytes]]
-"""The key of a set element, and the attributes of the verdict that it maps to."""
+Element = tuple[Match, Mapping[int, bytes]]
+"""The condition that a set element stands for, and the attributes of the verdict that it maps to."""
 
 
 def read(netlink: NetfilterSocket) -> list[Chain]:
@@ -104,6 +112,26 @@ class _Loaded(NamedTuple):
     field: Field | None
     size: int = 0
     mask: bytes = b""
+
+    def match(self, value: bytes, *, last: bytes = b"", equal: bool = True) -> Match:
+        """Return the condition that the field has this value, or one from `value` to `last`."""
+        if self.field not in {Field.IN, Field.OUT} or self.size != _INDEX_SIZE:
+            return Match(self.field, value, self.mask, equal, last)
+        if last or self.mask:
+            return Match()
+        try:
+            name = socket.if_indextoname(int.from_bytes(value, sys.byteorder))
+        except OSError:
+            name = "/"  # The interface was deleted, and no other can have this name.
+        return Match(self.field, name.encode().ljust(16, b"\0"), equal=equal)
+
+    def compare(self, relation: int, value: bytes) -> Match:
+        """Return the condition for one of the nft_cmp_ops in nf_tables.h."""
+        if relation in {_LESS, _AT_LEAST}:
+            return self.match(value, last=b"\xff" * len(value), equal=relation == _AT_LEAST)
+        if relation in {_AT_MOST, _GREATER}:
+            return self.match(bytes(len(value)), last=value, equal=relation == _AT_MOST)
+        return self.match(value, equal=relation == _EQUAL)
 
 
 class _Table:
@@ -156,43 +184,36 @@ class _Table:
     ) -> None:
         if name in {"meta", "ct"}:
             if 1 in data:
-                field = (_META if name == "meta" else _CT).get(_number(data, 2))
-                registers[_register_index(data, 1)] = _Loaded(field, _SIZES[field] if field else 0)
+                field, size = (_META if name == "meta" else _CT).get(_number(data, 2), (None, 0))
+                registers[_register_index(data, 1)] = _Loaded(field, size)
         elif name == "payload" and 1 in data:
-            registers[_register_index(data, 1)] = self._header(*(_number(data, kind) for kind in (2, 3, 4)))
+            registers[_register_index(data, 1)] = _header(data, self._family_after(conditions))
         elif name == "bitwise":
             loaded = registers.get(_register_index(data, 1), _Loaded(None))
-            mask = attributes(data.get(4, b"")).get(1, b"")
-            plain = mask and not any(attributes(data.get(5, b"")).get(1, b""))
+            mask = _value(data, 4)
+            plain = mask and not any(_value(data, 5))
             registers[_register_index(data, 2)] = _Loaded(loaded.field if plain else None, loaded.size, mask)
         elif name == "cmp":
             loaded = registers.get(_register_index(data, 1), _Loaded(None))
-            relation = _number(data, 2)
-            value = attributes(data.get(3, b"")).get(1, b"")
-            known = loaded.field if relation in {0, 1} else None
-            conditions.append([Match(known, value, loaded.mask, relation == 0)])
+            conditions.append([loaded.compare(_number(data, 2), _value(data, 3))])
+        elif name == "range":
+            loaded = registers.get(_register_index(data, 1), _Loaded(None))
+            is_inside = _number(data, 2) == _EQUAL
+            conditions.append([loaded.match(_value(data, 3), last=_value(data, 4), equal=is_inside)])
         elif name == "lookup":
             conditions += self._expand_set_lookup(registers, data)
         elif name == "match":
             conditions += _match(data)
         elif name not in _HARMLESS and not (name == "target" and _raw(data, 1) in _MARKING):
             conditions.append([Match()])
+            registers.clear()  # The expression may have written to any of them.
 
-    def _header(self, base: int, offset: int, length: int) -> _Loaded:
-        if (base, offset, length) == (2, 2, 2):
-            return _Loaded(Field.PORT, 2)
-        for family in (self._family,) if self._family != "inet" else ("ip", "ip6"):
-            field, size = _HEADERS[family].get(offset, (None, 0))
-            # An inet table has both families. The length identifies the family, as most rules load a whole
-            # address.
-            if (
-                base == 1
-                and field is not None
-                and length <= size
-                and (length == size or family == self._family)
-            ):
-                return _Loaded(field, size)
-        return _Loaded(None)
+    def _family_after(self, conditions: Sequence[Sequence[Match]]) -> str:
+        """Return the family of the packets that meet these conditions. An inet table has both."""
+        for match, *alternatives in filter(None, conditions):
+            if match.field is Field.FAMILY and match.equal and not alternatives:
+                return _FAMILIES.get(match.value[0], self._family)
+        return self._family
 
     def _expand_set_lookup(
         self, registers: Mapping[int, _Loaded], data: Mapping[int, bytes]
@@ -205,9 +226,9 @@ class _Table:
         elements = self._elements(_text(data, 1), loaded) if 3 not in data else None
         if elements is None:
             return [[Match()]]
-        inverted = bool(_number(data, 5) & 1) if 5 in data else False
-        matches = [Match(loaded.field, key, loaded.mask, not inverted) for key, _verdict in elements]
-        return [[test] for test in matches] if inverted else [matches]
+        if 5 in data and _number(data, 5) & 1:
+            return [[match._replace(equal=False)] for match, _verdict in elements]
+        return [[match for match, _verdict in elements]]
 
     def _expand_verdict_map(
         self,
@@ -222,29 +243,55 @@ class _Table:
             # The verdict is unknown, so the packet may be accepted.
             return [Rule((*each, Match()), Verdict.ACCEPT) for each in product(*conditions)]
         return [
-            Rule((*each, Match(loaded.field, key, loaded.mask)), *_verdict(value))
-            for key, value in elements
+            Rule((*each, match), *_verdict(value))
+            for match, value in elements
             for each in product(*conditions)
         ]
 
     def _elements(self, name: str, loaded: _Loaded) -> list[Element] | None:
         """Return the elements of an nftables set.
 
-        Return None if the set is too large, or if its elements are not simple values.
+        Return None if the set is too large, or if its elements are not simple values or ranges.
         """
         set_attributes = self._sets.get(name)
         if set_attributes is None or loaded.field is None or _number(set_attributes, 5) != loaded.size:
             return None
-        if (3 in set_attributes and _number(set_attributes, 3) & _UNREADABLE) or loaded.mask:
+        flags = max(0, _number(set_attributes, 3))
+        if flags & _IS_DYNAMIC or loaded.mask:
             return None
-        body = self._body + text(2, name)
-        found: list[Element] = []
-        for reply in self._netlink.dump(f"elements of {name}", _ELEMENT, body):
-            for _kind, item in attribute_list(attributes(reply, 4).get(3, b"")):
-                values = attributes(item)
-                key = attributes(values.get(1, b"")).get(1, b"")
-                found.append((key, attributes(values.get(2, b""))))
-        return found if len(found) <= _MAX_EXPANDED_ELEMENTS else None
+        replies = self._netlink.dump(f"elements of {name}", _ELEMENT, self._body + text(2, name))
+        items = [
+            attributes(item)
+            for reply in replies
+            for _kind, item in attribute_list(attributes(reply, 4).get(3, b""))
+        ]
+        if len(items) > _MAX_EXPANDED_ELEMENTS or not all(1 in item for item in items):
+            return None
+        starts = [item for item in items if not max(0, _number(item, 3)) & _ENDS_RANGE]
+        ends = [_value(item, 1) for item in items if item not in starts]
+        return [
+            (
+                loaded.match(key, last=_last_of_range(key, ends) if flags & _HAS_RANGES else b""),
+                attributes(item.get(2, b"")),
+            )
+            for item in starts
+            if (key := _value(item, 1))
+        ]
+
+
+def _header(payload: Mapping[int, bytes], family: str) -> _Loaded:
+    """Return the field that a payload expression loads from a packet of this family."""
+    base, offset, length = (_number(payload, kind) for kind in (2, 3, 4))
+    if base == 2:
+        return _Loaded(_PORTS.get((offset, length)), length)
+    field, size = _HEADERS.get(family, {}).get(offset, (None, 0))
+    return _Loaded(field, size) if base == 1 and length <= size else _Loaded(None)
+
+
+def _last_of_range(first: bytes, ends: Sequence[bytes]) -> bytes:
+    """Return the last value of a set's range. The kernel stores the value after it, if there is one."""
+    end = min((int.from_bytes(each) for each in ends if each > first), default=256 ** len(first))
+    return (end - 1).to_bytes(len(first))
 
 
 def _comment(rule: Mapping[int, bytes]) -> str:
@@ -302,6 +349,11 @@ def _register_index(data: Mapping[int, bytes], kind: int) -> int:
 def _number(data: Mapping[int, bytes], kind: int) -> int:
     """Return a numeric netlink attribute, or -1 if it is missing."""
     return int.from_bytes(data[kind], "big") if kind in data else -1
+
+
+def _value(data: Mapping[int, bytes], kind: int) -> bytes:
+    """Return the bytes of an attribute that holds nftables data."""
+    return attributes(data.get(kind, b"")).get(1, b"")
 
 
 def _raw(data: Mapping[int, bytes], kind: int) -> bytes:

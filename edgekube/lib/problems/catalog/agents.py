@@ -1,5 +1,7 @@
 """The problems that an agent reports about its node."""
 
+from dataclasses import replace
+
 from edgekube.lib.problems.catalog.objects import EDIT_POOLS
 from edgekube.lib.problems.entry import (
     DISK_COMMAND,
@@ -10,6 +12,18 @@ from edgekube.lib.problems.entry import (
     REBOOT,
     Entry,
     Fix,
+)
+
+_FIREWALL = Entry(
+    summary="has a firewall that blocks the cluster",
+    remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "
+    "add them to the firewall's configuration, such as /etc/nftables.conf:",
+    command="{command}",
+    docs="network.md#a-firewall-blocks-pods",
+    variants={
+        "Firewalld": Fix("Allow the cluster's traffic in firewalld:", "{command}"),
+        "Error": Fix(READ_LOG, LOG_COMMAND),
+    },
 )
 
 ENTRIES = {
@@ -156,16 +170,9 @@ ENTRIES = {
         command="sudo sysctl {key}=1",
         docs="network.md#the-machine-conflicts-with-the-cluster",
     ),
-    "FirewallBlocksPods": Entry(
-        summary="has a firewall that blocks the cluster",
-        remedy="Allow the traffic that edgekube marks as its own. To keep the rules after a reboot, also "
-        "add them to the firewall's configuration, such as /etc/nftables.conf:",
-        command="{command}",
-        docs="network.md#a-firewall-blocks-pods",
-        variants={
-            "Firewalld": Fix("Allow the cluster's traffic in firewalld:", "{command}"),
-            "Error": Fix(READ_LOG, LOG_COMMAND),
-        },
+    "FirewallBlocksPods": _FIREWALL,
+    "FirewallMayBlockPods": replace(
+        _FIREWALL, severity="Warning", summary="has a firewall that may block the cluster"
     ),
     "TunnelFailing": Entry(
         summary="cannot reach other sites",
