@@ -22,6 +22,10 @@ class Disconnected(TransportError):
     """The message was not sent, because there is currently no connection to a broker."""
 
 
+class Rejected(Disconnected):
+    """The broker has refused the message, usually because the client may not publish to its topic."""
+
+
 class StreamClosed(TransportError):
     """The peer ended the stream, or the node went offline. `reason` is a human-readable explanation."""
 
@@ -67,6 +71,7 @@ class Transport(Protocol):
 
         Raises:
             Disconnected: There is no connection to a broker.
+            Rejected: The broker has refused the message. This is a kind of Disconnected.
         """
         ...
 

@@ -34,11 +34,12 @@ from edgekube.protocol.base import (
     Disconnected,
     Message,
     QoS,
+    Rejected,
     TransportError,
 )
 from edgekube.protocol.delivery import MessageDelivery
 from edgekube.protocol.failover import Address, BrokerWatch, probe
-from edgekube.protocol.mqtt_client import MAX_PACKET_BYTES, MqttClient
+from edgekube.protocol.mqtt_client import FIRST_ERROR_CODE, MAX_PACKET_BYTES, MqttClient
 from edgekube.protocol.options import TransportOptions
 from edgekube.protocol.topics import matches
 
@@ -77,6 +78,8 @@ The broker detects a dead client after 1.5 intervals, which is within two minute
 METERED_SILENCE_SECONDS = 110
 """The time without a response after which TCP keep-alive closes a metered connection."""
 PROBE_TIMEOUT_SECONDS = 10.0
+RESUBSCRIBE_SECONDS = 20.0
+"""The time after which a subscription that the broker has rejected is requested again."""
 DEFAULT_PORTS = {"mqtts": 8883, "mqtt": 1883}
 
 Handler = Callable[[Message], None]
@@ -101,7 +104,7 @@ class MqttTransport:
         self._filters: dict[str, list[Handler]] = {}
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
         self._unverified_handlers: list[Callable[[str], None]] = []
-        self._client: aiomqtt.Client | None = None
+        self._client: MqttClient | None = None
         self._filters_changed = asyncio.Event()
         self._reconnect_requested = asyncio.Event()
         """Set to abandon the current connection, or to skip the wait before the next one."""
@@ -169,6 +172,7 @@ class MqttTransport:
         Raises:
             Disconnected: There is no connection, the publish failed or timed out, or the payload is too
                 large.
+            Rejected: The broker has refused the message.
         """
         client = self._client
         if client is None:
@@ -198,6 +202,8 @@ class MqttTransport:
             raise Disconnected(f"{message.topic}: {error}") from error
         if qos is QoS.AT_LEAST_ONCE:
             self._watch.record_received()
+            if refusal := client.refusal_of(message.topic):
+                raise Rejected(f"the broker rejects messages to {message.topic}: {refusal}")
 
     def subscribe(self, topic_filter: str, handler: Handler) -> None:
         """Call `handler` for each matching message. The subscription survives reconnections."""
@@ -314,7 +320,7 @@ class MqttTransport:
             self._watch.wait_for_failover(address, lambda: self._addresses, ping=ping),
         )
 
-    def _create_client(self, scheme: str, host: str, port: int) -> aiomqtt.Client:
+    def _create_client(self, scheme: str, host: str, port: int) -> MqttClient:
         dispatch = self._dispatch
 
         class Inbox(asyncio.Queue[aiomqtt.Message]):
@@ -363,13 +369,15 @@ class MqttTransport:
     async def _subscribe(self, client: aiomqtt.Client, subscribed: set[str]) -> None:
         for topic_filter in [name for name in self._filters if name not in subscribed]:
             codes = await client.subscribe(topic_filter, qos=1)
-            subscribed.add(topic_filter)
-            if any(getattr(code, "value", code) >= 0x80 for code in codes):
+            if all(getattr(code, "value", code) < FIRST_ERROR_CODE for code in codes):
+                subscribed.add(topic_filter)
+            elif self._logged.add(topic_filter):
                 log.error("the MQTT broker rejected the subscription to %s", topic_filter)
 
     async def _subscribe_new_filters(self, client: aiomqtt.Client, subscribed: set[str]) -> None:
         while True:
-            await self._filters_changed.wait()
+            is_complete = subscribed.issuperset(self._filters)
+            await wait_for_event(self._filters_changed, None if is_complete else RESUBSCRIBE_SECONDS)
             self._filters_changed.clear()
             await self._subscribe(client, subscribed)
             _raise_if_cancelled()

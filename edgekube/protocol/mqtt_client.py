@@ -7,6 +7,7 @@
   attempt, and misses the TLS alert if the connection has already been reset.
 - When a connection ends, aiomqtt keeps watching the closed socket.
 - When a connection ends, aiomqtt also leaves an exception unretrieved.
+- aiomqtt treats a PUBACK that refuses a message as a success.
 - If a SUBSCRIBE or an UNSUBSCRIBE is canceled, aiomqtt logs a traceback when the response arrives.
 - Any publisher can crash or stall subscribers with message properties, which Mosquitto forwards. paho raises
   an exception for some properties and takes quadratic time to parse them.
@@ -47,6 +48,9 @@ _QOS_BITS = 0b110
 _EXACTLY_ONCE = 0b100
 READ_SECONDS = 0.005
 """The CPU time that may be spent reading messages in one event loop iteration."""
+FIRST_ERROR_CODE = 0x80
+"""The lowest reason code that means a failure (MQTT 5.0, section 2.4)."""
+_REASONS = {0x87: "Not authorized", 0x90: "Topic name invalid", 0x97: "Quota exceeded"}
 _CORKED_PACKETS = 3
 _TCP_CLOSE = b"\x07"
 
@@ -57,6 +61,8 @@ class _PropertylessClient(PahoClient):
     _opened_socket: socket.socket
     tls_error = ""
     """The last TLS error that a read has raised, such as the broker's alert about a revoked certificate."""
+    refusals: dict[str, int]
+    """The reason code for each topic whose latest message the broker has refused."""
 
     def open_socket(self, options: Iterable[SocketOption]) -> socket.socket:
         """Perform the blocking TCP and TLS handshakes. This changes no state and calls no callbacks."""
@@ -79,6 +85,7 @@ class _PropertylessClient(PahoClient):
     def send_connect(self, sock: socket.socket) -> None:
         """Take ownership of a socket from `open_socket`, and queue the CONNECT packet."""
         self._opened_socket = sock
+        self.refusals = {}
         self.reconnect()
 
     def _create_socket(self) -> socket.socket:
@@ -139,9 +146,15 @@ class _PropertylessClient(PahoClient):
     def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
         # aiomqtt uses neither the reason code nor the properties, and paho takes longer to build them than to
         # publish a message.
-        number = int.from_bytes(self._in_packet["packet"][:2])
+        packet = self._in_packet["packet"]
+        number = int.from_bytes(packet[:2])
         if cmd != "PUBACK" or number not in self._out_messages:
             return super()._handle_pubackcomp(cmd)
+        topic = self._out_messages[number].topic
+        if (code := int.from_bytes(packet[2:3])) >= FIRST_ERROR_CODE:
+            self.refusals[topic] = code
+        else:
+            self.refusals.pop(topic, None)
         return self._do_on_publish(number, None, None)  # type: ignore[arg-type]  # see above
 
     def _packet_write(self) -> MQTTErrorCode:
@@ -220,6 +233,11 @@ class MqttClient(aiomqtt.Client):
             await super().__aexit__(exc_type, exc, tb)
         finally:
             self._close()
+
+    def refusal_of(self, topic: str) -> str:
+        """Return why the broker has refused the latest acknowledged message to a topic, or ""."""
+        code = cast("_PropertylessClient", self._client).refusals.get(topic)
+        return _REASONS.get(code, f"Reason code {code:#x}") if code else ""
 
     def _close(self) -> None:
         # After a missing or malformed response, aiomqtt would keep reading for as long as the broker sends

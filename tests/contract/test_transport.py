@@ -23,7 +23,7 @@ from paho.mqtt.properties import Properties
 
 from edgekube.lib import pki
 from edgekube.protocol import mqtt
-from edgekube.protocol.base import ConnectionState, Disconnected, Message, QoS
+from edgekube.protocol.base import ConnectionState, Disconnected, Message, QoS, Rejected
 from edgekube.protocol.options import TransportOptions
 from edgekube.server.broker.mosquitto import Broker
 from edgekube.testing import transport as memory
@@ -215,8 +215,9 @@ async def test_node_cannot_read_or_publish_on_the_mqtt_topics_of_another_node(mq
     forged = inbox(hub, "ek/c/#")
     own = inbox(one, "ek/c/n/n1/down")
     async with running(hub, one, two):
-        await two.publish(Message("ek/c/n/n1/up", b"forged"))
-        await two.publish(Message("ek/c/all/down", b"forged"))
+        for topic in ("ek/c/n/n1/up", "ek/c/all/down"):
+            with pytest.raises(Rejected, match="Not authorized"):
+                await two.publish(Message(topic, b"forged"))
         await hub.publish(Message("ek/c/n/n1/down", b"secret"))
         assert (await take(own))[0].payload == b"secret"
         await two.publish(Message("ek/c/n/n2/up", b"mine"))
@@ -361,7 +362,7 @@ async def test_broker_crash_during_a_publish_causes_no_unhandled_event_loop_erro
 
 
 async def test_explicit_mqtt_reconnect_replaces_the_current_connection(lab):
-    transport = lab.open("mine")
+    transport = lab.open("n1")
     other = lab.open("other")
     states = []
     transport.on_connection_change(states.append)
@@ -375,7 +376,7 @@ async def test_explicit_mqtt_reconnect_replaces_the_current_connection(lab):
                 ConnectionState.CONNECTED,
             ]:
                 await asyncio.sleep(0.01)
-        await transport.publish(Message("ek/c/n/mine/up", b"still"))
+        await transport.publish(Message("ek/c/n/n1/up", b"still"))
         transport.reconnect()
         async with asyncio.timeout(WAIT):
             while states[3:] != [ConnectionState.DISCONNECTED, ConnectionState.CONNECTED]:

@@ -58,6 +58,27 @@ async def test_mqtt_client_disconnects_from_a_broker_that_is_silent_or_sends_ove
             await cancel_and_wait(task)
 
 
+async def test_rejected_subscription_is_requested_again(monkeypatch):
+    monkeypatch.setattr("edgekube.protocol.mqtt.RESUBSCRIBE_SECONDS", 0.01)
+    clients = asyncio.Queue()
+    async with await asyncio.start_server(lambda *each: clients.put_nowait(each), "127.0.0.1", 0) as broker:
+        url = f"mqtt://127.0.0.1:{broker.sockets[0].getsockname()[1]}"
+        transport = MqttTransport(TransportOptions(brokers=(url,), client_id="a"))
+        transport.subscribe("commands", print)
+        task = asyncio.create_task(transport.run())
+        reader, writer = await clients.get()
+        try:
+            await reader.read(1000)
+            writer.write(CONNACK)
+            for reason_code in (b"\x87", b"\x01"):
+                subscription = await asyncio.wait_for(reader.read(1000), 5)
+                assert b"commands" in subscription
+                writer.write(b"\x90\x04" + subscription[2:4] + b"\0" + reason_code)
+        finally:
+            writer.close()
+            await cancel_and_wait(task)
+
+
 async def test_client_detects_that_it_could_not_connect_again(monkeypatch):
     async with await asyncio.start_server(lambda _reader, writer: writer.close(), "127.0.0.1", 0) as broker:
         url = f"mqtt://127.0.0.1:{broker.sockets[0].getsockname()[1]}"

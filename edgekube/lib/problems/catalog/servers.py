@@ -374,6 +374,7 @@ ENTRIES = {
                 " other options:",
                 "edgekube mqtt add {url} --name {name} --ca-file FILE",
             ),
+            "Rights": Fix("In the broker's access control list, let this account read and write {topics}."),
             "Invalid": Fix("Remove it, and then add it again:", "edgekube mqtt remove {name}"),
         },
     ),

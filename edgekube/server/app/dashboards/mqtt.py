@@ -214,6 +214,8 @@ class MqttDashboards:
         )
 
         def state() -> tuple[str, str]:
+            if publisher.is_connected and publisher.missing_right:
+                return ("Failed", f"{config.url}: {publisher.missing_right}")
             if publisher.is_connected:
                 return (
                     "Connected",
@@ -226,15 +228,19 @@ class MqttDashboards:
             )
 
         def find_problems() -> Iterator[Problem]:
+            if publisher.is_connected:
+                cause = publisher.missing_right
+                variant = "Rights"
+            else:
+                cause = transport.last_error or "the broker does not respond"
+                variant = transport.last_cause
+            if cause and broker is None:
+                yield _problem(sources[0], f"{config.url}: {cause}", variant=variant).with_values(
+                    url=config.url, topics=" and ".join(topics.filters)
+                )
             # The built-in broker reports by itself that it cannot start.
-            if not publisher.is_connected and (broker is None or broker.up.is_set()):
-                message = f"{config.url}: {transport.last_error or 'the broker does not respond'}"
-                if broker:
-                    yield broker.problem.because(message)
-                else:
-                    yield _problem(sources[0], message, variant=transport.last_cause).with_values(
-                        url=config.url
-                    )
+            elif cause and broker and broker.up.is_set():
+                yield broker.problem.because(f"{config.url}: {cause}")
 
         name = key or "built-in"
         loops = [

@@ -8,7 +8,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.client.control.object_cache import Lister
 from edgekube.client.control.reconcile import Controller
 from edgekube.lib.tasks import TaskGroup
-from edgekube.protocol.base import ConnectionState, Disconnected, Message, Transport
+from edgekube.protocol.base import ConnectionState, Disconnected, Message, Rejected, Transport
 from edgekube.server.dashboards.mqtt import plan
 from edgekube.server.dashboards.mqtt.home_assistant import EXPIRE_SECONDS
 from edgekube.server.dashboards.mqtt.topics import (
@@ -33,6 +33,8 @@ PAUSE_SECONDS = 0.05
 This spreads a thousand nodes over several seconds, which also suits a slow connection.
 """
 BATCH_SECONDS = RETRY_SECONDS = 1.0
+RIGHTS_RETRY_SECONDS = 20.0
+"""The time between attempts while the account lacks a right. A broker does not announce new rights."""
 MAX_SUBJECTS = 10_000
 MAX_TOPIC_LENGTH = 512
 """Subjects that only the broker reports are not removed if they exceed this limit or `MAX_SUBJECTS`.
@@ -75,12 +77,25 @@ class RetainedPublisher:
         self._sent: dict[TopicSubject, dict[str, int]] = {}
         """The hashes of the payloads that the broker has, by subject and topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
+        self._rejections: dict[TopicSubject, str] = {}
+        """The error for each subject of which the broker has refused a message."""
+        self._has_echo = False
+        self._receives_nothing = False
         self._is_withdrawn = False
         self.is_connected = False
         transport.on_connection_change(self._connection_changed)
         transport.subscribe(topics.of(TopicSubject("+", "+"), "availability"), self._availability_received)
         if topics.discovery_prefix:
             transport.subscribe(f"{topics.discovery_prefix}/status", self._status_received)
+
+    @property
+    def missing_right(self) -> str:
+        """A description of what the broker does not let this account do, or ""."""
+        if self._rejections:
+            return self._rejections[min(self._rejections)]
+        if self._receives_nothing:
+            return "the broker delivers no messages to this account, so commands cannot arrive"
+        return ""
 
     def changed(self, subject: TopicSubject) -> None:
         """Schedule an update of the MQTT messages for a node or a workload."""
@@ -100,11 +115,25 @@ class RetainedPublisher:
                 if subject.name and old.of(subject) != new.of(subject):
                     self.changed(subject_of(subject.kind.lower(), Key(subject.namespace, subject.name)))
 
+    async def _check_delivery(self) -> None:
+        """Check that the server's own messages return. Mosquitto accepts even a forbidden subscription."""
+        while not self._is_withdrawn:
+            self._has_echo = False
+            try:
+                await self._transport.publish(Message(self._topics.will.topic, ONLINE, retain=True))
+                is_sent = True
+            except Disconnected:
+                is_sent = False
+            await asyncio.sleep(RIGHTS_RETRY_SECONDS)
+            self._receives_nothing = is_sent and not self._has_echo
+
     async def run(self) -> None:
         """Publish changes of nodes and workloads to the MQTT broker until canceled."""
         async with TaskGroup() as group:
             group.create_task(self._controller.run())
             group.create_task(self._follow_problems())
+            if self._topics.allowed:
+                group.create_task(self._check_delivery())
             while True:
                 await asyncio.sleep(REPEAT_SECONDS)
                 for subject, sent in self._sent.items():
@@ -128,18 +157,27 @@ class RetainedPublisher:
             return None
         desired = self._plan(subject)
         sent = self._sent.setdefault(subject, {})
-        try:
-            for topic, payload in desired.items():
-                if sent.get(topic) != hash(payload):
-                    sent.pop(topic, None)
-                    await self._transport.publish(Message(topic, payload, retain=True))
-                    sent[topic] = hash(payload)
-        except Disconnected:
-            return RETRY_SECONDS if self.is_connected else None
+        rejection = ""
+        for topic, payload in desired.items():
+            if sent.get(topic) == hash(payload):
+                continue
+            sent.pop(topic, None)
+            try:
+                await self._transport.publish(Message(topic, payload, retain=True))
+                sent[topic] = hash(payload)
+            except Rejected as error:
+                rejection = rejection or str(error)
+            except Disconnected:
+                return RETRY_SECONDS if self.is_connected else None
         if not any(desired.values()):
             del self._sent[subject]
+        # A refused removal is not repeated, because the broker has probably never accepted that topic.
+        if rejection and subject in self._sent:
+            self._rejections[subject] = rejection
+        else:
+            self._rejections.pop(subject, None)
         await asyncio.sleep(PAUSE_SECONDS)
-        return None
+        return RIGHTS_RETRY_SECONDS if subject in self._rejections else None
 
     def _plan(self, subject: TopicSubject) -> plan.Retained:
         if subject == FLEET and not self._is_withdrawn:
@@ -186,6 +224,7 @@ class RetainedPublisher:
             self._resend(self._subjects())
 
     def _availability_received(self, message: Message) -> None:
+        self._has_echo = True
         subject, _ = split_topic(message.topic)
         if subject == FLEET and message.payload == OFFLINE:
             # This is the last will of an earlier connection that the broker has only just closed.

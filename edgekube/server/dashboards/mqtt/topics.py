@@ -102,6 +102,13 @@ class DashboardTopics:
         return f"{self.discovery_prefix}/device/{self.device_id(subject)}/config"
 
     @property
+    def filters(self) -> tuple[str, ...]:
+        """The topic filters that cover everything that the server reads and writes."""
+        return tuple(
+            f"{prefix}/#" for prefix in (f"edgekube/{self.cluster}", self.discovery_prefix) if prefix
+        )
+
+    @property
     def will(self) -> Message:
         """The MQTT last will, which the broker publishes when the server's connection is lost.
 

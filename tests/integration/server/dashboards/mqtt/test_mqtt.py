@@ -1,6 +1,8 @@
 """Tests the MQTT dashboards with real Mosquitto brokers."""
 
 import json
+import re
+import signal
 import subprocess
 import time
 from dataclasses import replace
@@ -15,10 +17,11 @@ from edgekube.api.resource import Key
 from edgekube.lib.aio import cancel_and_wait
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.problems import Problems
-from edgekube.protocol.base import Message
+from edgekube.protocol.base import Message, Rejected
 from edgekube.protocol.mqtt import open_transport
 from edgekube.protocol.options import TransportOptions
 from edgekube.server.app.dashboards.broker import dashboard_broker_options
+from edgekube.server.dashboards.mqtt import publisher
 from edgekube.server.dashboards.mqtt.settings import (
     USER_PREFIX,
 )
@@ -325,8 +328,9 @@ async def test_mqtt_broker_for_dashboards_enforces_the_permissions_of_each_user(
     tasks = [background(each.transport.run()) for each in users]
     reader, operator = users
     await until(reader.is_complete)
-    await reader.send(f"{PI}/reboot")
-    await operator.send("edgekube/farm/node/forged/state")
+    for user, topic in ((reader, f"{PI}/reboot"), (operator, "edgekube/farm/node/forged/state")):
+        with pytest.raises(Rejected):
+            await user.send(topic)
     await operator.send(f"{PI}/cordon", stamped("true"))
     await until(lambda: reader.results and reader.json(f"{PI}/state")["unschedulable"])
     assert [each["command"] for each in reader.results] == ["cordon"] and not any(
@@ -362,17 +366,62 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
     await until(lambda: not any("volume" in each for each in subscriber))
 
 
-async def test_lost_broker_is_a_problem_until_it_returns(
-    subscriber, external_broker, fleet, served, monkeypatch
-):
+@pytest.fixture
+def problems(monkeypatch):
     problems = Problems()
     monkeypatch.setattr(
         "edgekube.server.app.dashboards.mqtt.keep_reporting",
         lambda find, **_: keep_reporting(find, problems, grace_seconds=0, interval_seconds=0.02),
     )
+    return problems
+
+
+async def test_lost_broker_is_a_problem_until_it_returns(
+    subscriber, external_broker, fleet, served, problems
+):
     await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
     await until(lambda: CONFIG in subscriber and not problems.current)
     external_broker.kill()
     await until(lambda: problems.has("MqttFailing"))
     external_broker.start()
     await until(lambda: not problems.current)
+
+
+@pytest.mark.parametrize(
+    ("rules", "cause"),
+    [
+        ("topic read #", "rejects messages to .*: Not authorized"),
+        ("topic readwrite edgekube/#", "rejects messages to homeassistant/.*: Not authorized"),
+        ("topic write #", "commands cannot arrive"),
+    ],
+)
+async def test_account_with_too_few_rights_is_a_problem_until_it_gets_them(
+    fleet, served, problems, background, *, tmp_path, monkeypatch, rules, cause
+):
+    monkeypatch.setattr(publisher, "RIGHTS_RETRY_SECONDS", 0.2)
+
+    def set_rules(own):
+        (tmp_path / "acl").write_text(f"topic readwrite #\nuser edgekube\n{own}\n")
+
+    def has_problem():
+        return any(re.search(cause, each.message) for each in problems.current)
+
+    set_rules(rules)
+    broker = Mosquitto(tmp_path / "mosquitto.conf", config=f"acl_file {tmp_path}/acl\n")
+    try:
+        await fleet.add(NODE.name)
+        subscriber = Subscriber(broker.url)
+        background(subscriber.transport.run())
+        (tmp_path / "password").write_text("secret")
+        login = ("--username=edgekube", f"--password-file={tmp_path}/password")
+        await served.edgekube("mqtt", "add", broker.url, *login, "--allow=cordon", "--wait=0s")
+        await until(has_problem)
+        assert problems.current[0].variant == "Rights"
+        if "edgekube/#" in rules:
+            await until(lambda: f"{PI}/state" in subscriber)
+
+        set_rules("topic readwrite #")
+        broker.process.send_signal(signal.SIGHUP)
+        await until(lambda: subscriber.is_complete() and not problems.current)
+    finally:
+        broker.kill()
