@@ -213,7 +213,9 @@ def _view(
     view = ContainerView(
         container=container,
         role=role,
-        previous=_as_exited(ordered[1]) if len(ordered) > 1 else None,
+        previous=_as_exited(ordered[1], worker_state.start_errors.get(ordered[1].id))
+        if len(ordered) > 1
+        else None,
         older=tuple(ordered[2:]),
         next_attempt=attempt + 1,
     )
@@ -222,14 +224,7 @@ def _view(
     current = ordered[0]
     error = worker_state.start_errors.get(current.id)
     if error is not None and current.phase is not ContainerPhase.RUNNING:
-        current = replace(
-            current,
-            phase=ContainerPhase.EXITED,
-            exit_code=START_ERROR_EXIT_CODE,
-            finished_at=error.at,
-            error=error.message,
-        )
-        return replace(view, current=current, start_error=error)
+        return replace(view, current=_as_exited(current, error), start_error=error)
     earlier_boot = current.labels.get(container_labels.BOOT_ID, observed.boot_id) != observed.boot_id
     lost = earlier_boot and _is_lost(current)
     if lost:
@@ -258,11 +253,19 @@ def _last_seen(reported: core_v1.ContainerStatus | None) -> float:
     return parse_time(state.running.started_at) if state and state.running else 0.0
 
 
-def _as_exited(info: ContainerInfo) -> ContainerInfo:
-    """Mark an earlier run of a container as exited.
+def _as_exited(info: ContainerInfo, start_error: Failure | None) -> ContainerInfo:
+    """Mark a run that could not start, or that a newer run has followed, as exited.
 
-    If a newer run exists, the earlier run must have exited, whatever the runtime reports.
+    The runtime may still report such a run as created.
     """
+    if start_error is not None:
+        return replace(
+            info,
+            phase=ContainerPhase.EXITED,
+            exit_code=START_ERROR_EXIT_CODE,
+            finished_at=start_error.at,
+            error=start_error.message,
+        )
     return (
         info
         if info.phase is ContainerPhase.EXITED

@@ -14,6 +14,7 @@ from edgekube.agent.kubelet.pod import backoff, resize
 from edgekube.agent.kubelet.pod.allocation import NO_RESOURCES, WHOLE_POD, with_granted_resources
 from edgekube.agent.kubelet.pod.container_view import (
     REBOOT_EXIT_CODE,
+    START_ERROR_EXIT_CODE,
     ContainerRole,
     ContainerView,
     PodSnapshot,
@@ -460,7 +461,7 @@ def _terminated(
     return core_v1.ContainerStateTerminated(
         container_id=f"{info.runtime}://{info.id}",
         exit_code=info.exit_code,
-        reason=_reason(info, view),
+        reason=_reason(snapshot, view, info),
         message=message or (REBOOT_MESSAGE if _is_lost(info, view) else ""),
         started_at=format_time(info.started_at) or EPOCH_TIME,
         finished_at=format_time(info.finished_at),
@@ -471,10 +472,10 @@ def _is_lost(info: ContainerInfo, view: ContainerView) -> bool:
     return view.lost and view.current is not None and info.id == view.current.id
 
 
-def _reason(info: ContainerInfo, view: ContainerView) -> str:
+def _reason(snapshot: PodSnapshot, view: ContainerView, info: ContainerInfo) -> str:
     if _is_lost(info, view):
         return "ContainerStatusUnknown"
-    if view.start_error is not None and view.current is not None and info.id == view.current.id:
+    if info.id in snapshot.worker_state.start_errors and info.exit_code == START_ERROR_EXIT_CODE:
         return "StartError"
     if info.oom_killed:
         return "OOMKilled"

@@ -291,6 +291,17 @@ async def test_container_create_error_is_reported_and_retried(harness, pod_facto
     await harness.until(lambda: harness.reporter.last().phase == "Running", seconds=12)
 
 
+async def test_start_error_stays_the_last_state_during_the_next_run(harness, pod_factory):
+    harness.machine.fail("start", ContainerRuntimeError("executable not found"))
+    harness.start()
+    harness.put(pod_factory())
+    await asyncio.sleep(30)
+    status = harness.reporter.last().container_statuses[0]
+    ended = status.last_state.terminated
+    assert status.ready
+    assert (ended.reason, ended.exit_code, ended.message) == ("StartError", 128, "executable not found")
+
+
 async def test_container_start_errors_cause_crash_loop_backoff(harness, pod_factory):
     for _ in range(2):
         harness.machine.fail("start", ContainerRuntimeError("executable not found"))
