@@ -34,7 +34,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.fair_queue import FairQueue
 from edgekube.lib.filesystem.disk_usage import disk_usage
-from edgekube.lib.supervisor import Component, LoopGroup
+from edgekube.lib.supervisor import Component, LoopGroup, current_problems
 
 if TYPE_CHECKING:
     from edgekube.agent.kubelet.local_volumes.disk_images.conversion import Conversion
@@ -182,6 +182,8 @@ class VolumeWorker:
             if isinstance(step, Outcome):
                 self._set_outcome(step, state)
                 break
+            if step is Step.MOUNT and self._outcome.is_active:
+                self._report_failed_image()
             if step is not Step.ADOPT:
                 self._outcome = Outcome("Pending", self._outcome.message)
                 await self._update_tasks(group)
@@ -198,6 +200,14 @@ class VolumeWorker:
         if has_obsolete_copies(handle.volume.spec, handle.placement, disk=state):
             await self._discard_copies()
         await self._clean_up_conversion(state)
+
+    def _report_failed_image(self) -> None:
+        spec = self.handle.volume.spec
+        current_problems().repaired(
+            "VolumeRemounted",
+            f"The disk image of the claim {spec.claim_namespace}/{spec.claim_name} has failed, for example "
+            "on a full disk. Its pods restart, and writes that were not synced may be lost.",
+        )
 
     async def _clean_up_conversion(self, state: DiskState) -> None:
         handle = self.handle

@@ -49,3 +49,24 @@ async def test_free_space_of_a_primary_keeps_following_its_disk(node):
     node.images.match_free_space = roots.append
     await asyncio.sleep(60)
     assert roots == [node.images.mount(node.private / "image")] * 2
+
+
+async def test_owner_learns_that_an_image_has_failed_under_its_pods(node):
+    await start_with_data(node, isProtected=True)
+    assert not node.harness.loop_failures.has_repairs
+    node.directory.unlink()
+    node.handles["Primary"].request_check()
+    await asyncio.sleep(60)
+    (repair,) = node.harness.loop_failures.take_repairs()
+    assert repair.reason == "VolumeRemounted"
+    assert "not synced may be lost" in repair.message
+    assert node.running()
+
+    await node.harness.stop()
+    node.harness.machine.power_off()
+    node.directory.unlink()
+    node.harness.board.set_facts(boot_id="next")
+    node.harness.start()
+    await asyncio.sleep(60)
+    assert node.running()
+    assert not node.harness.loop_failures.has_repairs, "each boot mounts the image"
