@@ -1,5 +1,7 @@
 """Reports the listening sockets of a ready pod, but only if a Service or a host port leads to a closed port.
 
+A port whose app does not accept the waiting connections is reported too.
+
 The sockets are read from /proc/PID/net (see proc_net(5)), so the pod receives no connection. The server
 decides whether a closed port is a problem.
 """
@@ -8,13 +10,14 @@ import asyncio
 import contextlib
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.api.edge.listeners import (
     FIRST_EPHEMERAL_PORT,
     IPV4_ONLY,
+    NOT_ACCEPTING,
     Listener,
     host_port_targets,
     targets_of,
@@ -27,10 +30,19 @@ RECHECK_ROUNDS = 4
 """The number of intervals after which a pod whose state has settled is examined again."""
 STARTUP_ROUNDS = 7
 """The number of intervals that a pod gets to open its first port. Without a probe, it is ready at once."""
+HANGING_ROUNDS = 3
+"""The number of intervals after which a connection that is still waiting shows that its app hangs."""
 MAX_SOCKETS = 256
 MAX_UNLISTED = 10
+MAX_CONNECTIONS = 2000
+_LISTEN = "0A"
+_OPEN = ("01", "08")
+"""The states ESTABLISHED and CLOSE_WAIT, in which a connection has no inode until it is accepted."""
 _LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
 """Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
+
+Waiting = dict[tuple[int, str], int]
+"""The number of intervals for which each connection has waited, by its port and its client."""
 
 
 def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
@@ -46,7 +58,7 @@ def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
         with (folder / name).open(encoding="ascii") as table:
             for count, line in enumerate(itertools.islice(table, 1, None)):
                 _, local, _, state, _ = line.split(maxsplit=4)
-                if name.startswith("tcp") and state != "0A":
+                if name.startswith("tcp") and state != _LISTEN:
                     break  # The kernel lists the listening sockets before the connections.
                 if count == MAX_SOCKETS:
                     raise OSError(f"{table.name} has too many sockets")
@@ -54,19 +66,42 @@ def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
                 yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
 
 
+def read_waiting(folder: Path, ports: Container[int]) -> Iterator[tuple[int, str]]:
+    """Yield the port and the client of TCP connections that no app has accepted yet.
+
+    Raises:
+        OSError: The process has exited.
+    """
+    for path in filter(Path.exists, (folder / "tcp", folder / "tcp6")):
+        has_queue = False
+        with path.open(encoding="ascii") as table:
+            for line in itertools.islice(table, 1, MAX_CONNECTIONS):
+                _, local, client, state, queues, _, _, _, _, inode, _ = line.split(maxsplit=10)
+                port = int(local.partition(":")[2], 16)
+                if state == _LISTEN:
+                    has_queue |= port in ports and int(queues.partition(":")[2], 16) > 0
+                elif not has_queue:
+                    break
+                elif port in ports and state in _OPEN and inode == "0":
+                    yield port, client
+
+
 def describe(
-    targets: set[Listener | None], sockets: set[Listener], *, ipv4_only: set[Listener]
+    targets: set[Listener | None], sockets: set[Listener], *, notes: Mapping[Listener, str]
 ) -> str | None:
-    """Return the message of the pod's condition, or None if all targets of its Services are open."""
+    """Return the message of the pod's condition, or None if all targets of its Services work.
+
+    `notes` holds the text that follows an open socket with a fault.
+    """
     sockets = sockets | {each for each in targets if each and each.protocol == "SCTP"}  # They are not read.
-    if targets <= sockets and not ipv4_only:
+    if targets <= sockets and not notes:
         return None
     # The sockets of UDP clients come and go, and each change of the message costs a write.
     others = (
         each for each in sockets - targets if each.protocol == "TCP" or each.port < FIRST_EPHEMERAL_PORT
     )
     listed = [*sorted(sockets & targets), *sorted(others)[:MAX_UNLISTED]]
-    return ", ".join(f"{each}{IPV4_ONLY if each in ipv4_only else ''}" for each in listed)
+    return ", ".join(f"{each}{notes.get(each, '')}" for each in listed)
 
 
 def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Listener | None]:
@@ -81,7 +116,12 @@ def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Liste
     return set(targets_of(ports, pod))
 
 
-def _examine(worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None]) -> str | None:
+def _examine(
+    worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None], waiting: Waiting
+) -> str | None:
+    """Return the message of a pod's condition, and update `waiting`."""
+    earlier = dict(waiting)
+    waiting.clear()
     pod = worker.pod
     attachment = worker.state.attachment
     for pid in worker.pids if targets and worker.ready else ():
@@ -92,7 +132,13 @@ def _examine(worker: PodWorker, targets: set[Listener | None], *, ipv6: set[List
                 if pod.spec.runtime_class_name and not sockets:
                     return None  # The runtime may have its own network stack.
                 ipv4_only = (sockets & ipv6).difference(read_listeners(folder, ipv4=False) if ipv6 else ())
-                return describe(targets, sockets, ipv4_only=ipv4_only)
+                notes = dict.fromkeys(ipv4_only, IPV4_ONLY)
+                ports = {each.port for each in sockets & targets if each.protocol == "TCP"}
+                for port, client in read_waiting(folder, ports):
+                    waiting[port, client] = earlier.get((port, client), -1) + 1
+                    if waiting[port, client] >= HANGING_ROUNDS:
+                        notes[Listener(port, "TCP")] = NOT_ACCEPTING
+                return describe(targets, sockets, notes=notes)
     return None
 
 
@@ -100,19 +146,21 @@ async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterab
     """Keep the condition PORT_CLOSED of all pods up to date, until canceled."""
     closed_rounds: dict[str, int] = {}
     started: dict[str, tuple[int, ...]] = {}  # The processes of each pod when it last had an open port.
+    waiting: dict[str, Waiting] = {}
     for number in itertools.count():
         await asyncio.sleep(INTERVAL_SECONDS)
         previous = closed_rounds
         closed_rounds = {}
         started = {uid: pids for uid, pids in started.items() if uid in previous}
+        waiting = {uid: connections for uid, connections in waiting.items() if connections and uid in workers}
         for uid, worker in tuple(workers.items()):
-            is_settled = uid in previous and not 0 < previous[uid] <= STARTUP_ROUNDS
+            is_settled = uid in previous and uid not in waiting and not 0 < previous[uid] <= STARTUP_ROUNDS
             if is_settled and number % RECHECK_ROUNDS:
                 closed_rounds[uid] = previous[uid]
                 continue
             targets = _targets(worker.pod, services) | host_port_targets(worker.pod)
             ipv6 = _targets(worker.pod, (each for each in services if each.spec.ip_families == ("IPv6",)))
-            message = _examine(worker, targets, ipv6=ipv6)
+            message = _examine(worker, targets, ipv6=ipv6, waiting=waiting.setdefault(uid, {}))
             rounds = 0 if message is None else previous.get(uid, 0) + 1
             if worker.ready:
                 closed_rounds[uid] = rounds
@@ -121,6 +169,6 @@ async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterab
             if (message and is_alone) or (targets and message is None):
                 started[uid] = tuple(worker.pids)
             has_started = started.get(uid) == tuple(worker.pids)
-            if message is None or rounds > (1 if has_started else STARTUP_ROUNDS):
+            if message is None or NOT_ACCEPTING in message or rounds > (1 if has_started else STARTUP_ROUNDS):
                 worker.set_listeners(message)
             await asyncio.sleep(0)

@@ -10,6 +10,8 @@ PORT_CLOSED = "edgekube.io/PortClosed"
 """The pod condition whose message lists the listening sockets, as in `80/TCP, 127.0.0.1:9000/TCP`."""
 IPV4_ONLY = " (IPv4 only)"
 """Follows a socket in that message if a Service that has only IPv6 leads to it."""
+NOT_ACCEPTING = " (not accepting)"
+"""Follows a socket in that message if the app leaves a connection waiting, because it hangs."""
 FIRST_EPHEMERAL_PORT = 32768
 
 

@@ -112,6 +112,7 @@ class ObjectChecks:
             SERVICES, network_policies.check_exposure, PODS, NETWORK_POLICIES, INGRESSES, INGRESS_CLASSES
         )
         yield each(SERVICES, references.check_external_name)
+        yield each(PODS, services.check_accepting)
         yield each(PODS, services.check_host_ports)
         yield each(
             PODS,

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from edgekube.api.edge.dns import DNS_NAMESPACE
 from edgekube.api.edge.listeners import (
     IPV4_ONLY,
+    NOT_ACCEPTING,
     PORT_CLOSED,
     Listener,
     host_port_targets,
@@ -29,7 +30,7 @@ from edgekube.api.types import core_v1, networking_v1
 from edgekube.lib.problems import Problem, Subject
 from edgekube.server.checks.cluster import Cluster
 from edgekube.server.checks.intent import is_generated, is_typo, nearly_has_labels
-from edgekube.server.health.pod_failures import service_selects, workload_of
+from edgekube.server.health.pod_failures import not_ready_since, service_selects, workload_of
 from edgekube.server.health.scheduling_failures import selection_failure
 from edgekube.server.ingress.plan import backends_of
 
@@ -316,6 +317,22 @@ def _port_patch(
     if socket.is_loopback or len(owners) > 1 or (_is_exposed(service, cluster) and not is_meant):
         return ""
     return json_patch(f"{path}/targetPort", socket.port) if socket.protocol == port.protocol else ""
+
+
+def check_accepting(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:
+    """Yield a problem if a pod's node has reported that its app leaves connections waiting."""
+    report = find_condition(pod.status.conditions, PORT_CLOSED)
+    if report and NOT_ACCEPTING in report.message and not not_ready_since(pod):
+        hanging = parse_listeners(
+            " ".join(each for each in report.message.split(", ") if NOT_ACCEPTING in each)
+        )
+        yield Problem(
+            subject=workload_of(pod),
+            reason="AppNotAccepting",
+            message=f"Pod {pod.metadata.name} leaves the connections to {_listed(hanging)} waiting.",
+            values={"pod": pod.metadata.name},
+            nodes=(pod.spec.node_name,),
+        )
 
 
 def check_host_ports(pod: core_v1.Pod, _cluster: Cluster) -> Iterator[Problem]:

@@ -366,6 +366,14 @@ NETWORK = (
         fix=(deployment(),),
     ),
     Case(
+        "hanging",
+        "AppNotAccepting",
+        names="8080/TCP",
+        fault=(deployment(f"({SERVE}) & sleep 1; kill -STOP $!; wait"),),
+        fix=(deployment(),),
+        needs_request=True,
+    ),
+    Case(
         "deny-all",
         "ServiceBlockedByPolicy",
         kind="Service",

@@ -111,6 +111,12 @@ ENTRIES = {
         command=_EDIT,
         docs=_SERVICE,
     ),
+    "AppNotAccepting": Entry(
+        summary="hangs and does not accept connections",
+        remedy="Add a livenessProbe, which restarts such an app automatically. To restart it now, run:",
+        command="kubectl -n {namespace} delete pod {pod}",
+        docs=_SERVICE,
+    ),
     "HostPortClosed": Entry(
         summary="has a hostPort that leads to a closed port",
         remedy="Make the app listen on 0.0.0.0, and set containerPort to its port:",

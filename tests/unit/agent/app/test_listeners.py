@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -69,4 +70,40 @@ def test_pod_with_a_runtime_class_is_checked_if_the_kernel_has_its_sockets(monke
     monkeypatch.setattr("edgekube.agent.app.listeners.read_listeners", lambda _folder: sockets)
     pod = core_v1.Pod(spec=core_v1.PodSpec(containers=(), runtime_class_name="safe"))
     worker = SimpleNamespace(pod=pod, state=SimpleNamespace(attachment=None), pids=[os.getpid()], ready=True)
-    assert _examine(worker, {Listener(80, "TCP")}, ipv6=set()) == expected
+    assert _examine(worker, {Listener(80, "TCP")}, ipv6=set(), waiting={}) == expected
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("has_client_left", [False, True])
+async def test_port_is_reported_only_while_the_same_connection_keeps_waiting(monkeypatch, has_client_left):
+    reports = [None]
+    with socket.create_server(("127.0.0.1", 0)) as app:
+        port = app.getsockname()[1]
+        monkeypatch.setattr(
+            "edgekube.agent.app.listeners.read_listeners", lambda *_, **__: [Listener(port, "TCP")]
+        )
+        container = core_v1.Container(
+            name="web", ports=(core_v1.ContainerPort(container_port=port, host_port=80),)
+        )
+        worker = SimpleNamespace(
+            pod=core_v1.Pod(spec=core_v1.PodSpec(containers=(container,))),
+            state=SimpleNamespace(attachment=None),
+            pids=[os.getpid()],
+            ready=True,
+            set_listeners=reports.append,
+        )
+        async with tasks_of(report_closed_ports({"uid": worker}, ())):
+            for _ in range(10):
+                with socket.create_connection(("127.0.0.1", port)):
+                    await asyncio.sleep(15)
+                app.accept()[0].close()
+            assert set(reports) == {None}, "a busy app accepts each connection in the end"
+
+            with socket.create_connection(("127.0.0.1", port)) as client:
+                if has_client_left:
+                    client.close()
+                await asyncio.sleep(80)
+                assert f"{port}/TCP (not accepting)" in reports[-1].split(", ")
+                app.accept()[0].close()
+            await asyncio.sleep(40)
+            assert reports[-1] is None

@@ -310,6 +310,7 @@ CASES = {
     "headless": ("ServiceTargetOnLoopback", "", pod("127.0.0.1:80/TCP"), service(clusterIP="None")),
     "metrics": ("", "", pod("80/TCP"), service(), service(9090, meta={"name": "metrics", **HELM})),
     "chart-typo": ("ServiceSelectsNoPod", "app=web", pod(), service(meta=HELM, selector={"app": "wbe"})),
+    "hanging": ("AppNotAccepting", "80/TCP", pod("80/TCP (not accepting), 81/TCP"), service()),
     "host-port": ("HostPortClosed", "90/TCP", pod_with("90/TCP", containers=HOST_PORT)),
     "alias": ("", "", *APP, alias("web.alias")),
     "alias-typo": ("ExternalNameWrong", "did you mean web.alias", alias("wbe.alias")),
