@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import itertools
 import re
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from edgekube.agent.kubelet.pod.worker import PodWorker
 from edgekube.api.edge.listeners import (
@@ -31,7 +33,7 @@ RECHECK_ROUNDS = 4
 STARTUP_ROUNDS = 7
 """The number of intervals that a pod gets to open its first port. Without a probe, it is ready at once."""
 HANGING_ROUNDS = 3
-"""The number of intervals after which a connection that is still waiting shows that its app hangs."""
+"""The number of intervals for which an app may accept none of its waiting connections."""
 MAX_SOCKETS = 256
 MAX_UNLISTED = 10
 MAX_CONNECTIONS = 2000
@@ -41,8 +43,25 @@ _OPEN = ("01", "08")
 _LOOPBACK = r"(0{16}FFFF0000)?.{6}7F|0{24}01000000"
 """Matches 127.0.0.0/8, also in its IPv6 form, and ::1. The kernel prints little-endian 32-bit words."""
 
-Waiting = dict[tuple[int, str], int]
-"""The number of intervals for which each connection has waited, by its port and its client."""
+
+class AcceptQueue(NamedTuple):
+    """The connections to one TCP port that the kernel has completed, and that the app has not accepted.
+
+    Attributes:
+        length: Their number, including those that the client has reset.
+        clients: The addresses of the others.
+        stalled_rounds: The number of intervals in which the app has accepted none.
+    """
+
+    length: int
+    clients: frozenset[str] = frozenset()
+    stalled_rounds: int = 0
+
+    def after(self, earlier: "AcceptQueue | None") -> "AcceptQueue":
+        """Return this queue with its `stalled_rounds`, given the queue of one interval earlier."""
+        if earlier is None or earlier.length + len(self.clients - earlier.clients) > self.length:
+            return self
+        return self._replace(stalled_rounds=earlier.stalled_rounds + 1)
 
 
 def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
@@ -66,24 +85,28 @@ def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
                 yield Listener(int(port, 16), name[:3].upper(), bool(re.fullmatch(_LOOPBACK, address)))
 
 
-def read_waiting(folder: Path, ports: Container[int]) -> Iterator[tuple[int, str]]:
-    """Yield the port and the client of TCP connections that no app has accepted yet.
+def read_queues(folder: Path, ports: Container[int]) -> dict[int, AcceptQueue]:
+    """Return the queues of these ports that are not empty. A pod with too many connections gets none.
 
     Raises:
         OSError: The process has exited.
     """
+    lengths: Counter[int] = Counter()
+    clients: defaultdict[int, set[str]] = defaultdict(set)
     for path in filter(Path.exists, (folder / "tcp", folder / "tcp6")):
-        has_queue = False
         with path.open(encoding="ascii") as table:
-            for line in itertools.islice(table, 1, MAX_CONNECTIONS):
+            for count, line in enumerate(itertools.islice(table, 1, None)):
                 _, local, client, state, queues, _, _, _, _, inode, _ = line.split(maxsplit=10)
                 port = int(local.partition(":")[2], 16)
+                if count == MAX_CONNECTIONS:
+                    return {}
                 if state == _LISTEN:
-                    has_queue |= port in ports and int(queues.partition(":")[2], 16) > 0
-                elif not has_queue:
+                    lengths[port] += int(queues.partition(":")[2], 16) if port in ports else 0
+                elif not lengths.total():
                     break
-                elif port in ports and state in _OPEN and inode == "0":
-                    yield port, client
+                elif state in _OPEN and inode == "0":
+                    clients[port].add(client)
+    return {port: AcceptQueue(length, frozenset(clients[port])) for port, length in lengths.items() if length}
 
 
 def describe(
@@ -117,9 +140,13 @@ def _targets(pod: core_v1.Pod, services: Iterable[core_v1.Service]) -> set[Liste
 
 
 def _examine(
-    worker: PodWorker, targets: set[Listener | None], *, ipv6: set[Listener | None], waiting: Waiting
+    worker: PodWorker,
+    targets: set[Listener | None],
+    *,
+    ipv6: set[Listener | None],
+    waiting: dict[int, AcceptQueue],
 ) -> str | None:
-    """Return the message of a pod's condition, and update `waiting`."""
+    """Return the message of a pod's condition, and update its queues in `waiting`."""
     earlier = dict(waiting)
     waiting.clear()
     pod = worker.pod
@@ -134,9 +161,9 @@ def _examine(
                 ipv4_only = (sockets & ipv6).difference(read_listeners(folder, ipv4=False) if ipv6 else ())
                 notes = dict.fromkeys(ipv4_only, IPV4_ONLY)
                 ports = {each.port for each in sockets & targets if each.protocol == "TCP"}
-                for port, client in read_waiting(folder, ports):
-                    waiting[port, client] = earlier.get((port, client), -1) + 1
-                    if waiting[port, client] >= HANGING_ROUNDS:
+                for port, queue in read_queues(folder, ports).items():
+                    waiting[port] = queue.after(earlier.get(port))
+                    if waiting[port].stalled_rounds >= HANGING_ROUNDS:
                         notes[Listener(port, "TCP")] = NOT_ACCEPTING
                 return describe(targets, sockets, notes=notes)
     return None
@@ -146,13 +173,13 @@ async def report_closed_ports(workers: Mapping[str, PodWorker], services: Iterab
     """Keep the condition PORT_CLOSED of all pods up to date, until canceled."""
     closed_rounds: dict[str, int] = {}
     started: dict[str, tuple[int, ...]] = {}  # The processes of each pod when it last had an open port.
-    waiting: dict[str, Waiting] = {}
+    waiting: dict[str, dict[int, AcceptQueue]] = {}
     for number in itertools.count():
         await asyncio.sleep(INTERVAL_SECONDS)
         previous = closed_rounds
         closed_rounds = {}
         started = {uid: pids for uid, pids in started.items() if uid in previous}
-        waiting = {uid: connections for uid, connections in waiting.items() if connections and uid in workers}
+        waiting = {uid: queues for uid, queues in waiting.items() if queues and uid in workers}
         for uid, worker in tuple(workers.items()):
             is_settled = uid in previous and uid not in waiting and not 0 < previous[uid] <= STARTUP_ROUNDS
             if is_settled and number % RECHECK_ROUNDS:

@@ -11,7 +11,7 @@ PORT_CLOSED = "edgekube.io/PortClosed"
 IPV4_ONLY = " (IPv4 only)"
 """Follows a socket in that message if a Service that has only IPv6 leads to it."""
 NOT_ACCEPTING = " (not accepting)"
-"""Follows a socket in that message if the app leaves a connection waiting, because it hangs."""
+"""Follows a socket in that message if the app accepts none of the waiting connections."""
 FIRST_EPHEMERAL_PORT = 32768
 
 

@@ -112,8 +112,9 @@ ENTRIES = {
         docs=_SERVICE,
     ),
     "AppNotAccepting": Entry(
-        summary="hangs and does not accept connections",
-        remedy="Add a livenessProbe, which restarts such an app automatically. To restart it now, run:",
+        summary="does not accept connections",
+        remedy="If the app is still starting, wait, and add a readinessProbe that sends a request. "
+        "If it hangs, add a livenessProbe, and restart it:",
         command="kubectl -n {namespace} delete pod {pod}",
         docs=_SERVICE,
     ),

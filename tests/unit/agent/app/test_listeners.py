@@ -3,6 +3,8 @@
 import asyncio
 import os
 import socket
+import struct
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -73,12 +75,12 @@ def test_pod_with_a_runtime_class_is_checked_if_the_kernel_has_its_sockets(monke
     assert _examine(worker, {Listener(80, "TCP")}, ipv6=set(), waiting={}) == expected
 
 
-@pytest.mark.looptime
-@pytest.mark.parametrize("has_client_left", [False, True])
-async def test_port_is_reported_only_while_the_same_connection_keeps_waiting(monkeypatch, has_client_left):
+@pytest.fixture
+def app(monkeypatch):
+    """Yield a real listening socket that stands in for a pod's, the reports, and the check."""
     reports = [None]
-    with socket.create_server(("127.0.0.1", 0)) as app:
-        port = app.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         monkeypatch.setattr(
             "edgekube.agent.app.listeners.read_listeners", lambda *_, **__: [Listener(port, "TCP")]
         )
@@ -92,18 +94,34 @@ async def test_port_is_reported_only_while_the_same_connection_keeps_waiting(mon
             ready=True,
             set_listeners=reports.append,
         )
-        async with tasks_of(report_closed_ports({"uid": worker}, ())):
-            for _ in range(10):
-                with socket.create_connection(("127.0.0.1", port)):
-                    await asyncio.sleep(15)
-                app.accept()[0].close()
-            assert set(reports) == {None}, "a busy app accepts each connection in the end"
+        yield listener, reports, partial(report_closed_ports, {"uid": worker}, ())
 
-            with socket.create_connection(("127.0.0.1", port)) as client:
-                if has_client_left:
-                    client.close()
-                await asyncio.sleep(80)
-                assert f"{port}/TCP (not accepting)" in reports[-1].split(", ")
-                app.accept()[0].close()
-            await asyncio.sleep(40)
-            assert reports[-1] is None
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("waiting_count", [1, 10])
+async def test_busy_app_is_not_reported_however_long_its_clients_wait(app, waiting_count):
+    listener, reports, check = app
+    async with tasks_of(check()):
+        for number in range(30):
+            socket.create_connection(listener.getsockname()).close()
+            if number >= waiting_count:
+                listener.accept()[0].close()
+            await asyncio.sleep(15 if number >= waiting_count else 0)
+    assert set(reports) == {None}
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("client_end", ["waits", "closes", "resets"])
+async def test_app_is_reported_while_it_leaves_a_connection_waiting(app, client_end):
+    listener, reports, check = app
+    async with tasks_of(check()):
+        with socket.create_connection(listener.getsockname()) as client:
+            if client_end == "resets":
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            if client_end != "waits":
+                client.close()
+            await asyncio.sleep(80)
+            assert reports[-1] == f"{listener.getsockname()[1]}/TCP (not accepting)"
+            listener.accept()[0].close()
+        await asyncio.sleep(40)
+        assert reports[-1] is None
