@@ -12,7 +12,11 @@ from contextlib import closing
 import pytest
 
 from edgekube.agent.app.health import find_full_conntrack
-from edgekube.agent.network.routing.blocking_chains import find_blocking_chains, sample_packets
+from edgekube.agent.network.routing.blocking_chains import (
+    find_blocking_chains,
+    sample_lan_packets,
+    sample_packets,
+)
 from edgekube.host.network.base import ForwardingRule, Frontend
 from edgekube.host.network.firewall.linux import LinuxFirewall
 from edgekube.host.network.foreign_rules import Field, Hook, Match, Rule, Verdict
@@ -268,6 +272,50 @@ async def test_rule_for_other_traffic_never_hides_a_chain_that_drops_pod_traffic
     paste(problems[0].command)
     assert await firewall.check() == ()
     assert names(node.ask(target, pod=0)) == {"pod-1": 1}
+
+
+async def test_chain_that_trusts_only_pods_is_reported_for_each_other_kind_of_traffic(node):
+    chain = "chain {0} {{ type filter hook {0} priority 0; policy drop; ip saddr 10.244.0.0/16 accept; }}\n"
+    load(f"table inet mine {{\n{''.join(map(chain.format, ('forward', 'input', 'output')))}}}")
+    assert await blocking_chains(*IPV4_PACKETS) == {}
+    packets = sample_lan_packets("10.244.1.2", "192.0.2.1", lan="eth0", peer="192.0.2.2", ingress_ports=(80,))
+    assert await blocking_chains(*packets) == {
+        ("mine", "forward"): ("traffic to NodePorts", "traffic from other nodes to pods"),
+        ("mine", "input"): ("TCP port 80 of the ingress",),
+        ("mine", "output"): ("traffic to the pods of other nodes",),
+    }
+    # A node connects to its own pods from their gateway's address.
+    target = Frontend(node.pods[1].address, TCP, 8080)
+    assert names(node.ask(target)) == {"pod-1": 1}
+    node.nft("flush", "chain", "inet", "mine", "output")
+    assert await blocking_chains(*IPV4_PACKETS) == {
+        ("mine", "output"): ("traffic from this node to its pods",)
+    }
+    with pytest.raises((TimeoutError, PermissionError)):
+        node.ask(target, timeout=0.05)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "flags dormant; chain forward { type filter hook forward priority 0; policy drop; }",
+        "chain forward { type filter hook forward priority 0; limit rate 100/second return; drop; }",
+        "chain forward { type filter hook forward priority 0; limit rate over 100/second drop; }",
+    ],
+)
+async def test_firewall_that_drops_no_ordinary_traffic_is_no_problem(node, body):
+    load(f"table inet mine {{ {body}\n}}")
+    assert await FirewallUnderTest().check() == ()
+    assert names(node.ask(Frontend(node.pods[1].address, TCP, 8080), pod=0)) == {"pod-1": 1}
+
+
+async def test_rule_with_several_sets_is_not_expanded_into_all_combinations(node):
+    addresses = ", ".join(f"192.0.2.{number}" for number in range(0, 120, 2))
+    condition = f"ip saddr {{ {addresses} }} ip daddr {{ {addresses} }}"
+    load(OWN_FIREWALL.format(large="192.0.2.1", condition=condition))
+    (chain,) = await LinuxFirewall().chains()
+    assert len(chain.rules) < 100
+    assert set(await blocking_chains(*IPV4_PACKETS)) == {("mine", "forward")}
 
 
 async def test_conntrack_timeout_for_half_closed_connections_is_one_hour(node):

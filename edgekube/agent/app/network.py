@@ -17,7 +17,8 @@ from edgekube.agent.kubelet.kubelet import Kubelet
 from edgekube.agent.network.routing.blocking_chains import (
     SamplePacket,
     sample_kubelet_packet,
-    sample_node_packet,
+    sample_lan_packets,
+    sample_node_packets,
     sample_packets,
 )
 from edgekube.agent.network.routing.peers import plan_peers
@@ -34,6 +35,7 @@ from edgekube.host.board.interfaces import lan_interfaces
 from edgekube.host.network import vxlan
 from edgekube.host.network.base import NetworkError, NodeAddress
 from edgekube.host.network.config import NodeNetworkConfig
+from edgekube.host.network.foreign_rules import ClusterTraffic
 from edgekube.host.network.netlink.host_addresses import LinuxHostAddresses
 from edgekube.host.network.nftables import uplink_counter
 from edgekube.host.network.node_address import (
@@ -159,7 +161,7 @@ class NodeNetwork:
             except NetworkError:
                 await asyncio.sleep(_RETRY_SECONDS)
 
-    async def sample_packets(self) -> list[SamplePacket]:
+    async def sample_packets(self, traffic: ClusterTraffic) -> list[SamplePacket]:
         """Return examples of the network packets that pods send and receive.
 
         They are used to check that no other program's firewall rules block pod traffic.
@@ -178,17 +180,18 @@ class NodeNetwork:
             for probe in sample_packets(pod, dns if (":" in dns) == (":" in pod) else "", lan=lan)
         ]
         table = plan_peers(self._cache.nodes, self._name)
-        if table.own and self._options.kubelet_port:
-            packets += [
-                sample_kubelet_packet(pod, table.own, port=self._options.kubelet_port)
-                for pod in pods
-                if (":" in pod) == (":" in table.own)
-            ]
-        port = _NODE_PORTS.get(self._network.config.mode)
-        peer = min((peer.address for peer in table.peers.values()), default="")
-        if port and peer and table.own and (":" in peer) == (":" in table.own):
-            interface = next((item.interface for item in addresses if item.address == table.own), lan)
-            packets.append(sample_node_packet(peer, table.own, lan=interface, port=port))
+        node = table.own
+        pod = next((each for each in pods if (":" in each) == (":" in node)), "")
+        if not (node and pod):
+            return packets
+        lan = next((item.interface for item in addresses if item.address == node), lan)
+        peers = (each.address for each in table.peers.values() if (":" in each.address) == (":" in node))
+        peer = min(peers, default="")
+        packets += sample_lan_packets(pod, node, lan=lan, peer=peer, ingress_ports=traffic.ingress_ports)
+        if self._options.kubelet_port:
+            packets.append(sample_kubelet_packet(pod, node, port=self._options.kubelet_port))
+        if peer and (port := _NODE_PORTS.get(self._network.config.mode)):
+            packets += sample_node_packets(peer, node, lan=lan, port=port)
         return packets
 
     async def bytes_beyond_lan(self, interface: str) -> Mapping[str, int]:

@@ -23,7 +23,7 @@ class FirewallUnderTest:
         async def traffic():
             return self.traffic
 
-        async def packets():
+        async def packets(_traffic):
             return sample_packets(dialect.at("10.244.1.2"), dialect.at("10.96.0.10"))
 
         self._problems = Problems()

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from edgekube.api.edge.dns import DNS_LISTEN_PORT
 from edgekube.host.network.foreign_rules import CLUSTER_MARK, Chain, Field, Hook, Match, Rule, Verdict
@@ -20,6 +21,10 @@ _DNAT = (0x20).to_bytes(4, "little")
 """The conntrack status of a connection whose destination was translated."""
 _MAX_JUMP_DEPTH = 16
 """The maximum depth of jumps that the kernel allows."""
+_POD = "ek0af40002"
+_OTHER = "ek0af40003"
+_PORT = 34567
+"""An arbitrary port that no firewall is likely to have a rule for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,66 +61,54 @@ def sample_packets(pod: str, dns: str, *, lan: str = "eth0") -> list[SamplePacke
         dns: The IP address of the node's DNS server, or "" to omit the DNS query.
         lan: The name of the interface that leads to other machines.
     """
-    family = "ip6" if ":" in pod else "ip"
-    pod_address = _packed(pod)
-    peer_address = _packed(_next_address(pod))
-
-    def packet(
-        source: bytes, target: bytes, interfaces: tuple[str, str], *, protocol: int, port: int
-    ) -> dict[Field, bytes]:
-        return {
-            Field.SOURCE: source,
-            Field.DESTINATION: target,
-            Field.IN: _name(interfaces[0]),
-            Field.OUT: _name(interfaces[1]),
-            Field.PROTOCOL: bytes([protocol]),
-            **_ports(port),
-            Field.PACKET_TYPE: bytes([socket.PACKET_HOST]),
-            Field.FAMILY: bytes([10 if family == "ip6" else 2]),
-            Field.STATE: _NEW,
-            Field.STATUS: bytes(4),
-            Field.MARK: CLUSTER_MARK.to_bytes(4, sys.byteorder),
-        }
-
+    own = _End(pod, _POD)
+    peer = str(ip_address(pod) + 1)
+    gateway = str(ip_address(pod) - 1)
     packets = [
-        SamplePacket(
-            "traffic from pods",
-            Hook.FORWARD,
-            family,
-            packet(pod_address, peer_address, (_POD, lan), protocol=6, port=_PORT),
-        ),
-        SamplePacket(
-            "traffic to pods",
-            Hook.FORWARD,
-            family,
-            packet(peer_address, pod_address, (lan, _POD), protocol=6, port=_PORT),
-        ),
-        SamplePacket(
-            "traffic between pods on this node",
-            Hook.FORWARD,
-            family,
-            packet(pod_address, peer_address, (_POD, _OTHER), protocol=6, port=_PORT),
-        ),
+        _sample("traffic from pods", (own, _End(peer, lan))),
+        _sample("traffic to pods", (_End(peer, lan), own)),
+        _sample("traffic between pods on this node", (own, _End(peer, _OTHER))),
+        _sample("traffic from this node to its pods", (_End(gateway), own)),
     ]
     if dns:
-        dns_query = packet(pod_address, _packed(dns), (_POD, ""), protocol=17, port=DNS_LISTEN_PORT)
-        dns_query[Field.STATUS] = _DNAT
-        packets.append(SamplePacket("DNS queries from pods", Hook.INPUT, family, dns_query))
+        ends = (own, _End(dns))
+        packets.append(_sample("DNS queries from pods", ends, udp_port=DNS_LISTEN_PORT, is_translated=True))
     return packets
 
 
-def sample_node_packet(source: str, target: str, *, lan: str, port: int) -> SamplePacket:
-    """Build the UDP packet that the node at `source` sends to `port` of this node at `target`."""
-    template = sample_packets(source, "", lan=lan)[0]
-    fields = {
-        **template.fields,
-        Field.DESTINATION: _packed(target),
-        Field.IN: _name(lan),
-        Field.OUT: _name(""),
-        Field.PROTOCOL: bytes([17]),
-        **_ports(port),
-    }
-    return SamplePacket(f"UDP port {port} from other nodes", Hook.INPUT, template.family, fields)
+def sample_lan_packets(
+    pod: str, node: str, *, lan: str, peer: str, ingress_ports: Iterable[int]
+) -> list[SamplePacket]:
+    """Build sample packets for the traffic that reaches a pod or the ingress from outside the pod network.
+
+    Args:
+        pod: The IP address of a pod on this node.
+        node: The IP address of this node, which also stands for the clients on its LAN.
+        lan: The name of the interface that has this address.
+        peer: The IP address of another node, or "" if there is none.
+        ingress_ports: The TCP ports on which the built-in ingress listens here.
+    """
+    own = _End(pod, _POD)
+    client = _End(node, lan)
+    packets = [
+        _sample("traffic to NodePorts", (client, own), is_translated=True),
+        *(
+            _sample(f"TCP port {port} of the ingress", (client, _End(node)), tcp_port=port)
+            for port in sorted(ingress_ports)
+        ),
+    ]
+    if peer:
+        packets.append(_sample("traffic from other nodes to pods", (_End(peer, lan), own)))
+        packets.append(_sample("traffic to the pods of other nodes", (_End(node), _End(pod, lan))))
+    return packets
+
+
+def sample_node_packets(peer: str, node: str, *, lan: str, port: int) -> list[SamplePacket]:
+    """Build the UDP packets that this node and the node at `peer` send to `port` of each other."""
+    return [
+        _sample(f"UDP port {port} from other nodes", (_End(peer, lan), _End(node)), udp_port=port),
+        _sample(f"UDP port {port} to other nodes", (_End(node), _End(peer, lan)), udp_port=port),
+    ]
 
 
 def sample_kubelet_packet(pod: str, node: str, *, port: int) -> SamplePacket:
@@ -124,20 +117,46 @@ def sample_kubelet_packet(pod: str, node: str, *, port: int) -> SamplePacket:
     The destination is not translated. firewalld accepts all translated connections, so a DNS query passes
     even if its input chain rejects everything else from pods.
     """
-    template = sample_packets(pod, "")[0]
+    return _sample(f"TCP port {port} from pods", (_End(pod, _POD), _End(node)), tcp_port=port)
+
+
+class _End(NamedTuple):
+    """The source or the destination of a packet. The interface is None for a program on this node."""
+
+    address: str
+    interface: str | None = None
+
+
+def _sample(
+    description: str,
+    ends: tuple[_End, _End],
+    *,
+    tcp_port: int = _PORT,
+    udp_port: int = 0,
+    is_translated: bool = False,
+) -> SamplePacket:
+    """Build the first packet of a connection. It uses TCP unless `udp_port` is given."""
+    source, destination = ends
+    hook = Hook.INPUT if destination.interface is None else Hook.FORWARD
+    is_ipv6 = ":" in source.address
+    port = (udp_port or tcp_port).to_bytes(2)
     fields = {
-        **template.fields,
-        Field.DESTINATION: _packed(node),
-        Field.OUT: _name(""),
-        **_ports(port),
+        Field.SOURCE: ip_address(source.address).packed,
+        Field.DESTINATION: ip_address(destination.address).packed,
+        Field.IN: _name(source.interface),
+        Field.OUT: _name(destination.interface),
+        Field.PROTOCOL: bytes([socket.IPPROTO_UDP if udp_port else socket.IPPROTO_TCP]),
+        Field.PORT: port,
+        Field.PORTS: _PORT.to_bytes(2) + port,
+        Field.PACKET_TYPE: bytes([socket.PACKET_HOST]),
+        Field.FAMILY: bytes([socket.AF_INET6 if is_ipv6 else socket.AF_INET]),
+        Field.STATE: _NEW,
+        Field.STATUS: _DNAT if is_translated else bytes(4),
+        Field.MARK: CLUSTER_MARK.to_bytes(4, sys.byteorder),
     }
-    return SamplePacket(f"TCP port {port} from pods", Hook.INPUT, template.family, fields)
-
-
-_POD = "ek0af40002"
-_OTHER = "ek0af40003"
-_PORT = 34567
-"""An arbitrary port that no firewall is likely to have a rule for."""
+    return SamplePacket(
+        description, Hook.OUTPUT if source.interface is None else hook, "ip6" if is_ipv6 else "ip", fields
+    )
 
 
 def find_blocking_chains(chains: Sequence[Chain], packets: Iterable[SamplePacket]) -> list[BlockingChain]:
@@ -242,18 +261,5 @@ def _field_matches(test: Match, fields: Mapping[Field, bytes]) -> bool | None:
     return (test.value <= value <= (test.last or test.value)) is test.equal
 
 
-def _ports(destination: int) -> dict[Field, bytes]:
-    port = destination.to_bytes(2)
-    return {Field.PORT: port, Field.PORTS: _PORT.to_bytes(2) + port}
-
-
-def _packed(address: str) -> bytes:
-    return ip_address(address).packed
-
-
-def _next_address(address: str) -> str:
-    return str(ip_address(address) + 1)
-
-
-def _name(interface: str) -> bytes:
-    return interface.encode().ljust(16, b"\0")
+def _name(interface: str | None) -> bytes:
+    return (interface or "").encode().ljust(16, b"\0")

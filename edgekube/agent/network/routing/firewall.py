@@ -104,10 +104,18 @@ def _command(chain: Chain, traffic: ClusterTraffic) -> str:
     if chain.table == "firewalld":
         sources = (f"--add-source={cidr}" for cidr in traffic.cluster_cidrs)
         ports = sorted(f"--add-port={port}/{kind.name.lower()}" for kind, port in traffic.cluster_ports)
-        return (
-            f"sudo firewall-cmd --permanent --zone=trusted {' '.join(sources)} && "
-            f"sudo firewall-cmd --permanent {' '.join(ports)} && sudo firewall-cmd --reload"
+        ports += (f"--add-port={port}/tcp" for port in sorted(traffic.ingress_ports))
+        # The zone covers the traffic from pods, and the policy covers the traffic to them.
+        changes = (
+            f"--zone=trusted {' '.join(sources)}",
+            " ".join(ports),
+            "--policy=edgekube --set-target=ACCEPT",
+            "--policy=edgekube --add-ingress-zone=ANY",
+            "--policy=edgekube --add-egress-zone=trusted",
         )
+        steps = " && ".join(f"sudo firewall-cmd --permanent {change}" for change in changes)
+        # The first command fails if the policy already exists.
+        return f"sudo firewall-cmd --permanent --new-policy=edgekube; {steps} && sudo firewall-cmd --reload"
     if chain.legacy:
         return shlex.join(("sudo", f"{chain.family}tables-legacy", "-I", chain.name, *ACCEPT_ARGUMENTS))
     rule = f"meta mark and {CLUSTER_MARK:#x} == {CLUSTER_MARK:#x} accept"
@@ -123,7 +131,7 @@ class FirewallKeeper:
         problems: Problems,
         *,
         traffic: Callable[[], Awaitable[ClusterTraffic]],
-        sample_packets: Callable[[], Awaitable[Sequence[SamplePacket]]],
+        sample_packets: Callable[[ClusterTraffic], Awaitable[Sequence[SamplePacket]]],
     ) -> None:
         """Create the loop.
 
@@ -178,4 +186,4 @@ class FirewallKeeper:
                 break
             await self._firewall.apply(change)
             chains = await self._firewall.chains()
-        return plan_problem(chains, await self._sample_packets(), traffic=traffic) if traffic else None
+        return plan_problem(chains, await self._sample_packets(traffic), traffic=traffic) if traffic else None

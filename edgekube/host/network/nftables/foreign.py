@@ -8,7 +8,7 @@ import socket
 import struct
 import sys
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from typing import NamedTuple
 
@@ -60,8 +60,11 @@ _EQUAL, _NOT_EQUAL, _LESS, _AT_MOST, _GREATER, _AT_LEAST = range(6)
 _HAS_RANGES = 4
 _IS_DYNAMIC = 0x10 | 0x20
 _ENDS_RANGE = 1
+_IS_DORMANT = 1
+_IS_INVERTED = 1
 _MAX_EXPANDED_ELEMENTS = 64
 """The size of the largest set that is expanded into one rule per element."""
+_MAX_COMBINATIONS = 256
 
 Element = tuple[Match, Mapping[int, bytes]]
 """The condition that a set element stands for, and the attributes of the verdict that it maps to."""
@@ -72,11 +75,12 @@ def read(netlink: NetfilterSocket) -> list[Chain]:
 
     This call blocks. If there are no such tables, it sends only one small netlink request.
     """
-    found = [(body[0], _text(attributes(body, 4), 1)) for body in netlink.dump("tables", _TABLE, bytes(4))]
+    found = [(body[0], attributes(body, 4)) for body in netlink.dump("tables", _TABLE, bytes(4))]
     tables = [
-        (family, name)
-        for family, name in found
-        if family in _FAMILIES and not name.startswith(OWN_TABLE_PREFIX)
+        (family, _text(values, 1))
+        for family, values in found
+        if family in _FAMILIES
+        and not (_text(values, 1).startswith(OWN_TABLE_PREFIX) or _flags(values, 2) & _IS_DORMANT)
     ]
     rules = {(family, name): _Table(netlink, family, name).rules() for family, name in tables}
     if not rules:
@@ -167,9 +171,9 @@ class _Table:
             data = attributes(values.get(2, b""))
             if name == "immediate" and _register_index(data, 1) < 0:
                 verdict, target = _verdict(attributes(data.get(2, b"")))
-                return [Rule(each, verdict, target) for each in product(*conditions)]
+                return [Rule(each, verdict, target) for each in _combinations(conditions)]
             if name == "reject" or (name == "target" and _raw(data, 1) in _DROPPING_TARGETS):
-                return [Rule(each, Verdict.DROP) for each in product(*conditions)]
+                return [Rule(each, Verdict.DROP) for each in _combinations(conditions)]
             if name == "lookup" and 3 in data and _register_index(data, 3) < 0:
                 return self._expand_verdict_map(conditions, registers, data)
             self._condition(name, data, registers, conditions)
@@ -202,8 +206,8 @@ class _Table:
             conditions.append([loaded.match(_value(data, 3), last=_value(data, 4), equal=is_inside)])
         elif name == "lookup":
             conditions += self._expand_set_lookup(registers, data)
-        elif name == "match":
-            conditions += _match(data)
+        elif name in {"match", "limit"}:
+            conditions += _match(data) if name == "match" else _limit(data)
         elif name not in _HARMLESS and not (name == "target" and _raw(data, 1) in _MARKING):
             conditions.append([Match()])
             registers.clear()  # The expression may have written to any of them.
@@ -226,7 +230,7 @@ class _Table:
         elements = self._elements(_text(data, 1), loaded) if 3 not in data else None
         if elements is None:
             return [[Match()]]
-        if 5 in data and _number(data, 5) & 1:
+        if _flags(data, 5) & _IS_INVERTED:
             return [[match._replace(equal=False)] for match, _verdict in elements]
         return [[match for match, _verdict in elements]]
 
@@ -241,11 +245,11 @@ class _Table:
         elements = self._elements(_text(data, 1), loaded)
         if elements is None:
             # The verdict is unknown, so the packet may be accepted.
-            return [Rule((*each, Match()), Verdict.ACCEPT) for each in product(*conditions)]
+            return [Rule((*each, Match()), Verdict.ACCEPT) for each in _combinations(conditions)]
         return [
             Rule((*each, match), *_verdict(value))
             for match, value in elements
-            for each in product(*conditions)
+            for each in _combinations(conditions)
         ]
 
     def _elements(self, name: str, loaded: _Loaded) -> list[Element] | None:
@@ -256,7 +260,7 @@ class _Table:
         set_attributes = self._sets.get(name)
         if set_attributes is None or loaded.field is None or _number(set_attributes, 5) != loaded.size:
             return None
-        flags = max(0, _number(set_attributes, 3))
+        flags = _flags(set_attributes, 3)
         if flags & _IS_DYNAMIC or loaded.mask:
             return None
         replies = self._netlink.dump(f"elements of {name}", _ELEMENT, self._body + text(2, name))
@@ -267,7 +271,7 @@ class _Table:
         ]
         if len(items) > _MAX_EXPANDED_ELEMENTS or not all(1 in item for item in items):
             return None
-        starts = [item for item in items if not max(0, _number(item, 3)) & _ENDS_RANGE]
+        starts = [item for item in items if not _flags(item, 3) & _ENDS_RANGE]
         ends = [_value(item, 1) for item in items if item not in starts]
         return [
             (
@@ -277,6 +281,16 @@ class _Table:
             for item in starts
             if (key := _value(item, 1))
         ]
+
+
+def _combinations(conditions: Sequence[Sequence[Match]]) -> Iterator[tuple[Match, ...]]:
+    """Yield each way to meet all conditions. Those that would cause too many count as unknown."""
+    count = 1
+    limited = []
+    for alternatives in conditions:
+        limited.append(alternatives if count * len(alternatives) <= _MAX_COMBINATIONS else [Match()])
+        count *= len(limited[-1])
+    return product(*limited)
 
 
 def _header(payload: Mapping[int, bytes], family: str) -> _Loaded:
@@ -310,6 +324,11 @@ def _verdict(data: Mapping[int, bytes]) -> tuple[Verdict, str]:
     (code,) = struct.unpack(">i", values.get(1, b"\0\0\0\1"))
     # An unknown verdict, such as a decision in user space, is not reported as a drop.
     return _VERDICTS.get(code, Verdict.ACCEPT), _text(values, 2)
+
+
+def _limit(data: Mapping[int, bytes]) -> list[list[Match]]:
+    """Convert a rate limit. Ordinary traffic stays below it, and never meets `limit rate over`."""
+    return [[]] if _flags(data, 5) & _IS_INVERTED else []
 
 
 def _match(data: Mapping[int, bytes]) -> list[list[Match]]:
@@ -349,6 +368,10 @@ def _register_index(data: Mapping[int, bytes], kind: int) -> int:
 def _number(data: Mapping[int, bytes], kind: int) -> int:
     """Return a numeric netlink attribute, or -1 if it is missing."""
     return int.from_bytes(data[kind], "big") if kind in data else -1
+
+
+def _flags(data: Mapping[int, bytes], kind: int) -> int:
+    return max(0, _number(data, kind))
 
 
 def _value(data: Mapping[int, bytes], kind: int) -> bytes:

@@ -84,3 +84,8 @@ def test_input_chain_that_accepts_only_translated_connections_is_reported_until_
     assert found.dropped == ("TCP port 10250 from pods",)
     trusted = Rule((Match(Field.SOURCE, b"\x0a\xf4"),), ACCEPT)
     assert find_blocking_chains([forward(trusted, *rules, hook=Hook.INPUT)], packets) == []
+
+
+def test_node_without_a_default_route_has_the_same_kinds_of_packets():
+    without_route = sample_packets("10.244.1.2", "10.96.0.10", lan="")
+    assert [each.hook for each in without_route] == [each.hook for each in PACKETS]
