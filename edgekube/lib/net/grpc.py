@@ -102,14 +102,30 @@ class _BytesCodec(CodecBase):
 class TrustedChannel(Channel):
     """A gRPC channel to a trusted server.
 
-    The channel connects on demand, carries many calls and has no size limits.
+    The channel connects on demand until it is closed. It carries many calls and has no size limits.
     """
 
     def __init__(self, host: str, port: int, *, ssl: SSLContext) -> None:
         super().__init__(host, port, ssl=ssl, codec=_BytesCodec(None))
+        self._is_closed = False
+
+    async def __connect__(self) -> H2Protocol:
+        """Return the connection, and open it if necessary.
+
+        Raises:
+            TransportError: The channel is closed. grpclib would connect again, or finish a handshake that
+                it has begun, and nothing would close that connection.
+        """
+        if not self._is_closed:
+            protocol = await super().__connect__()
+            if not self._is_closed:
+                return protocol
+        self.close()
+        raise TransportError("the connection was closed")
 
     def close(self) -> None:
         """Close the connection without a TLS shutdown, which a frozen server would never complete."""
+        self._is_closed = True
         if self._protocol is not None and not self._protocol.connection.is_closing():
             abort(self._protocol.connection._transport)  # noqa: SLF001 - grpclib cannot abort a connection.
         super().close()

@@ -8,6 +8,7 @@ import contextlib
 import signal
 import socket
 
+import psutil
 import pytest
 
 from edgekube.api.resource import Durability
@@ -21,7 +22,13 @@ from edgekube.apiserver.store.base import (
     StoreUnavailable,
 )
 from edgekube.apiserver.store.etcd.election import Election, ServerIdentity, Term
-from edgekube.apiserver.store.etcd.messages import PutRequest, RangeRequest, RequestOp, TxnRequest
+from edgekube.apiserver.store.etcd.messages import (
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    TxnRequest,
+)
 from edgekube.apiserver.store.peers import PeerConnection
 from edgekube.apiserver.store.replicated import ReplicatedStore
 from edgekube.apiserver.store.volatile import VolatileKeys
@@ -70,6 +77,24 @@ async def test_etcd_watch_delivers_all_events_after_a_lost_connection(stores):
     assert await first.revision() == written[-1].revision
     async with contextlib.aclosing(first.watch("/a/", after=start)) as events:
         assert [event.record for event in await anext(events)] == written
+
+
+async def test_connection_is_not_left_open_if_it_is_closed_during_its_handshake(etcd):
+    await etcd.ready()
+    address = etcd.members[0].address
+
+    def connections():
+        found = psutil.Process().net_connections("tcp")
+        return [each for each in found if each.raddr and each.raddr.ip == address]
+
+    with contextlib.closing(etcd.client(0)) as client:
+        call = asyncio.create_task(client.call("KV/Range", RangeRequest(key=b"/a"), reply=RangeResponse))
+        await asyncio.sleep(0)
+        first = client._channel
+        client.close()
+        assert (await call).header.revision
+        assert client._channel not in {first, None}, "the call must be repeated on a new channel"
+        assert len(connections()) == 1
 
 
 async def test_next_write_restarts_an_ended_etcd_watch_and_the_gap_is_reported(stores):
