@@ -37,6 +37,7 @@ HANGING_ROUNDS = 3
 MAX_SOCKETS = 256
 MAX_UNLISTED = 10
 MAX_CONNECTIONS = 2000
+"""The number of sockets that are read for each IP family. The kernel lists them in the order of a hash."""
 _LISTEN = "0A"
 _OPEN = ("01", "08")
 """The states ESTABLISHED and CLOSE_WAIT, in which a connection has no inode until it is accepted."""
@@ -50,18 +51,25 @@ class AcceptQueue(NamedTuple):
     Attributes:
         length: Their number, including those that the client has reset.
         clients: The addresses of the others.
+        is_sample: Whether the pod has too many sockets, so that `clients` may be incomplete.
         stalled_rounds: The number of intervals in which the app has accepted none.
     """
 
     length: int
     clients: frozenset[str] = frozenset()
+    is_sample: bool = False
     stalled_rounds: int = 0
 
     def after(self, earlier: "AcceptQueue | None") -> "AcceptQueue":
         """Return this queue with its `stalled_rounds`, given the queue of one interval earlier."""
-        if earlier is None or earlier.length + len(self.clients - earlier.clients) > self.length:
+        if earlier is None:
             return self
-        return self._replace(stalled_rounds=earlier.stalled_rounds + 1)
+        if self.is_sample or earlier.is_sample:
+            # A client that is new in a sample may have waited before, so the new ones cannot be counted.
+            is_stalled = earlier.length <= self.length and not self.clients.isdisjoint(earlier.clients)
+        else:
+            is_stalled = earlier.length + len(self.clients - earlier.clients) <= self.length
+        return self._replace(stalled_rounds=earlier.stalled_rounds + 1) if is_stalled else self
 
 
 def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
@@ -86,27 +94,33 @@ def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:
 
 
 def read_queues(folder: Path, ports: Container[int]) -> dict[int, AcceptQueue]:
-    """Return the queues of these ports that are not empty. A pod with too many connections gets none.
+    """Return the queues of these ports that are not empty.
 
     Raises:
         OSError: The process has exited.
     """
     lengths: Counter[int] = Counter()
     clients: defaultdict[int, set[str]] = defaultdict(set)
+    is_sample = False
     for path in filter(Path.exists, (folder / "tcp", folder / "tcp6")):
         with path.open(encoding="ascii") as table:
             for count, line in enumerate(itertools.islice(table, 1, None)):
                 _, local, client, state, queues, _, _, _, _, inode, _ = line.split(maxsplit=10)
                 port = int(local.partition(":")[2], 16)
                 if count == MAX_CONNECTIONS:
-                    return {}
+                    is_sample = True
+                    break
                 if state == _LISTEN:
                     lengths[port] += int(queues.partition(":")[2], 16) if port in ports else 0
                 elif not lengths.total():
                     break
                 elif state in _OPEN and inode == "0":
                     clients[port].add(client)
-    return {port: AcceptQueue(length, frozenset(clients[port])) for port, length in lengths.items() if length}
+    return {
+        port: AcceptQueue(length, frozenset(clients[port]), is_sample)
+        for port, length in lengths.items()
+        if length
+    }
 
 
 def describe(
@@ -151,6 +165,7 @@ def _examine(
     waiting.clear()
     pod = worker.pod
     attachment = worker.state.attachment
+    reported = (worker.state.listeners or "").split(", ")
     for pid in worker.pids if targets and worker.ready else ():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/ns/net").samefile(attachment.netns if attachment else "/proc/self/ns/net"):
@@ -163,8 +178,12 @@ def _examine(
                 ports = {each.port for each in sockets & targets if each.protocol == "TCP"}
                 for port, queue in read_queues(folder, ports).items():
                     waiting[port] = queue.after(earlier.get(port))
+                    listener = Listener(port, "TCP")
+                    if port not in earlier and f"{listener}{NOT_ACCEPTING}" in reported:
+                        # The agent has restarted, and only the pod's condition has kept the evidence.
+                        waiting[port] = queue._replace(stalled_rounds=HANGING_ROUNDS)
                     if waiting[port].stalled_rounds >= HANGING_ROUNDS:
-                        notes[Listener(port, "TCP")] = NOT_ACCEPTING
+                        notes[listener] = NOT_ACCEPTING
                 return describe(targets, sockets, notes=notes)
     return None
 

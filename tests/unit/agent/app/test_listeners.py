@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from edgekube.agent.app.listeners import _examine, read_listeners, report_closed_ports
+from edgekube.agent.app.listeners import _examine, read_listeners, read_queues, report_closed_ports
 from edgekube.api.edge.listeners import Listener
 from edgekube.api.types import core_v1, meta_v1
 from tests.support.served_api import tasks_of
@@ -41,7 +41,7 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
         pod=core_v1.Pod(
             metadata=meta_v1.ObjectMeta(labels={"app": "web"}), spec=core_v1.PodSpec(containers=())
         ),
-        state=SimpleNamespace(attachment=None),
+        state=SimpleNamespace(attachment=None, listeners=None),
         pids=[os.getpid()],
         ready=True,
         set_listeners=reports.append,
@@ -71,7 +71,9 @@ async def test_closed_port_is_reported_after_the_startup_time_and_until_it_opens
 def test_pod_with_a_runtime_class_is_checked_if_the_kernel_has_its_sockets(monkeypatch, sockets, expected):
     monkeypatch.setattr("edgekube.agent.app.listeners.read_listeners", lambda _folder: sockets)
     pod = core_v1.Pod(spec=core_v1.PodSpec(containers=(), runtime_class_name="safe"))
-    worker = SimpleNamespace(pod=pod, state=SimpleNamespace(attachment=None), pids=[os.getpid()], ready=True)
+    worker = SimpleNamespace(
+        pod=pod, state=SimpleNamespace(attachment=None, listeners=None), pids=[os.getpid()], ready=True
+    )
     assert _examine(worker, {Listener(80, "TCP")}, ipv6=set(), waiting={}) == expected
 
 
@@ -89,11 +91,16 @@ def app(monkeypatch):
         )
         worker = SimpleNamespace(
             pod=core_v1.Pod(spec=core_v1.PodSpec(containers=(container,))),
-            state=SimpleNamespace(attachment=None),
+            state=SimpleNamespace(attachment=None, listeners=None),
             pids=[os.getpid()],
             ready=True,
-            set_listeners=reports.append,
         )
+
+        def set_listeners(message):
+            worker.state.listeners = message
+            reports.append(message)
+
+        worker.set_listeners = set_listeners
         yield listener, reports, partial(report_closed_ports, {"uid": worker}, ())
 
 
@@ -125,3 +132,42 @@ async def test_app_is_reported_while_it_leaves_a_connection_waiting(app, client_
             listener.accept()[0].close()
         await asyncio.sleep(40)
         assert reports[-1] is None
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("has_recovered", [False, True])
+async def test_hanging_app_stays_reported_when_the_agent_restarts(app, has_recovered):
+    listener, reports, check = app
+    with socket.create_connection(listener.getsockname()):
+        async with tasks_of(check()):
+            await asyncio.sleep(80)
+        hanging = reports[-1]
+        assert "not accepting" in hanging
+        if has_recovered:
+            listener.accept()[0].close()
+        reports.clear()
+        async with tasks_of(check()):
+            await asyncio.sleep(80)
+    assert set(reports) == {None if has_recovered else hanging}
+
+
+@pytest.mark.parametrize(
+    ("first_clients", "lengths", "expected"),
+    [
+        ((0, 0, 0), (4000, 4000, 4097), 2),
+        ((0, 0, 0), (4000, 3999, 3998), 0),
+        ((0, 5000, 10_000), (4097, 4097, 4097), 0),
+    ],
+    ids=["hangs", "queue shrinks", "clients change"],
+)
+def test_pod_with_too_many_connections_is_judged_by_a_sample(tmp_path, first_clients, lengths, expected):
+    queue = None
+    for first, length in zip(first_clients, lengths, strict=True):
+        rows = [
+            f"0:0050 0:0 0A 0:{length:X} 0 0 0 0 7",
+            *(f"1:0050 2:{number:X} 08 0:0 0 0 0 0 0" for number in range(first, first + length)),
+        ]
+        (tmp_path / "tcp").write_text("header\n" + "".join(f" 0: {row} rest\n" for row in rows))
+        queue = read_queues(tmp_path, {80})[80].after(queue)
+        assert len(queue.clients) <= 2000
+    assert queue.stalled_rounds == expected
