@@ -32,6 +32,9 @@ from edgekube.lib.problems import Problem, Problems
 log = logging.getLogger(__name__)
 
 REASON = "FirewallBlocksPods"
+_UNCERTAIN_REASON = "FirewallMayBlockPods"
+_UNREADABLE_SECONDS = 40.0
+"""The time for which reading may fail without a problem. Another program can hold the lock of iptables."""
 _CHECK_SECONDS = 10.0
 """The time between checks. The kernel reports no changes of legacy iptables or of listening ports."""
 _SETTLE_SECONDS = 0.5
@@ -86,7 +89,7 @@ def plan_problem(
         reason = REASON
         verdict = "This node's firewall blocks the cluster"
     elif blocking := find_suspect_chains(chains, packets):
-        reason = "FirewallMayBlockPods"
+        reason = _UNCERTAIN_REASON
         verdict = "The agent cannot evaluate all rules of this node's firewall. Unless one of those applies"
     else:
         return None
@@ -146,6 +149,7 @@ class FirewallKeeper:
         self._traffic = traffic
         self._sample_packets = sample_packets
         self._changed = asyncio.Event()
+        self._unreadable_since: float | None = None
 
     def rules_changed(self) -> None:
         """Schedule a check. Call this when nftables or the cluster's nodes have changed."""
@@ -164,14 +168,25 @@ class FirewallKeeper:
         try:
             chains = await self._firewall.chains()
         except NetworkError as error:
-            log.debug("%s", error)
+            self._report_unreadable(error)
             return
+        self._unreadable_since = None
         try:
             problem = await self._open(chains)
         except NetworkError as error:
             message = f"The agent cannot allow the cluster's traffic in this node's firewall: {error}"
             problem = Problem(reason=REASON, message=message, variant="Error")
         self._problems.update("firewall", [problem] if problem else [])
+
+    def _report_unreadable(self, error: NetworkError) -> None:
+        log.debug("%s", error)
+        now = asyncio.get_running_loop().time()
+        if self._unreadable_since is None:
+            self._unreadable_since = now
+        if now - self._unreadable_since >= _UNREADABLE_SECONDS:
+            message = f"The agent can neither check nor open this node's firewall: {error}"
+            problem = Problem(reason=_UNCERTAIN_REASON, message=message, variant="Error")
+            self._problems.update("firewall", [problem])
 
     async def _open(self, chains: Sequence[Chain]) -> Problem | None:
         can_drop = any(
