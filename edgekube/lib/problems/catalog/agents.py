@@ -53,8 +53,9 @@ ENTRIES = {
         is_external=True,
         severity="Warning",
         summary="has little free space for a protected volume",
-        remedy="Free some space on the volume's disk. If the app deletes old data only when space is low, "
-        "give it a limit by size or age.",
+        remedy="Free some space on the volume's disk. In a disk image, deleted files keep their space until "
+        "the next copy or backup has ended. An app that deletes its oldest files until there is room "
+        "therefore deletes all of them, so give it a limit by size or age.",
         docs="nodes.md#a-disk-is-full",
     ),
     "VolumeRoleUnconfirmed": Entry(

@@ -59,11 +59,7 @@ class Maintenance:
         spec = self._handle.volume.spec
         if not self._is_primary or spec.retention or not (await self._handle.space.measure()).is_tight:
             return []
-        message = (
-            f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image, so files that its "
-            "pods delete keep their space until the next copy or backup has ended. An app that deletes its "
-            "oldest files until there is room deletes all of them."
-        )
+        message = f"The claim {spec.claim_namespace}/{spec.claim_name} is in a disk image."
         return [Problem(reason="VolumeDiskLow", message=message)]
 
     async def _keep_checking(self) -> None:
