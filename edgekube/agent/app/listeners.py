@@ -50,13 +50,13 @@ class AcceptQueue(NamedTuple):
 
     Attributes:
         length: Their number, including those that the client has reset.
-        clients: The addresses of the others.
+        clients: The addresses of the others, in the order in which the kernel lists them.
         is_sample: Whether the pod has too many sockets, so that `clients` may be incomplete.
         stalled_rounds: The number of intervals in which the app has accepted none.
     """
 
     length: int
-    clients: frozenset[str] = frozenset()
+    clients: tuple[str, ...] = ()
     is_sample: bool = False
     stalled_rounds: int = 0
 
@@ -64,11 +64,13 @@ class AcceptQueue(NamedTuple):
         """Return this queue with its `stalled_rounds`, given the queue of one interval earlier."""
         if earlier is None:
             return self
+        clients = set(self.clients)
         if self.is_sample or earlier.is_sample:
-            # A client that is new in a sample may have waited before, so the new ones cannot be counted.
-            is_stalled = earlier.length <= self.length and not self.clients.isdisjoint(earlier.clients)
+            # The order is stable, so new sockets can push only the last clients out of the sample.
+            kept = tuple(each for each in earlier.clients if each in clients)
+            is_stalled = earlier.length <= self.length and bool(kept) and kept == earlier.clients[: len(kept)]
         else:
-            is_stalled = earlier.length + len(self.clients - earlier.clients) <= self.length
+            is_stalled = earlier.length + len(clients.difference(earlier.clients)) <= self.length
         return self._replace(stalled_rounds=earlier.stalled_rounds + 1) if is_stalled else self
 
 
@@ -100,7 +102,7 @@ def read_queues(folder: Path, ports: Container[int]) -> dict[int, AcceptQueue]:
         OSError: The process has exited.
     """
     lengths: Counter[int] = Counter()
-    clients: defaultdict[int, set[str]] = defaultdict(set)
+    clients: defaultdict[int, list[str]] = defaultdict(list)
     is_sample = False
     for path in filter(Path.exists, (folder / "tcp", folder / "tcp6")):
         with path.open(encoding="ascii") as table:
@@ -115,9 +117,9 @@ def read_queues(folder: Path, ports: Container[int]) -> dict[int, AcceptQueue]:
                 elif not lengths.total():
                     break
                 elif state in _OPEN and inode == "0":
-                    clients[port].add(client)
+                    clients[port].append(client)
     return {
-        port: AcceptQueue(length, frozenset(clients[port]), is_sample)
+        port: AcceptQueue(length, tuple(clients[port]), is_sample)
         for port, length in lengths.items()
         if length
     }

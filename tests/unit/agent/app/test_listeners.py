@@ -4,6 +4,7 @@ import asyncio
 import os
 import socket
 import struct
+import zlib
 from functools import partial
 from types import SimpleNamespace
 
@@ -152,20 +153,18 @@ async def test_hanging_app_stays_reported_when_the_agent_restarts(app, has_recov
 
 
 @pytest.mark.parametrize(
-    ("first_clients", "lengths", "expected"),
-    [
-        ((0, 0, 0), (4000, 4000, 4097), 2),
-        ((0, 0, 0), (4000, 3999, 3998), 0),
-        ((0, 5000, 10_000), (4097, 4097, 4097), 0),
-    ],
-    ids=["hangs", "queue shrinks", "clients change"],
+    ("accepted", "arrived", "expected"),
+    [(0, 0, 2), (0, 500, 2), (400, 400, 0), (20, 500, 0), (3000, 3000, 0)],
+    ids=["hangs", "hangs with new clients", "busy", "overloaded", "fast"],
 )
-def test_pod_with_too_many_connections_is_judged_by_a_sample(tmp_path, first_clients, lengths, expected):
+def test_pod_with_too_many_connections_is_judged_by_a_sample(tmp_path, accepted, arrived, expected):
     queue = None
-    for first, length in zip(first_clients, lengths, strict=True):
+    for number in range(3):
+        waiting = range(number * accepted, 3000 + number * arrived)
+        in_hash_order = sorted(waiting, key=lambda client: zlib.crc32(client.to_bytes(2)))
         rows = [
-            f"0:0050 0:0 0A 0:{length:X} 0 0 0 0 7",
-            *(f"1:0050 2:{number:X} 08 0:0 0 0 0 0 0" for number in range(first, first + length)),
+            f"0:0050 0:0 0A 0:{len(waiting):X} 0 0 0 0 7",
+            *(f"1:0050 2:{client:X} 08 0:0 0 0 0 0 0" for client in in_hash_order),
         ]
         (tmp_path / "tcp").write_text("header\n" + "".join(f" 0: {row} rest\n" for row in rows))
         queue = read_queues(tmp_path, {80})[80].after(queue)
