@@ -1,7 +1,7 @@
 """Run exec, HTTP, TCP and gRPC probes, like the kubelet's prober."""
 
 import asyncio
-import os
+import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from urllib.parse import urljoin, urlsplit
@@ -10,6 +10,7 @@ from edgekube.agent.kubelet.common.pod_spec import port_number
 from edgekube.api.types import core_v1
 from edgekube.host.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
 from edgekube.lib.aio import abort
+from edgekube.lib.net.client_errors import describe_client_error
 from edgekube.lib.net.hosts import url_host
 from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.lib.net.tls import unverified_context
@@ -20,6 +21,8 @@ REDIRECT_STATUSES = frozenset((301, 302, 303, 307, 308))
 MAX_REDIRECTS = 10
 """The maximum number of redirects that an HTTP probe follows."""
 USER_AGENT = "kube-probe/1.37"
+NOT_TLS_REASONS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"})
+"""The errors of OpenSSL's versions for a response that is not TLS."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,7 +243,11 @@ def _reason(error: Exception) -> str:
         return str(error)
     if isinstance(error, ConnectionRefusedError):
         return "connect: connection refused"
-    return f"connect: {os.strerror(error.errno) if error.errno else error}"
+    if isinstance(error, ssl.SSLError):
+        if error.reason in NOT_TLS_REASONS:
+            return "the port does not use TLS, but the probe's scheme is HTTPS"
+        return describe_client_error(error)
+    return f"connect: {describe_client_error(error)}"
 
 
 Checker = Callable[[core_v1.Probe, ProbeTarget], Awaitable[ProbeResult]]

@@ -1,4 +1,4 @@
-"""Test HTTPS probes against a server that closes the connection itself."""
+"""Test HTTPS probes against a server that closes the connection itself, and one without TLS."""
 
 import asyncio
 import ssl
@@ -37,3 +37,22 @@ async def test_https_probe_accepts_response_followed_by_immediate_close(tmp_path
         )
         await ended.wait()
     assert found.success
+
+
+async def test_https_probe_of_a_plain_port_names_the_scheme():
+    class Pod(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.transport = transport
+
+        def data_received(self, _data):
+            self.transport.write(b"HTTP/1.0 400 Bad Request\r\n\r\n")
+            self.transport.close()
+
+    async with await asyncio.get_running_loop().create_server(Pod, "127.0.0.1", 0) as server:
+        action = core_v1.HTTPGetAction(port=server.sockets[0].getsockname()[1], scheme="HTTPS")
+        target = ProbeTarget(container=core_v1.Container(name="main"), id="c1", address="127.0.0.1")
+        found = await check(
+            core_v1.Probe(http_get=action, timeout_seconds=30), target, FakeRuntime().sessions
+        )
+    assert not found.success
+    assert found.output.endswith("the port does not use TLS, but the probe's scheme is HTTPS")
