@@ -52,6 +52,8 @@ class Record:
     first_seen: float | None = None
     """None if the problem has only been seen by an earlier leader."""
     absent_since: float | None = None
+    is_gone: bool = False
+    """Whether a leader that had listed the problem has seen it disappear."""
     resolutions: int = 0
 
 
@@ -68,12 +70,19 @@ class State:
         """Return the problems that are in one stage, by ID."""
         return {key: each.notice for key, each in self.records.items() if each.stage is stage}
 
+    @property
+    def gone(self) -> frozenset[str]:
+        """The IDs of the problems that have disappeared, and of which the destination must still learn."""
+        return frozenset(
+            key for key, each in self.records.items() if each.is_gone and each.stage is not Stage.QUIET
+        )
+
 
 def restore(status: Status) -> State:
     """Return the state with which a new leader starts."""
     stages = {Stage.SENT: status.sent, Stage.UNSENT: status.unsent}
     records = {
-        key: Record(notice=notice, stage=stage)
+        key: Record(notice=notice, stage=stage, is_gone=key in status.gone)
         for stage, notices in stages.items()
         for key, notice in notices.items()
     }
@@ -104,7 +113,8 @@ def plan(state: State, problems: ProblemList, *, now: float) -> tuple[State, Cha
         elif is_unknown or not problems.is_complete:
             records[key] = replace(record, absent_since=None)
         elif record.absent_since is None:
-            records[key] = replace(record, absent_since=now)
+            is_gone = record.is_gone or record.first_seen is not None
+            records[key] = replace(record, absent_since=now, is_gone=is_gone)
 
     state = replace(state, records=records)
     sent = state.notices(Stage.SENT)
@@ -179,7 +189,7 @@ def _admit(
 def _seen(record: Record, problem: ListedProblem | None, *, now: float) -> Record:
     """Update the record of a listed problem. `problem` is None if it is silenced or folded into its cause."""
     first_seen = now if record.first_seen is None else record.first_seen
-    record = replace(record, first_seen=first_seen, absent_since=None)
+    record = replace(record, first_seen=first_seen, absent_since=None, is_gone=False)
     if problem is None:
         return record if record.stage is Stage.SENT else replace(record, stage=Stage.QUIET)
     if record.stage is Stage.QUIET and now - first_seen >= CONFIRM_SECONDS:
@@ -193,7 +203,7 @@ def _absent_seconds(record: Record, now: float) -> float:
 
 def _has_ended(record: Record, now: float) -> bool:
     damped = RESOLVE_SECONDS[min(record.resolutions, len(RESOLVE_SECONDS) - 1)]
-    return _absent_seconds(record, now) >= (RESTART_SECONDS if record.first_seen is None else damped)
+    return _absent_seconds(record, now) >= (damped if record.is_gone else RESTART_SECONDS)
 
 
 def _is_due(state: State, now: float) -> bool:

@@ -1,6 +1,6 @@
 """Runs one loop for each destination of alerts. Only the leader runs this.
 
-A loop works from memory and saves its status after an attempt, so alerts do not depend on a writable store.
+A loop works from memory and saves its status afterward, so alerts do not depend on a writable store.
 If the server loses power between a delivery and that write, the message is repeated rather than lost.
 """
 
@@ -142,6 +142,8 @@ class _Messages(_Loop):
         is_due = (changes or is_unproven) and _now() >= self._next_attempt
         if is_test or (is_due and self._delivery.is_installed()):
             await self._send(None if is_test else changes)
+        if self._state.gone != self._status.gone:
+            self._copy_state()
         self._last_step = _now()
 
     async def _send(self, changes: Changes | None) -> None:
@@ -157,10 +159,14 @@ class _Messages(_Loop):
             self._record_attempt("")
             if changes:
                 self._state = plan.delivered(self._state, changes, now=_now())
+        self._copy_state()
+
+    def _copy_state(self) -> None:
         self._status = msgspec.structs.replace(
             self._status,
             sent=self._state.notices(plan.Stage.SENT),
             unsent=self._state.notices(plan.Stage.UNSENT),
+            gone=self._state.gone,
         )
 
 

@@ -32,6 +32,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rena
     """The problems that the destination has received as new but not yet as resolved, by ID."""
     unsent: dict[str, Notice] = {}
     """The problems that could not be delivered yet, by ID."""
+    gone: frozenset[str] = frozenset()
+    """The IDs of those problems that a leader has seen disappear, but has not reported as resolved yet."""
     error: str | None = None
     """The cause of the last attempt's failure, "" after a success, or None before the first attempt."""
     test: str = ""

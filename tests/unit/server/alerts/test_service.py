@@ -114,6 +114,26 @@ async def test_restart_neither_repeats_nor_resolves_a_problem_and_an_idle_leader
     assert await leader.run(seconds=700) == {"phone": [RESOLVED]}
 
 
+async def test_problem_that_ended_before_a_restart_is_resolved_soon_and_is_new_when_it_returns(leader):
+    await start(leader)
+    assert await leader.run(listed("pi")) == {"phone": [NEW]}
+    assert await leader.run(seconds=20) == {}
+    for _ in range(2):
+        await leader.restart()
+        assert await leader.run(seconds=20) == {}
+    assert await leader.run() == {"phone": [RESOLVED]}
+    assert await leader.run(listed("pi")) == {"phone": [NEW]}
+
+
+async def test_restarts_do_not_shorten_the_wait_for_a_problem_that_was_listed_until_then(leader):
+    await start(leader)
+    assert await leader.run(listed("pi")) == {"phone": [NEW]}
+    assert await leader.run(seconds=20) == await leader.run(listed("pi")) == {}
+    for _ in range(2):
+        await leader.restart()
+        assert await leader.run(seconds=300) == {}
+
+
 async def test_failing_destination_is_a_problem_and_catches_up_even_after_a_restart(leader):
     await start(leader)
     await leader.add("mail")
