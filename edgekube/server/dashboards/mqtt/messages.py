@@ -24,8 +24,8 @@ class FleetState(_Payload, frozen=True, kw_only=True):
 
     health: Literal["Critical", "Warning", "Unknown", "Healthy"]
     """The severity of the worst problem, where `Unknown` means that not all checks have run."""
-    problem: bool
-    """Whether there is a failure or a warning."""
+    problem: bool | None
+    """Whether there is a failure or a warning. It is null instead of false until all checks have run."""
     summary: str
     """The worst problems in one line, or what is not ready if there is no problem."""
     remedy: str
@@ -48,8 +48,8 @@ class FleetState(_Payload, frozen=True, kw_only=True):
     """The number of workloads that have no problem and all of whose pods are ready."""
     server_backup_time: str
     """The time of the server's newest backup at the backup destination, or an empty string if unknown."""
-    backup_problem: bool
-    """Whether the backups of the server or of a volume have a problem."""
+    backup_problem: bool | None
+    """Whether the backups of the server or of a volume have a problem. It can be null like `problem`."""
 
 
 class _SubjectState(_Payload, frozen=True, kw_only=True):

@@ -238,9 +238,14 @@ def plan_fleet(
         )
     else:
         summary = "All nodes and workloads are healthy"
+    # An automation must not take the start of a new leader for a recovery.
+    absent = False if problems.is_complete else None
+    has_backup_problem = any(
+        each.reason.startswith(BACKUP_REASONS) for each in problems.items if not each.is_silenced
+    )
     state = FleetState(
         health=_fleet_health(problems),
-        problem=bool(faults),
+        problem=bool(faults) or absent,
         summary=summary,
         remedy=faults[0].remedy if faults else "",
         command=faults[0].command if faults else "",
@@ -252,9 +257,7 @@ def plan_fleet(
         workloads=workload_count,
         workloads_ready=workloads_ready,
         server_backup_time=server_backup_time,
-        backup_problem=any(
-            each.reason.startswith(BACKUP_REASONS) for each in problems.items if not each.is_silenced
-        ),
+        backup_problem=has_backup_problem or absent,
     )
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 

@@ -55,7 +55,7 @@ def fleet(boards, problems=(), *, ready=1):
         (fleet([board()]), False, "All nodes and workloads are healthy"),
         (
             fleet([board()], [Problem(reason="ChecksPending", message="", subject=CLUSTER)]),
-            False,
+            None,
             "The cluster has not been checked completely yet",
         ),
         (fleet([board()], ready=0), False, "No problems, with 1 of 1 nodes and 0 of 1 workloads ready"),
