@@ -9,6 +9,7 @@ from pathlib import Path
 
 from edgekube.agent.app import health, host_files, os_updates
 from edgekube.agent.app.authority import AuthorityExchange
+from edgekube.agent.app.failover_check import FailoverCheck
 from edgekube.agent.app.kubelet_api.activation import KubeletPort
 from edgekube.agent.app.listeners import report_closed_ports
 from edgekube.agent.app.network import NodeNetwork
@@ -112,6 +113,7 @@ class Agent:
         streams = SnapshotKeeper(self.paths.server_snapshot, kubelet.stream_handler)
         yield Component("link", partial(link.run, streams.serve))
         yield Component("server-search", self.server_search.run)
+        yield Component("failover-check", FailoverCheck(link, self.config.node_name).run)
         yield Component("credentials", self.credential_repair.run)
         yield Component(
             "certificate", partial(node_certificates.keep_renewed, link, self.paths, status=self.renewal)

@@ -26,3 +26,28 @@ def test_every_server_shows_the_same_problems_and_names_the_cause_of_a_lost_majo
         wait_for("1 problem is silenced", "server1", "server2")
         cluster.lab.power("server1", "off")
         wait_for("FAIL ServerNotResponding: Server server1", "server2")
+
+
+@pytest.mark.timeout(600)
+def test_firewall_that_would_prevent_a_failover_is_reported_until_it_is_opened(tmp_path):
+    with running_lab(tmp_path, name="ha-failover", servers=3, nodes=1) as cluster:
+        control_plane = ControlPlane(cluster)
+
+        def wait_for(text):
+            eventually(
+                lambda: text in control_plane.edgekube("server1", "status").stdout,
+                f"the status contains {text}",
+                seconds=120,
+            )
+
+        wait_for("Everything is all right.")
+        address = cluster.lab.address("node1")
+        chain = (
+            f"chain input {{ type filter hook input priority 0; ip saddr {address} tcp dport 8883 drop; }}"
+        )
+        for name in ("server2", "server3"):
+            cluster.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
+        wait_for("FAIL FailoverBlocked: Node node1 cannot switch to another server")
+        for name in ("server2", "server3"):
+            cluster.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
+        wait_for("Everything is all right.")

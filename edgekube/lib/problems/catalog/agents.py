@@ -79,6 +79,12 @@ ENTRIES = {
         command=LOG_COMMAND,
         docs="nodes.md#a-node-cannot-reach-the-broker",
     ),
+    "FailoverBlocked": Entry(
+        is_external=True,
+        summary="cannot switch to another server",
+        remedy="Open that port in the firewalls of all servers, and of any router on the way to them.",
+        docs="server.md#one-of-several-servers-fails",
+    ),
     "ServerUnreachable": Entry(
         summary="is offline",
         remedy="Check the network and the server. To find other causes, read the log:",

@@ -1,0 +1,120 @@
+"""Tests the check that a node could switch to another server."""
+
+import asyncio
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from edgekube.agent.app.failover_check import FailoverCheck, accepts_connections
+from edgekube.agent.state.cluster_cache import ClusterCache
+from edgekube.api.edge.budgets import CONNECTION_ANNOTATION
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.bootstrap import endpoint_slice
+from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.problems import Problems
+from edgekube.lib.supervisor import Supervisor
+
+SERVERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+
+
+class Node:
+    """A node whose connections to the addresses and ports in `blocked` fail."""
+
+    def __init__(self):
+        self.link = SimpleNamespace(cache=ClusterCache(), in_sync=True)
+        self.problems = Problems()
+        self.blocked = set()
+        self.connections = 0
+        self.tasks = []
+        self.set_servers(SERVERS)
+
+    def start(self):
+        with Supervisor(self.problems).supervising():
+            self.tasks.append(asyncio.create_task(FailoverCheck(self.link, "pi", accepts=self.accepts).run()))
+
+    def set_servers(self, addresses):
+        slices = self.link.cache.endpoint_slices
+        slices.set(endpoint_slice("kubernetes-servers", addresses, ports={"mqtts": 8883, "etcd": 2379}))
+        slices.set(endpoint_slice("kubernetes", addresses, ports={"https": 6443}))
+
+    async def accepts(self, address, port):
+        assert port != 2379, "nodes do not need etcd"
+        self.connections += 1
+        return (address, port) not in self.blocked
+
+    async def messages_after(self, seconds):
+        await asyncio.sleep(seconds)
+        return [each.message for each in self.problems.current]
+
+
+@pytest.fixture
+async def node():
+    node = Node()
+    yield node
+    await cancel_and_wait(*node.tasks)
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("port", [8883, 6443])
+async def test_node_that_reaches_only_one_server_is_reported_until_the_port_is_open(node, port):
+    node.start()
+    assert await node.messages_after(100) == []
+    node.blocked = {("10.0.0.1", port), ("10.0.0.3", port)}
+    assert await node.messages_after(90) == [
+        f"It reaches TCP port {port} only on the server 10.0.0.2, and not on 10.0.0.1, 10.0.0.3."
+    ]
+    assert not node.problems.current[0].fails_gate
+    node.blocked = set()
+    assert await node.messages_after(60) == []
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("blocked", [SERVERS[:1], SERVERS], ids=["one server is off", "behind NAT"])
+async def test_node_that_does_not_depend_on_one_server_is_not_reported(node, blocked):
+    node.blocked = {(address, port) for address in blocked for port in (8883, 6443)}
+    node.start()
+    assert await node.messages_after(300) == []
+
+
+@pytest.mark.looptime
+async def test_short_outage_of_two_servers_is_not_reported_even_if_checks_are_rare(node):
+    metadata = meta_v1.ObjectMeta(name="pi", annotations={CONNECTION_ANNOTATION: "metered"})
+    node.link.cache.nodes.set(core_v1.Node(metadata=metadata))
+    node.start()
+    await asyncio.sleep(3590)
+    node.blocked = {(address, 8883) for address in SERVERS[1:]}
+    await asyncio.sleep(30)
+    node.blocked = set()
+    assert await node.messages_after(60) == []
+    node.blocked = {(address, 8883) for address in SERVERS[1:]}
+    assert await node.messages_after(6000) != []
+    node.blocked = set()
+    assert await node.messages_after(320) == []
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("situation", "checks"),
+    [("normal", 160), ("1000 nodes", 8), ("metered", 2), ("one server", 0), ("offline", 0)],
+)
+async def test_number_of_checks_in_two_hours(node, situation, checks):
+    annotations = {CONNECTION_ANNOTATION: situation}
+    for name in ("pi", *map(str, range(999 if situation == "1000 nodes" else 0))):
+        node.link.cache.nodes.set(
+            core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations=annotations))
+        )
+    node.set_servers(SERVERS[:1] if situation == "one server" else SERVERS)
+    node.link.in_sync = situation != "offline"
+    node.start()
+    await asyncio.sleep(7190)
+    assert node.connections == 4 * checks, "each check needs two servers for each port"
+
+
+async def test_connection_ends_with_a_reset_so_that_the_broker_logs_nothing():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        assert await accepts_connections(*address)
+        with listener.accept()[0] as connection, pytest.raises(ConnectionResetError):
+            connection.recv(1)
+    assert not await accepts_connections(*address)
