@@ -17,6 +17,7 @@ from edgekube.server.health.servers import PeerProblems, ServerChecks
 
 NOT_WRITABLE = "StoreNotWritable"
 NOT_WRITABLE_MESSAGE = "The server cannot write to its store, so the cluster cannot be changed."
+MEMBER_NOT_WRITABLE_MESSAGE = "This server cannot write to etcd, so it rejects changes to the cluster."
 CONTROLLERS_STUCK = Problem(reason="ControllersStuck", message="The server's controllers do not work.")
 
 
@@ -40,7 +41,7 @@ class ServerHealthMonitor:
         self.servers = ServerChecks(name, problems, peers=peers)
         self._not_writable = Problem(
             reason=NOT_WRITABLE,
-            message=NOT_WRITABLE_MESSAGE,
+            message=MEMBER_NOT_WRITABLE_MESSAGE if peers else NOT_WRITABLE_MESSAGE,
             variant="Etcd" if peers else "",
             values={"path": str(data_dir)},
         )

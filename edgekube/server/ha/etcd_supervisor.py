@@ -51,11 +51,11 @@ The wait is limited, because a server without a quorum must start too, so that i
 """
 CONFIRMATIONS = 2
 """The number of failed starts or of failed comparisons in a row that proves damage."""
+DISK_ERRORS = ("no space left on device", "read-only file system")
 ENVIRONMENT_ERRORS = (
     "address already in use",
     "cannot assign requested address",
-    "no space left on device",
-    "read-only file system",
+    *DISK_ERRORS,
     "permission denied",
     "too many open files",
     "out of memory",
@@ -178,7 +178,15 @@ class EtcdSupervisor:
         """
         if is_full or not suggests_damage(error):
             cause = f"The disk has less than {WAL_BYTES // 10**6} MB of free space. " if is_full else ""
-            self._problems.report(Problem(reason=FAILING, message=f"{cause}{error}"))
+            is_disk_fault = is_full or any(each in str(error) for each in DISK_ERRORS)
+            self._problems.report(
+                Problem(
+                    reason=FAILING,
+                    message=f"{cause}{error}",
+                    variant="Disk" if is_disk_fault else "",
+                    values={"path": str(self._options.directory.parent)},
+                )
+            )
             return Comparison.UNKNOWN
         comparison = plan_comparison(None, (await self._checksums())[1:])
         state = self._membership()

@@ -39,7 +39,7 @@ ON_SAME_MACHINE = {
     "NotJoined": ("NotStarted",),
     "NotAdmitted": ("NotConnected",),
     "ServerNotResponding": ("Offline",),
-    "EtcdFailing": ("ServerIsolated",),
+    "EtcdFailing": ("ServerIsolated", "StoreNotWritable"),
     "CertificateRenewalFailing": ("CertificateExpiring",),
     "PodmanNotStarting": ("RuntimeFailing",),
     "PodNetworkSetupFailed": ("NetworkUnavailable", "DnsFailing"),

@@ -171,7 +171,7 @@ ENTRIES = {
         summary="cannot run etcd",
         remedy="Correct the cause. The server keeps trying to start etcd.",
         docs="server.md#one-of-several-servers-fails",
-        variants={"Hung": Fix(READ_LOG, LOG_COMMAND)},
+        variants={"Hung": Fix(READ_LOG, LOG_COMMAND), "Disk": Fix(DISK_REMEDY, DISK_COMMAND)},
     ),
     "EtcdRejoining": Entry(
         summary="is waiting for the other servers",

@@ -9,8 +9,10 @@ import pytest
 from edgekube.apiserver.store.etcd.client import TlsFiles
 from edgekube.config.options import ServerOptions
 from edgekube.lib.aio import race
+from edgekube.lib.problems import Problem, Problems, Subject
 from edgekube.server.ha import etcd_process, etcd_supervisor
 from edgekube.server.ha.state import MemberState, Phase, etcd_options
+from edgekube.server.health.list_plan import plan_list
 from tests.support.join_objects import AUTHORITY
 
 OUTVOTED = [1, 2, 2]
@@ -68,6 +70,34 @@ async def test_data_is_discarded_only_for_confirmed_damage_and_an_intact_majorit
             await race(supervisor.run(), asyncio.sleep(400))
     else:
         await race(supervisor.run(), asyncio.sleep(400))
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(
+    ("cause", "free_bytes", "is_disk_fault"),
+    [
+        ("panic", 0, True),
+        ("read-only file system", 1 << 40, True),
+        ("address already in use", 1 << 40, False),
+    ],
+)
+async def test_failing_etcd_is_listed_once_with_the_remedy_for_its_cause(
+    tmp_path, monkeypatch, cause, free_bytes, is_disk_fault
+):
+    monkeypatch.setattr(etcd_supervisor, "run_once", AsyncMock(side_effect=Crash(cause)))
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: Mock(free=free_bytes))
+    state = MemberState(phase=Phase.MEMBER, peers=("b", "c"))
+    problems = Problems()
+    problems.report(Problem(reason="StoreNotWritable", message="Connection refused", variant="Etcd"))
+    options = etcd_options(ServerOptions(data_dir=tmp_path), state)
+    supervisor = etcd_supervisor.EtcdSupervisor(
+        options, problems, membership=lambda: state, restore_problem=Mock()
+    )
+    await race(supervisor.run(), asyncio.sleep(60))
+    (shown,) = plan_list(each.about(Subject(kind="Server", name="a")) for each in problems.current).shown
+    assert shown.reason == "EtcdFailing"
+    assert cause in shown.message
+    assert (f"df -h {tmp_path}" in shown.command) == is_disk_fault
 
 
 def test_etcd_and_the_peer_port_require_client_certificates(tmp_path, monkeypatch):
