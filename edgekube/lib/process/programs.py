@@ -54,10 +54,21 @@ async def run_program(
             process.pid, _output_of(process, max_output_bytes), name=command[0]
         )
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        exit_code = await process.wait()
+        exit_code = await kill_and_wait(process)
     return ProgramResult(exit_code, stdout, stderr or b"")
+
+
+async def kill_and_wait(process: asyncio.subprocess.Process) -> int:
+    """Kill a process if it still runs, discard the rest of its output, and return its exit code.
+
+    `Process.wait` alone never returns in Python 3.11 if much output is unread. In 3.15, it leaves the
+    pipes open.
+    """
+    with contextlib.suppress(ProcessLookupError):
+        process.kill()
+    for stream in (process.stdout, process.stderr):
+        await _read_start(stream, 0)
+    return await process.wait()
 
 
 @contextlib.contextmanager

@@ -8,7 +8,6 @@ import asyncio
 import os
 import stat
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from html import escape
@@ -21,6 +20,7 @@ from edgekube.agent.kubelet.log.node_log_query import InvalidLogQuery, LogQuery,
 from edgekube.lib.aio import open_in_thread
 from edgekube.lib.filesystem.beneath import PathEscapes, open_beneath, open_regular
 from edgekube.lib.filesystem.files import closing_descriptor
+from edgekube.lib.process.programs import kill_and_wait
 from edgekube.lib.tasks import time_limit
 
 ROOT = Path("/var/log")
@@ -176,7 +176,4 @@ async def _journal(arguments: Sequence[str]) -> AsyncIterator[bytes]:
     except TimeoutError:
         yield b"\nerror: the journal took too long\n"
     finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                process.kill()
-        await process.wait()
+        await kill_and_wait(process)

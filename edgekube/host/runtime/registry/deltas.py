@@ -31,6 +31,7 @@ from edgekube.lib.process.heavy_jobs import URGENT_WAIT_SECONDS, heavy_job
 from edgekube.lib.process.helper_users import DELTA_USER, helper_environment
 from edgekube.lib.process.liveness import CommandHung, unless_hung
 from edgekube.lib.process.machine_memory import available_bytes, machine_memory_bytes
+from edgekube.lib.process.programs import kill_and_wait
 
 MAX_BASE_IMAGES = 8
 """The maximum number of images that a node offers as bases."""
@@ -172,9 +173,7 @@ async def _run(
     except CommandHung as error:
         raise DeltaError(str(error)) from error
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        exit_code = await process.wait()
+        exit_code = await kill_and_wait(process)
     if exit_code == -signal.SIGXFSZ:
         raise LimitExceeded(f"the output of {PROGRAM} has more than {max_bytes} bytes")
     if exit_code == -signal.SIGXCPU:

@@ -1,5 +1,12 @@
 """Tests journal queries, with a program that stands in for journalctl."""
 
+import asyncio
+import contextlib
+import os
+
+import pytest
+
+from edgekube.agent.kubelet.log.node_logs import _journal
 from tests.support.kubelet.node_logs import get, root
 
 __all__ = ["root"]
@@ -25,3 +32,15 @@ async def test_node_log_query_searches_journal_and_then_files(root):
     assert "try without specifying options" in (await get(root, "/?query=web&tailLines=1"))[2]
     assert (await get(root, "/?query=/boot.log"))[2].startswith("hello")
     assert (await get(root, "/?query=/../outside/secret"))[0] == 404
+
+
+@pytest.mark.timeout(30)
+async def test_journal_ends_when_its_client_leaves_much_output_unread(tmp_path, monkeypatch):
+    program = tmp_path / "journalctl"
+    program.write_text("#!/bin/sh\nexec yes\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.defpath}")
+    async with contextlib.aclosing(_journal(())) as chunks:
+        assert (await anext(chunks)).startswith(b"y\n")
+        # asyncio stops reading when its buffer is full, and then does not notice the end of the pipe.
+        await asyncio.sleep(0.2)

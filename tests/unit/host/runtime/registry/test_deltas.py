@@ -11,7 +11,7 @@ from edgekube.lib.process import liveness
 
 @pytest.mark.looptime
 async def test_hung_xdelta3_is_killed(tmp_path, monkeypatch):
-    process = Mock(communicate=asyncio.Event().wait, wait=AsyncMock())
+    process = Mock(communicate=asyncio.Event().wait, wait=AsyncMock(), stdout=None, stderr=None)
     monkeypatch.setattr(asyncio, "create_subprocess_exec", AsyncMock(return_value=process))
     monkeypatch.setattr(deltas, "require_program", lambda: "xdelta3")
     monkeypatch.setattr(liveness, "thread_states", lambda _: {liveness.STOPPED})
