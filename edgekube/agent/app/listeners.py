@@ -64,14 +64,14 @@ class AcceptQueue(NamedTuple):
         """Return this queue with its `stalled_rounds`, given the queue of one interval earlier."""
         if earlier is None:
             return self
-        clients = set(self.clients)
-        if self.is_sample or earlier.is_sample:
-            # The order is stable, so new sockets can push only the last clients out of the sample.
-            kept = tuple(each for each in earlier.clients if each in clients)
-            is_stalled = earlier.length <= self.length and bool(kept) and kept == earlier.clients[: len(kept)]
-        else:
-            is_stalled = earlier.length + len(clients.difference(earlier.clients)) <= self.length
-        return self._replace(stalled_rounds=earlier.stalled_rounds + 1) if is_stalled else self
+        known = set(earlier.clients)
+        kept = [index for index, each in enumerate(self.clients) if each in known]
+        # The order is stable, so only clients after the last known one can be beyond the earlier sample.
+        compared = self.clients[: kept[-1]] if earlier.is_sample and kept else self.clients
+        if earlier.length + sum(each not in known for each in compared) > self.length:
+            return self
+        has_evidence = bool(kept) or not (self.is_sample or earlier.is_sample)
+        return self._replace(stalled_rounds=earlier.stalled_rounds + has_evidence)
 
 
 def read_listeners(folder: Path, *, ipv4: bool = True) -> Iterator[Listener]:

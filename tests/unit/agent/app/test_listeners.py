@@ -11,7 +11,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from edgekube.agent.app.listeners import _examine, read_listeners, read_queues, report_closed_ports
+from edgekube.agent.app.listeners import (
+    AcceptQueue,
+    _examine,
+    read_listeners,
+    read_queues,
+    report_closed_ports,
+)
 from edgekube.api.edge.listeners import Listener
 from edgekube.api.types import core_v1, meta_v1
 from tests.support.served_api import tasks_of
@@ -153,20 +159,35 @@ async def test_hanging_app_stays_reported_when_the_agent_restarts(app, has_recov
 
 
 @pytest.mark.parametrize(
-    ("accepted", "arrived", "expected"),
-    [(0, 0, 2), (0, 500, 2), (400, 400, 0), (20, 500, 0), (3000, 3000, 0)],
-    ids=["hangs", "hangs with new clients", "busy", "overloaded", "fast"],
+    ("accepted", "arrived", "abandoned", "expected"),
+    [
+        pytest.param(0, 0, 0, 4, id="hangs"),
+        pytest.param(0, 250, 0, 4, id="hangs, and new clients arrive"),
+        pytest.param(0, 0, 400, 4, id="hangs, and clients give up"),
+        pytest.param(0, 200, 700, 4, id="hangs, and clients reconnect"),
+        pytest.param(400, 400, 0, 0, id="busy"),
+        pytest.param(20, 20, 0, 0, id="slow"),
+        pytest.param(3000, 3000, 0, 0, id="fast"),
+    ],
 )
-def test_pod_with_too_many_connections_is_judged_by_a_sample(tmp_path, accepted, arrived, expected):
+def test_pod_with_too_many_connections_is_judged_by_a_sample(
+    tmp_path, accepted, arrived, abandoned, expected
+):
     queue = None
-    for number in range(3):
+    for number in range(5):
         waiting = range(number * accepted, 3000 + number * arrived)
-        in_hash_order = sorted(waiting, key=lambda client: zlib.crc32(client.to_bytes(2)))
+        # A connection that its client has reset leaves the table, but stays in the queue.
+        listed = sorted(waiting[number * abandoned :], key=lambda client: zlib.crc32(client.to_bytes(2)))
         rows = [
             f"0:0050 0:0 0A 0:{len(waiting):X} 0 0 0 0 7",
-            *(f"1:0050 2:{client:X} 08 0:0 0 0 0 0 0" for client in in_hash_order),
+            *(f"1:0050 2:{client:X} 08 0:0 0 0 0 0 0" for client in listed),
         ]
         (tmp_path / "tcp").write_text("header\n" + "".join(f" 0: {row} rest\n" for row in rows))
         queue = read_queues(tmp_path, {80})[80].after(queue)
         assert len(queue.clients) <= 2000
     assert queue.stalled_rounds == expected
+
+
+def test_queue_is_not_stalled_if_the_sample_has_none_of_its_clients():
+    queue = AcceptQueue(1, is_sample=True)
+    assert queue.after(queue).stalled_rounds == 0
