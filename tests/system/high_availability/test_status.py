@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.lab.topology import virtual_ip
 from tests.support.e2e.harness import running_lab
 from tests.support.e2e.servers import ControlPlane
 from tests.support.waiting import eventually
@@ -41,13 +42,20 @@ def test_firewall_that_would_prevent_a_failover_is_reported_until_it_is_opened(t
             )
 
         wait_for("Everything is all right.")
-        address = cluster.lab.address("node1")
-        chain = (
-            f"chain input {{ type filter hook input priority 0; ip saddr {address} tcp dport 8883 drop; }}"
-        )
-        for name in ("server2", "server3"):
+        node = cluster.lab.address("node1")
+        first = cluster.lab.address("server1")
+        faults = {
+            "server1": (),
+            "server2": (f"ip saddr {node} tcp dport 8883 drop",),
+            "server3": (f"ip saddr {node} tcp dport 8883 drop", f"ip saddr {first} tcp dport 2379 drop"),
+        }
+        for name, rules in faults.items():
+            body = "; ".join((*rules, f"ip daddr {virtual_ip(cluster.lab.options)} drop"))
+            chain = f"chain input {{ type filter hook input priority 0; {body}; }}"
             cluster.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
+        wait_for("FAIL VirtualIpBlocked: Server server")
+        wait_for("FAIL ServerPortBlocked: Server server3")
         wait_for("FAIL FailoverBlocked: Node node1 cannot switch to another server")
-        for name in ("server2", "server3"):
+        for name in faults:
             cluster.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
         wait_for("Everything is all right.")

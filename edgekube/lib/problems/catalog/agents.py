@@ -82,7 +82,8 @@ ENTRIES = {
     "FailoverBlocked": Entry(
         is_external=True,
         summary="cannot switch to another server",
-        remedy="Open that port in the firewalls of all servers, and of any router on the way to them.",
+        remedy="Make sure that those servers run. Open that port in their firewalls, and in any router on "
+        "the way to them.",
         docs="server.md#one-of-several-servers-fails",
     ),
     "ServerUnreachable": Entry(

@@ -85,6 +85,19 @@ ENTRIES = {
         "setting virtual-ip on each server to an unused address of the LAN.",
         docs="network.md#the-machine-conflicts-with-the-cluster",
     ),
+    "VirtualIpBlocked": Entry(
+        is_external=True,
+        summary="cannot be reached at the virtual IP",
+        remedy="Allow connections to that address in the firewall of each server. If you use the setting "
+        "bind, it must include the address.",
+        docs="server.md#one-of-several-servers-fails",
+    ),
+    "ServerPortBlocked": Entry(
+        is_external=True,
+        summary="cannot be reached by another server",
+        remedy="Open those ports between all servers, in their firewalls and in any router between them.",
+        docs="server.md#one-of-several-servers-fails",
+    ),
     "ServerClockDiffers": Entry(
         severity="Warning",
         summary="has another time than the other servers",

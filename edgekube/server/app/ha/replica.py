@@ -43,6 +43,7 @@ from edgekube.server.ha import joining
 from edgekube.server.ha.health import ServerHealth, can_any_write, problems_of
 from edgekube.server.ha.member_manager import Roster
 from edgekube.server.ha.peer_service import CATCH_UP_METHOD, KnownServers, PeerService
+from edgekube.server.ha.reachability import ReachabilityCheck
 from edgekube.server.ha.routes import SERVER_ANNOTATION, server_routes
 from edgekube.server.ha.server_tokens import ServerTokens
 from edgekube.server.ha.shared_keys import SharedSecretsEncryption
@@ -177,7 +178,9 @@ class Replica:
             group.start(Component("election", partial(self._election.campaign, self._leadership.lead)))
             group.start(Component("follower", self._follow_leader))
             await self._prepare_plane()
+            reachability = ReachabilityCheck(options, self._election, has_quorum=self._is_etcd_ready)
             serving = plane.run(
+                Component("reachability", reachability.run),
                 Component("server-list", self._follow_servers),
                 Component("server-tokens", self._tokens.run),
                 Component("streams", self._brokers.run_gateway),

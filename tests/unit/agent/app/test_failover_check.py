@@ -1,12 +1,11 @@
 """Tests the check that a node could switch to another server."""
 
 import asyncio
-import socket
 from types import SimpleNamespace
 
 import pytest
 
-from edgekube.agent.app.failover_check import FailoverCheck, accepts_connections
+from edgekube.agent.app.failover_check import FailoverCheck
 from edgekube.agent.state.cluster_cache import ClusterCache
 from edgekube.api.edge.budgets import CONNECTION_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
@@ -61,9 +60,7 @@ async def test_node_that_reaches_only_one_server_is_reported_until_the_port_is_o
     node.start()
     assert await node.messages_after(100) == []
     node.blocked = {("10.0.0.1", port), ("10.0.0.3", port)}
-    assert await node.messages_after(90) == [
-        f"It reaches TCP port {port} only on the server 10.0.0.2, and not on 10.0.0.1, 10.0.0.3."
-    ]
+    assert await node.messages_after(90) == [f"It cannot reach TCP port {port} on 10.0.0.1 or 10.0.0.3."]
     assert not node.problems.current[0].fails_gate
     node.blocked = set()
     assert await node.messages_after(60) == []
@@ -111,10 +108,13 @@ async def test_number_of_checks_in_two_hours(node, situation, checks):
     assert node.connections == 4 * checks, "each check needs two servers for each port"
 
 
-async def test_connection_ends_with_a_reset_so_that_the_broker_logs_nothing():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = listener.getsockname()
-        assert await accepts_connections(*address)
-        with listener.accept()[0] as connection, pytest.raises(ConnectionResetError):
-            connection.recv(1)
-    assert not await accepts_connections(*address)
+@pytest.mark.looptime
+async def test_problem_stays_when_the_only_reachable_api_server_fails(node):
+    node.blocked = {(address, 6443) for address in SERVERS[1:]}
+    node.start()
+    assert await node.messages_after(100) != []
+    node.blocked |= {(SERVERS[0], 6443), (SERVERS[0], 8883)}
+    node.link.cache.endpoint_slices.set(endpoint_slice("kubernetes", SERVERS[1:], ports={"https": 6443}))
+    assert await node.messages_after(100) == [
+        "It cannot reach TCP port 6443 on 10.0.0.1 or 10.0.0.2 or 10.0.0.3."
+    ]
