@@ -291,8 +291,8 @@ def _create_atomically(path: Path, fill: Callable[[sqlite3.Connection], None]) -
         with closing(schema.open_connection(partial)) as connection:
             connection.execute(f"PRAGMA page_size = {schema.PAGE_SIZE}")
             fill(connection)
-            # Make the result a single file that needs no WAL.
-            connection.execute("PRAGMA journal_mode = DELETE")
+            # Make the result a single file that needs no WAL. Only fetching raises an error of the commit.
+            connection.execute("PRAGMA journal_mode = DELETE").fetchall()
         _sync_and_rename(partial, path)
     except (OSError, sqlite3.Error) as error:
         raise StoreUnavailable(f"{path}: {error}") from error
