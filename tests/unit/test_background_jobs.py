@@ -26,6 +26,7 @@ def test_every_job_and_every_expected_error_has_a_decision():
             if "extra=EXPECTED" in text or "extra=expected_if" in text:
                 found.add(f"{file.parent.name}/{file.stem}")
     assert found >= {"kubelet", "edgekube-trial", "lib/supervisor"}
+    assert found >= {"failover-check", "reachability"}, "nothing else notices that a failover would fail"
     assert found - set(re.findall("`(.+?)`", PAGE.read_text())) == set()
 
 

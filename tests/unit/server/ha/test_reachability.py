@@ -75,12 +75,15 @@ async def test_without_a_quorum_only_a_running_server_is_reported():
 
 
 @pytest.mark.parametrize(
-    ("other", "shown"),
-    [("ServerNotResponding", "ServerPortBlocked"), ("BrokerNotDelivering", "BrokerNotDelivering")],
+    ("cause", "effect"),
+    [
+        ("ServerPortBlocked", "ServerNotResponding"),
+        ("BrokerNotDelivering", "ServerPortBlocked"),
+        ("EtcdFailing", "ServerPortBlocked"),
+        ("VirtualIpUnusable", "VirtualIpBlocked"),
+    ],
 )
-def test_cause_of_a_closed_port_is_listed_once(other, shown):
+def test_cause_of_a_closed_port_is_listed_once(cause, effect):
     subject = Subject(kind="Server", name="pi3")
-    found = plan_list(
-        Problem(reason=each, message="", subject=subject) for each in ("ServerPortBlocked", other)
-    )
-    assert [each.reason for each in found.shown] == [shown]
+    found = plan_list(Problem(reason=each, message="", subject=subject) for each in (effect, cause))
+    assert [each.reason for each in found.shown] == [cause]
