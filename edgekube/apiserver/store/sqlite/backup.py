@@ -206,7 +206,7 @@ def _merge_log(path: Path) -> None:
         with integrity.open_verified(path):
             pass
         with closing(schema.open_connection(path)) as connection:
-            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
 def _last_revision(path: Path) -> int:

@@ -85,7 +85,7 @@ def _open_and_configure(path: Path) -> sqlite3.Connection:
     try:
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous = FULL")
-        connection.execute(f"PRAGMA wal_autocheckpoint = {AUTOCHECKPOINT_PAGES}")
+        connection.execute(f"PRAGMA wal_autocheckpoint = {AUTOCHECKPOINT_PAGES}").fetchall()
         connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     except BaseException:
         connection.close()
@@ -111,7 +111,7 @@ def open_connection(path: Path, *, mode: str = "rw") -> sqlite3.Connection:
         check_same_thread=False,
     )
     # A deleted Secret must not remain in the file. Only some builds of SQLite erase by default.
-    connection.execute("PRAGMA secure_delete = ON")
+    connection.execute("PRAGMA secure_delete = ON").fetchall()
     return connection
 
 
