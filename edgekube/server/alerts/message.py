@@ -90,7 +90,7 @@ def _paragraphs(changes: Changes, *, limit: int, detailed: int) -> Iterator[str]
             if others:
                 names = ", ".join(f"{each.namespace}/{each.name}".lstrip("/") for each in others[:MAX_NAMES])
                 more = f" and {len(others) - MAX_NAMES} more" if len(others) > MAX_NAMES else ""
-                lines.append(f"The same applies to {names}{more}.")
+                lines.append(f"Also affected: {names}{more}.")
             yield "\n".join(lines)
         if omitted := sum(map(len, groups[limit:])):
             yield f"{label or 'NEW'}: {omitted} more."

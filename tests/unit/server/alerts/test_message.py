@@ -15,7 +15,7 @@ def test_problems_with_one_reason_share_a_paragraph():
     assert body_of(*nodes, resolved=[listed("barn")]).split("\n\n") == [
         (
             "FAIL: Node pi0 is offline.\nThe cause.\nRun:\nping pi0\n"
-            "The same applies to pi1, pi2, pi3, pi4, pi5 and 194 more."
+            "Also affected: pi1, pi2, pi3, pi4, pi5 and 194 more."
         ),
         "RESOLVED: Node barn is offline.",
         "Open problems: 200. To list them, run: edgekube status",
