@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.edge.problems import ListedProblem
+from edgekube.api.edge.problems import ListedProblem, ProblemList
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.types import meta_v1
 from edgekube.lib.problems import Problem, Subject
@@ -68,7 +68,9 @@ def _node_example() -> str:
         health="Warning",
         problems=(problem,),
     )
-    published = plan_board(board, DashboardTopics("edgekube"), problems=[ListedProblem.of(problem)])
+    published = plan_board(
+        board, DashboardTopics("edgekube"), problems=ProblemList([ListedProblem.of(problem)])
+    )
     return json.dumps(json.loads(published["edgekube/edgekube/node/pi2/state"]), indent=2)
 
 

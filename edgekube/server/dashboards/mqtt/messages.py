@@ -14,6 +14,8 @@ from edgekube.api.kinds import edgekube_rollouts_v1 as rollouts
 from edgekube.api.kinds.edgekube_v1 import BoardStatus, Health, VolumeStatus
 from edgekube.lib.json_types import JsonObject
 
+SubjectHealth = Literal[Health, "Unknown"]
+
 
 class _Payload(msgspec.Struct, frozen=True, rename="camel"):
     pass
@@ -55,8 +57,11 @@ class FleetState(_Payload, frozen=True, kw_only=True):
 class _SubjectState(_Payload, frozen=True, kw_only=True):
     """The fields that nodes, workloads and volumes take from the list of problems."""
 
-    problem: bool
-    """Whether it needs attention, which is false during a normal start or an expected outage."""
+    problem: bool | None
+    """Whether it needs attention, which is false during a normal start or an expected outage.
+
+    It is null instead of false until all checks have run.
+    """
     problems: tuple[str, ...]
     """The types of all problems, with the worst first."""
     message: str
@@ -76,8 +81,11 @@ class NodeState(_SubjectState, frozen=True, kw_only=True):
     """The time at which the node entered this status."""
     online: bool
     """Whether the node is connected to the server."""
-    health: Health
-    """The severity of the worst problem, where `Autonomous` means that the node is expected to be offline."""
+    health: SubjectHealth
+    """The severity of the worst problem.
+
+    `Autonomous` means that the node is expected to be offline, and `Unknown` that not all checks have run.
+    """
     reason: str
     """The type of the worst problem, or an empty string."""
     summary: str
@@ -141,8 +149,11 @@ class WorkloadState(_SubjectState, frozen=True, kw_only=True):
     """The number of pods that should run."""
     ready: int
     """The number of ready pods, which excludes those on offline nodes."""
-    health: Health
-    """The severity of the problem, where `Autonomous` means that its nodes are expected to be offline."""
+    health: SubjectHealth
+    """The severity of the problem.
+
+    `Autonomous` means that its nodes are expected to be offline, and `Unknown` that not all checks have run.
+    """
     reason: str
     """The type of the problem, `Starting` if pods are not ready yet, or an empty string."""
     since: str

@@ -13,11 +13,7 @@ import msgspec
 from edgekube.api.edge.problems import ListedProblem, ProblemList
 from edgekube.api.edge.staged_rollouts import reported_state
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
-from edgekube.api.kinds.edgekube_v1 import (
-    Board,
-    Health,
-    VolumeSummary,
-)
+from edgekube.api.kinds.edgekube_v1 import Board, VolumeSummary
 from edgekube.lib.json_types import JsonObject
 from edgekube.server.dashboards.mqtt.home_assistant import (
     board_device,
@@ -31,6 +27,7 @@ from edgekube.server.dashboards.mqtt.messages import (
     RolloutNode,
     RolloutState,
     RolloutWave,
+    SubjectHealth,
     VolumeState,
     WorkloadState,
 )
@@ -70,20 +67,22 @@ NODE_ORDER = (
 """The states of nodes in a rollout. If the message is too large, the last ones are omitted."""
 
 
-def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[ListedProblem] = ()) -> Retained:
+def plan_board(board: Board, topics: DashboardTopics, *, problems: ProblemList) -> Retained:
     """Return the retained MQTT messages that describe a node, as payloads by topic.
 
     The payload of the `state` topic includes measurements only while the node is online.
     """
-    worst = problems[0] if problems else None
+    subject = TopicSubject(NODE, board.metadata.name)
+    own = problems.of(subject.in_problems)
+    worst = own[0] if own else None
     state = NodeState(
         status=board.status,
         since=board.since,
         online=board.is_online,
-        health=_health(worst),
-        **_problem_fields(problems),
+        health=_health(worst, is_complete=problems.is_complete),
+        **_problem_fields(own, is_complete=problems.is_complete),
         reason=worst.reason if worst else "",
-        summary=", ".join(each.title for each in problems)
+        summary=", ".join(each.title for each in own)
         or ("Working" if board.status == "Ready" else board.status),
         unschedulable=board.unschedulable,
         workloads=tuple(f"{each.kind.lower()}/{each.namespace}.{each.name}" for each in board.workloads),
@@ -104,7 +103,7 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[List
         state, **{name: each for name, each in usage.items() if each is not None}
     )
     return _messages(
-        TopicSubject(NODE, board.metadata.name),
+        subject,
         topics,
         device=board_device(board, msgspec.to_builtins(measured), topics=topics),
         availability=ONLINE if board.is_online else OFFLINE,
@@ -113,17 +112,18 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: Sequence[List
 
 
 def plan_workload(
-    subject: TopicSubject, workload: Any, *, problems: Sequence[ListedProblem], topics: DashboardTopics
+    subject: TopicSubject, workload: Any, *, problems: ProblemList, topics: DashboardTopics
 ) -> Retained:
     """Return the retained MQTT messages that describe a workload, as payloads by topic.
 
     Args:
         subject: The kind and name of the workload, as they appear in topics.
         workload: The Deployment, StatefulSet or DaemonSet.
-        problems: The workload's problems, with the worst first.
+        problems: The problems of the whole cluster.
         topics: The MQTT topics of the cluster.
     """
-    problem = problems[0] if problems else None
+    own = problems.of(subject.in_problems)
+    problem = own[0] if own else None
     ready, desired = _counts(subject, workload)
     if problem and "ready" in problem.values:
         # The status of a DaemonSet omits the pods on offline nodes.
@@ -132,8 +132,8 @@ def plan_workload(
     state = WorkloadState(
         desired=desired,
         ready=ready,
-        health=_health(problem),
-        **_problem_fields(problems),
+        health=_health(problem, is_complete=problems.is_complete),
+        **_problem_fields(own, is_complete=problems.is_complete),
         reason=problem.reason if problem else starting,
         since=problem.since if problem else "",
         summary=(
@@ -181,14 +181,11 @@ def plan_rollout(subject: TopicSubject, rollout: StagedRollout, *, topics: Dashb
 
 
 def plan_volume(
-    subject: TopicSubject,
-    volume: VolumeSummary,
-    *,
-    problems: Sequence[ListedProblem] = (),
-    topics: DashboardTopics,
+    subject: TopicSubject, volume: VolumeSummary, *, problems: ProblemList, topics: DashboardTopics
 ) -> Retained:
     """Return the retained MQTT messages that describe a volume, as payloads by topic."""
     assert volume.status != "Retained"  # Only the CLI builds such summaries.
+    own = problems.of(subject.in_problems)
     state = VolumeState(
         status=volume.status,
         node=volume.node,
@@ -197,8 +194,8 @@ def plan_volume(
         copy_time=max((each.time for each in volume.copies), default=""),
         copy_is_current=any(each.is_current for each in volume.copies),
         backup_time=volume.backup_time,
-        **_problem_fields(problems),
-        summary=problems[0].summary.removesuffix(".") if problems else volume.status,
+        **_problem_fields(own, is_complete=problems.is_complete),
+        summary=own[0].summary.removesuffix(".") if own else volume.status,
     )
     return _messages(subject, topics, device=object_device(subject, topics), availability=ONLINE, state=state)
 
@@ -238,14 +235,12 @@ def plan_fleet(
         )
     else:
         summary = "All nodes and workloads are healthy"
-    # An automation must not take the start of a new leader for a recovery.
-    absent = False if problems.is_complete else None
     has_backup_problem = any(
         each.reason.startswith(BACKUP_REASONS) for each in problems.items if not each.is_silenced
     )
     state = FleetState(
         health=_fleet_health(problems),
-        problem=bool(faults) or absent,
+        problem=_flag(is_found=bool(faults), is_complete=problems.is_complete),
         summary=summary,
         remedy=faults[0].remedy if faults else "",
         command=faults[0].command if faults else "",
@@ -257,7 +252,7 @@ def plan_fleet(
         workloads=workload_count,
         workloads_ready=workloads_ready,
         server_backup_time=server_backup_time,
-        backup_problem=has_backup_problem or absent,
+        backup_problem=_flag(is_found=has_backup_problem, is_complete=problems.is_complete),
     )
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 
@@ -271,9 +266,15 @@ def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
     return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
 
 
-def _problem_fields(problems: Sequence[ListedProblem]) -> dict[str, Any]:
+def _flag(*, is_found: bool, is_complete: bool) -> bool | None:
+    """Return None if a problem may be missing, so that no automation takes a new leader for a recovery."""
+    return is_found if is_found or is_complete else None
+
+
+def _problem_fields(problems: Sequence[ListedProblem], *, is_complete: bool) -> dict[str, Any]:
+    has_fault = any(each.severity != "Info" for each in problems)
     return {
-        "problem": any(each.severity != "Info" for each in problems),
+        "problem": _flag(is_found=has_fault, is_complete=is_complete),
         "problems": tuple(each.reason for each in problems),
         "message": problems[0].public_message if problems else "",
         "remedy": problems[0].remedy if problems else "",
@@ -291,9 +292,9 @@ def _fleet_health(problems: ProblemList) -> Literal["Critical", "Warning", "Unkn
     return "Healthy" if problems.is_complete else "Unknown"
 
 
-def _health(worst: ListedProblem | None) -> Health:
+def _health(worst: ListedProblem | None, *, is_complete: bool) -> SubjectHealth:
     if worst is None:
-        return "Healthy"
+        return "Healthy" if is_complete else "Unknown"
     return "Autonomous" if worst.severity == "Info" else worst.severity
 
 

@@ -111,6 +111,8 @@ class RetainedPublisher:
             await self._problems.changed.until_changed(lambda: self._problems.current, old)
             new = self._problems.current
             self.changed(FLEET)
+            for each in self._subjects() if old.is_complete != new.is_complete else ():
+                self.changed(each)
             for subject in {each.subject for each in (*old.items, *new.items)}:
                 if subject.name and old.of(subject) != new.of(subject):
                     self.changed(subject_of(subject.kind.lower(), Key(subject.namespace, subject.name)))
@@ -199,7 +201,7 @@ class RetainedPublisher:
         if subject.kind in {NODE, VOLUME} and found.problems:
             # The list may not contain this change yet, and the message would then report no problem.
             self._problems.update()
-        problems = self._problems.current.of(subject.in_problems)
+        problems = self._problems.current
         if subject.kind == NODE:
             return plan.plan_board(found, self._topics, problems=problems)
         if subject.kind == VOLUME:

@@ -25,6 +25,7 @@ from edgekube.server.dashboards.mqtt import publisher
 from edgekube.server.dashboards.mqtt.settings import (
     USER_PREFIX,
 )
+from edgekube.server.health.monitor import pending
 from tests.support.apiserver.audit import AuditEvents
 from tests.support.dashboard_delays import short_delays
 from tests.support.dashboards import until
@@ -364,6 +365,27 @@ async def test_volume_is_published_and_a_failed_backup_is_a_problem(
     assert device["components"]["backupTime"]["availability"] == [{"topic": f"{FLEET}/availability"}]
     await fleet.client.delete(LOCAL_VOLUMES, Key("", "pvc-db"))
     await until(lambda: not any("volume" in each for each in subscriber))
+
+
+async def test_nothing_is_published_as_healthy_until_all_checks_have_run(
+    subscriber, external_broker, fleet, served, monkeypatch
+):
+    def published(field):
+        subjects = ("fleet/all", "node/pi.barn", "deployment/default.web", "volume/default.db")
+        return {subscriber.json(f"edgekube/farm/{each}/state").get(field, "") for each in subjects}
+
+    await fleet.add("barn")
+    await fleet.deploy("web", replicas=0)
+    await add_volume(fleet.client)
+    await served.edgekube("mqtt", "add", external_broker.url, "--wait=60s")
+    await until(lambda: published("problem") == {False})
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.monitor._checks[0], "findings", lambda _now: [pending("It has just started.")])
+        fleet.monitor.update()
+        await until(lambda: published("problem") == {None})
+        assert published("health") == {"Unknown", ""}, "a volume has no such field"
+    fleet.monitor.update()
+    await until(lambda: published("problem") == {False})
 
 
 @pytest.fixture

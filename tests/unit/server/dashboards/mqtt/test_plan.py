@@ -5,7 +5,7 @@ import json
 import msgspec
 import pytest
 
-from edgekube.api.edge.problems import CLUSTER, ListedProblem
+from edgekube.api.edge.problems import CLUSTER
 from edgekube.api.kinds.edgekube_rollouts_v1 import StagedRollout
 from edgekube.api.kinds.edgekube_v1 import Board, BoardUsage, BoardWorkload
 from edgekube.api.types import apps_v1, meta_v1
@@ -40,7 +40,7 @@ def problem(name="web", *, kind="Deployment", **fields):
 
 
 def node_state(board):
-    return state(plan_board(board, TOPICS, problems=plan_list(board.problems).items))
+    return state(plan_board(board, TOPICS, problems=plan_list(board.problems)))
 
 
 def fleet(boards, problems=(), *, ready=1):
@@ -95,7 +95,7 @@ def test_fleet_counts_all_problems_and_lists_the_worst():
 def test_workload_state_has_a_reason(ready, known, expected):
     found = state(
         plan_workload(
-            WEB, deployment(ready=ready), problems=[ListedProblem.of(known)] if known else [], topics=TOPICS
+            WEB, deployment(ready=ready), problems=plan_list([known] if known else []), topics=TOPICS
         )
     )
     assert (found["problem"], found["reason"], found["summary"]) == expected
@@ -110,9 +110,7 @@ def test_state_of_an_offline_node_lists_its_workloads_and_does_not_claim_that_it
 
 def test_output_of_a_failed_probe_is_not_published():
     known = msgspec.structs.replace(problem(), message="Liveness probe failed: password=hunter2")
-    workload = state(
-        plan_workload(WEB, deployment(ready=0), problems=[ListedProblem.of(known)], topics=TOPICS)
-    )
+    workload = state(plan_workload(WEB, deployment(ready=0), problems=plan_list([known]), topics=TOPICS))
     (listed,) = fleet([board()], [known])["problems"]
     assert workload["message"] == listed["message"] == "Liveness probe failed"
 
@@ -131,7 +129,9 @@ def test_node_state_has_an_array_of_problems_and_counts_all_data_in_bytes():
 @pytest.mark.parametrize(("count", "reboot"), [(None, None), (0, False), (3, True)])
 def test_updates_have_a_state_and_entities_even_if_they_are_unknown(count, reboot):
     described = msgspec.structs.replace(board(), security_updates=count, reboot_required=reboot, version="1")
-    messages = plan_board(described, DashboardTopics("farm", discovery_prefix="homeassistant"))
+    messages = plan_board(
+        described, DashboardTopics("farm", discovery_prefix="homeassistant"), problems=plan_list(())
+    )
     assert (state(messages)["securityUpdates"], state(messages)["rebootRequired"]) == (count, reboot)
     device = next(json.loads(payload) for topic, payload in messages.items() if topic.endswith("/config"))
     assert {"securityUpdates", "rebootRequired", "version"} <= device["components"].keys()
