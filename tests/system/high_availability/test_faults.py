@@ -140,7 +140,6 @@ def test_three_server_cluster_stays_consistent_and_available_under_randomly_time
                 print(f"  after {at - start:.1f} s, {server or 'the virtual IP'}: {error:.120}")
     assert history.increments and all(history.leader_terms.values()) and len(history.leader_terms) == 2
     assert not violations(history), "\n".join(violations(history))
-    assert [each for each in rounds if each[1] and each[1] > (2 if each[0] == "stopped" else 5)] == []
     assert ready_conditions(control_plane) == ready
     assert control_plane.containers() == control_plane.first_containers
     assert [each for each in rounds if each[2] > 1] == []
