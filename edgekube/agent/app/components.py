@@ -113,7 +113,10 @@ class Agent:
         streams = SnapshotKeeper(self.paths.server_snapshot, kubelet.stream_handler)
         yield Component("link", partial(link.run, streams.serve))
         yield Component("server-search", self.server_search.run)
-        yield Component("failover-check", FailoverCheck(link, self.config.node_name).run)
+        failover = FailoverCheck(
+            link, self.config.node_name, broker_host=lambda: self.transport.connected_host
+        )
+        yield Component("failover-check", failover.run)
         yield Component("credentials", self.credential_repair.run)
         yield Component(
             "certificate", partial(node_certificates.keep_renewed, link, self.paths, status=self.renewal)

@@ -15,6 +15,7 @@ from edgekube.api.resource import Key
 from edgekube.lib.health_checks import keep_reporting
 from edgekube.lib.net.port_check import accepts_connections
 from edgekube.lib.problems import Problem, merged
+from edgekube.lib.tasks import gather
 
 PORTS = {SERVERS_SLICE: BROKER_PORT_NAME, Key("default", "kubernetes"): "https"}
 """The ports that nodes need, as their names in the EndpointSlices of the servers."""
@@ -30,33 +31,37 @@ MAX_RECHECK_SECONDS = 300.0
 
 
 def plan_problems(addresses: Sequence[str], reached: Mapping[int, Sequence[str]]) -> Iterator[Problem]:
-    """Yield a problem for each port on which the node has reached fewer than two of the servers.
-
-    A node that reaches no server directly uses a forwarded port or a proxy, which chooses the server.
-    """
-    for port, found in reached.items() if any(reached.values()) else ():
+    """Yield a problem for each port on which the node has reached fewer than two of the servers."""
+    for port, found in reached.items():
         if len(found) < 2:
             others = " or ".join(each for each in addresses if each not in found)
             yield Problem(reason="FailoverBlocked", message=f"It cannot reach TCP port {port} on {others}.")
 
 
 class FailoverCheck:
-    """The loop that reports the problem FailoverBlocked. It sends nothing in a cluster with one server."""
+    """The loop that reports the problem FailoverBlocked. It sends nothing in a cluster with one server.
+
+    Args:
+        broker_host: Returns the host to which the node is connected.
+    """
 
     def __init__(
         self,
         link: NodeLink,
         node_name: str,
         *,
+        broker_host: Callable[[], str],
         accepts: Callable[[str, int], Awaitable[bool]] = accepts_connections,
     ) -> None:
         self._link = link
         self._node_name = node_name
+        self._broker_host = broker_host
         self._accepts = accepts
         self._found: Sequence[Problem] = ()
         self._checked_at = -math.inf
         self._checked_servers: object = None
         self._failing_since = math.inf
+        self._is_outdated = False
 
     async def run(self) -> None:
         """Check the servers' ports periodically, and whenever the list of servers changes, until canceled."""
@@ -64,16 +69,33 @@ class FailoverCheck:
 
     async def _find(self) -> Sequence[Problem]:
         if not self._link.in_sync:
-            return ()
+            self._is_outdated |= bool(self._found)
+            # A single failed check may have seen only the start of this outage.
+            if self._checked_at - self._failing_since < GRACE_SECONDS:
+                self._found = ()
+                self._failing_since = math.inf
+            return self._found
         now = asyncio.get_running_loop().time()
         addresses, ports = self._servers()
-        if (addresses, ports) != self._checked_servers or now - self._checked_at >= self._interval_seconds():
-            reached = {port: await self._reach_two(addresses, port) for port in ports}
-            self._found = merged(plan_problems(addresses, reached))
+        is_due = self._is_outdated or now - self._checked_at >= self._interval_seconds()
+        if is_due or (addresses, ports) != self._checked_servers:
+            self._found = await self._check(addresses, ports)
             self._failing_since = min(self._failing_since, now) if self._found else math.inf
             self._checked_at = now
             self._checked_servers = (addresses, ports)
+            self._is_outdated = False
         return self._found
+
+    async def _check(self, addresses: Sequence[str], ports: Sequence[int]) -> Sequence[Problem]:
+        results = await gather(*(self._reach_two(addresses, port) for port in ports))
+        reached = dict(zip(ports, results, strict=True))
+        # If no port is open, the node may be offline, or use a forwarded port or a proxy that chooses the
+        # server. Otherwise, it has only a connection that is older than a firewall rule.
+        if ports and not any(reached.values()):
+            is_direct = self._broker_host() in addresses
+            if not (is_direct and await self._link.requests.is_answered()):
+                return ()
+        return merged(plan_problems(addresses, reached))
 
     def _servers(self) -> tuple[list[str], list[int]]:
         """Return the addresses of all servers, including those that are offline, and the ports to check."""

@@ -41,6 +41,15 @@ def test_firewall_that_would_prevent_a_failover_is_reported_until_it_is_opened(t
                 seconds=120,
             )
 
+        def set_firewall(name, *rules):
+            chain = f"chain input {{ type filter hook input priority 0; {'; '.join(rules)}; }}"
+            cluster.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
+
+        def open_firewalls():
+            for name in faults:
+                cluster.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
+            wait_for("Everything is all right.")
+
         wait_for("Everything is all right.")
         node = cluster.lab.address("node1")
         first = cluster.lab.address("server1")
@@ -50,12 +59,14 @@ def test_firewall_that_would_prevent_a_failover_is_reported_until_it_is_opened(t
             "server3": (f"ip saddr {node} tcp dport 8883 drop", f"ip saddr {first} tcp dport 2379 drop"),
         }
         for name, rules in faults.items():
-            body = "; ".join((*rules, f"ip daddr {virtual_ip(cluster.lab.options)} drop"))
-            chain = f"chain input {{ type filter hook input priority 0; {body}; }}"
-            cluster.lab.run(name, ["nft", f"table ip fault {{ {chain}; }}"]).check_returncode()
+            set_firewall(name, *rules, f"ip daddr {virtual_ip(cluster.lab.options)} drop")
         wait_for("FAIL VirtualIpBlocked: Server server")
         wait_for("FAIL ServerPortBlocked: Server server3")
         wait_for("FAIL FailoverBlocked: Node node1 cannot switch to another server")
+        open_firewalls()
+
+        # The node keeps its connection, but could not open another one.
         for name in faults:
-            cluster.lab.run(name, ["nft", "delete table ip fault"]).check_returncode()
-        wait_for("Everything is all right.")
+            set_firewall(name, f"ip saddr {node} tcp dport {{ 6443, 8883 }} tcp flags syn drop")
+        wait_for("FAIL FailoverBlocked: Node node1 cannot switch to another server")
+        open_firewalls()

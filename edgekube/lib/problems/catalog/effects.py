@@ -38,6 +38,7 @@ ON_SAME_MACHINE = {
     "CrashLoop": ("NotStarted",),
     "NotJoined": ("NotStarted",),
     "NotAdmitted": ("NotConnected",),
+    "NotConnected": ("FailoverBlocked",),
     "ServerNotResponding": ("Offline",),
     "EtcdFailing": ("ServerIsolated", "StoreNotWritable", "ServerPortBlocked"),
     "BrokerNotDelivering": ("ServerPortBlocked",),

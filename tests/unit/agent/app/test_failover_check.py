@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -11,6 +12,7 @@ from edgekube.api.edge.budgets import CONNECTION_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.bootstrap import endpoint_slice
 from edgekube.lib.aio import cancel_and_wait
+from edgekube.lib.net.port_check import CONNECT_SECONDS
 from edgekube.lib.problems import Problems
 from edgekube.lib.supervisor import Supervisor
 
@@ -21,25 +23,35 @@ class Node:
     """A node whose connections to the addresses and ports in `blocked` fail."""
 
     def __init__(self):
-        self.link = SimpleNamespace(cache=ClusterCache(), in_sync=True)
+        requests = SimpleNamespace(is_answered=AsyncMock(return_value=True))
+        self.link = SimpleNamespace(cache=ClusterCache(), in_sync=True, requests=requests)
         self.problems = Problems()
         self.blocked = set()
         self.connections = 0
+        self.timeout_seconds = 0
+        self.broker = "router.example"
         self.tasks = []
         self.set_servers(SERVERS)
 
     def start(self):
         with Supervisor(self.problems).supervising():
-            self.tasks.append(asyncio.create_task(FailoverCheck(self.link, "pi", accepts=self.accepts).run()))
+            check = FailoverCheck(self.link, "pi", broker_host=lambda: self.broker, accepts=self.accepts)
+            self.tasks.append(asyncio.create_task(check.run()))
 
     def set_servers(self, addresses):
         slices = self.link.cache.endpoint_slices
         slices.set(endpoint_slice("kubernetes-servers", addresses, ports={"mqtts": 8883, "etcd": 2379}))
         slices.set(endpoint_slice("kubernetes", addresses, ports={"https": 6443}))
 
+    def set_metered(self):
+        metadata = meta_v1.ObjectMeta(name="pi", annotations={CONNECTION_ANNOTATION: "metered"})
+        self.link.cache.nodes.set(core_v1.Node(metadata=metadata))
+
     async def accepts(self, address, port):
         assert port != 2379, "nodes do not need etcd"
         self.connections += 1
+        if (address, port) in self.blocked:
+            await asyncio.sleep(self.timeout_seconds)
         return (address, port) not in self.blocked
 
     async def messages_after(self, seconds):
@@ -76,8 +88,7 @@ async def test_node_that_does_not_depend_on_one_server_is_not_reported(node, blo
 
 @pytest.mark.looptime
 async def test_short_outage_of_two_servers_is_not_reported_even_if_checks_are_rare(node):
-    metadata = meta_v1.ObjectMeta(name="pi", annotations={CONNECTION_ANNOTATION: "metered"})
-    node.link.cache.nodes.set(core_v1.Node(metadata=metadata))
+    node.set_metered()
     node.start()
     await asyncio.sleep(3590)
     node.blocked = {(address, 8883) for address in SERVERS[1:]}
@@ -118,3 +129,44 @@ async def test_problem_stays_when_the_only_reachable_api_server_fails(node):
     assert await node.messages_after(100) == [
         "It cannot reach TCP port 6443 on 10.0.0.1 or 10.0.0.2 or 10.0.0.3."
     ]
+
+
+@pytest.mark.looptime
+async def test_node_whose_only_working_connection_is_older_than_the_firewall_is_reported(node):
+    node.broker = SERVERS[0]
+    node.timeout_seconds = CONNECT_SECONDS
+    node.start()
+    await asyncio.sleep(1)
+    node.blocked = {(address, port) for address in SERVERS for port in (8883, 6443)}
+    (message,) = await node.messages_after(100)
+    assert "port 8883 on 10.0.0.1 or 10.0.0.2 or 10.0.0.3" in message
+    node.link.requests.is_answered.return_value = False
+    assert await node.messages_after(60) == [], "this is an outage that the node has not noticed yet"
+
+
+@pytest.mark.looptime
+async def test_problem_stays_while_the_node_resynchronizes_and_is_then_checked_at_once(node):
+    node.set_metered()
+    node.blocked = {(address, 8883) for address in SERVERS[1:]}
+    node.start()
+    await asyncio.sleep(1000)
+    connections = node.connections
+    while node.connections == connections:
+        await asyncio.sleep(1)
+    node.link.in_sync = False
+    assert await node.messages_after(30) != []
+    node.blocked = set()
+    node.link.in_sync = True
+    assert await node.messages_after(16) == []
+
+
+@pytest.mark.looptime
+async def test_check_that_fails_as_the_cluster_goes_down_is_repeated_before_it_is_reported(node):
+    node.set_metered()
+    node.blocked = {(address, 8883) for address in SERVERS[1:]}
+    node.start()
+    await asyncio.sleep(5)
+    node.link.in_sync = False
+    assert await node.messages_after(100) == []
+    node.link.in_sync = True
+    assert await node.messages_after(60) != []
