@@ -89,7 +89,7 @@ class NodeState(_SubjectState, frozen=True, kw_only=True):
     reason: str
     """The type of the worst problem, or an empty string."""
     summary: str
-    """All problems in a few words, or `Working`."""
+    """All problems in a few words, or else a state such as `Working` or `Not checked yet`."""
     unschedulable: bool
     """Whether the node is cordoned."""
     workloads: tuple[str, ...] = ()
@@ -159,7 +159,7 @@ class WorkloadState(_SubjectState, frozen=True, kw_only=True):
     since: str
     """The time at which the problem began, or an empty string."""
     summary: str
-    """The summary of the problem, or else a state such as `Starting` or `Working`."""
+    """The summary of the problem, or else a state such as `Starting`, `Working` or `Not checked yet`."""
     nodes: tuple[str, ...]
     """The nodes on which the problem occurs."""
 

@@ -83,7 +83,7 @@ def plan_board(board: Board, topics: DashboardTopics, *, problems: ProblemList) 
         **_problem_fields(own, is_complete=problems.is_complete),
         reason=worst.reason if worst else "",
         summary=", ".join(each.title for each in own)
-        or ("Working" if board.status == "Ready" else board.status),
+        or (_working(problems) if board.status == "Ready" else board.status),
         unschedulable=board.unschedulable,
         workloads=tuple(f"{each.kind.lower()}/{each.namespace}.{each.name}" for each in board.workloads),
         pods=board.pods,
@@ -139,7 +139,7 @@ def plan_workload(
         summary=(
             problem.summary.removesuffix(".")
             if problem
-            else starting or ("Working" if desired else "No pods are requested")
+            else starting or (_working(problems) if desired else "No pods are requested")
         ),
         nodes=problem.nodes if problem else (),
     )
@@ -280,6 +280,10 @@ def _problem_fields(problems: Sequence[ListedProblem], *, is_complete: bool) -> 
         "remedy": problems[0].remedy if problems else "",
         "command": problems[0].command if problems else "",
     }
+
+
+def _working(problems: ProblemList) -> str:
+    return "Working" if problems.is_complete else "Not checked yet"
 
 
 def _entry(problem: ListedProblem) -> JsonObject:

@@ -384,6 +384,7 @@ async def test_nothing_is_published_as_healthy_until_all_checks_have_run(
         fleet.monitor.update()
         await until(lambda: published("problem") == {None})
         assert published("health") == {"Unknown", ""}, "a volume has no such field"
+        assert "Working" not in published("summary")
     fleet.monitor.update()
     await until(lambda: published("problem") == {False})
 

@@ -101,6 +101,12 @@ def test_workload_state_has_a_reason(ready, known, expected):
     assert (found["problem"], found["reason"], found["summary"]) == expected
 
 
+def test_ready_workload_is_not_called_working_until_all_checks_have_run():
+    pending = plan_list([Problem(reason="ChecksPending", message="", subject=CLUSTER)])
+    found = state(plan_workload(WEB, deployment(ready=1), problems=pending, topics=TOPICS))
+    assert found["summary"] == "Not checked yet"
+
+
 def test_state_of_an_offline_node_lists_its_workloads_and_does_not_claim_that_it_runs():
     workloads = (BoardWorkload(namespace="shop", kind="DaemonSet", name="signage"),)
     offline = msgspec.structs.replace(board("ExpectedOffline", status="Offline"), workloads=workloads)
