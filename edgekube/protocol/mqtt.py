@@ -248,6 +248,10 @@ class MqttTransport:
         """Return the host and port of each broker."""
         return frozenset(address[1:] for address in self._addresses)
 
+    def peer_address(self) -> str:
+        """Return the IP address of the broker in use, or "" while the transport is disconnected."""
+        return self._client.peer_address() if self._client else ""
+
     def reconnect(self) -> None:
         """Close the connection and reconnect immediately."""
         self._reconnect_requested.set()

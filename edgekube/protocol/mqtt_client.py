@@ -234,6 +234,14 @@ class MqttClient(aiomqtt.Client):
         finally:
             self._close()
 
+    def peer_address(self) -> str:
+        """Return the broker's IP address, or "" if the connection has ended."""
+        sock = self._client.socket()
+        with contextlib.suppress(OSError):
+            if isinstance(sock, socket.socket):
+                return str(sock.getpeername()[0])
+        return ""
+
     def refusal_of(self, topic: str) -> str:
         """Return why the broker has refused the latest acknowledged message to a topic, or ""."""
         code = cast("_PropertylessClient", self._client).refusals.get(topic)

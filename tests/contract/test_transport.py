@@ -421,6 +421,19 @@ async def test_tcp_keepalive_is_enabled_on_both_ends_of_an_mqtt_connection(tmp_p
         await lab.kill_broker()
 
 
+async def test_mqtt_client_knows_the_address_of_a_broker_that_it_reached_by_name(tmp_path):
+    lab = MqttLab(tmp_path)
+    await lab.start_broker()
+    try:
+        node = lab.open("n1", brokers=(f"mqtts://localhost:{lab.port}",))
+        async with running(node):
+            assert node.connected_host == "localhost"
+            assert node.peer_address() in {"127.0.0.1", "::1"}
+        assert node.peer_address() == ""
+    finally:
+        await lab.kill_broker()
+
+
 async def test_mqtt_client_fails_over_from_an_unresponsive_broker_to_a_working_one(tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.protocol.failover.RESPONSE_TIMEOUT_SECONDS", 0.05)
     first = MqttLab(tmp_path)

@@ -113,9 +113,7 @@ class Agent:
         streams = SnapshotKeeper(self.paths.server_snapshot, kubelet.stream_handler)
         yield Component("link", partial(link.run, streams.serve))
         yield Component("server-search", self.server_search.run)
-        failover = FailoverCheck(
-            link, self.config.node_name, broker_host=lambda: self.transport.connected_host
-        )
+        failover = FailoverCheck(link, self.config.node_name, broker_address=self.transport.peer_address)
         yield Component("failover-check", failover.run)
         yield Component("credentials", self.credential_repair.run)
         yield Component(

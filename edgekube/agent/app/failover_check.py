@@ -42,7 +42,7 @@ class FailoverCheck:
     """The loop that reports the problem FailoverBlocked. It sends nothing in a cluster with one server.
 
     Args:
-        broker_host: Returns the host to which the node is connected.
+        broker_address: Returns the IP address to which the node is connected, or "".
     """
 
     def __init__(
@@ -50,12 +50,12 @@ class FailoverCheck:
         link: NodeLink,
         node_name: str,
         *,
-        broker_host: Callable[[], str],
+        broker_address: Callable[[], str],
         accepts: Callable[[str, int], Awaitable[bool]] = accepts_connections,
     ) -> None:
         self._link = link
         self._node_name = node_name
-        self._broker_host = broker_host
+        self._broker_address = broker_address
         self._accepts = accepts
         self._found: Sequence[Problem] = ()
         self._checked_at = -math.inf
@@ -69,33 +69,41 @@ class FailoverCheck:
 
     async def _find(self) -> Sequence[Problem]:
         if not self._link.in_sync:
-            self._is_outdated |= bool(self._found)
-            # A single failed check may have seen only the start of this outage.
-            if self._checked_at - self._failing_since < GRACE_SECONDS:
-                self._found = ()
-                self._failing_since = math.inf
-            return self._found
+            return self._keep_confirmed()
         now = asyncio.get_running_loop().time()
         addresses, ports = self._servers()
         is_due = self._is_outdated or now - self._checked_at >= self._interval_seconds()
         if is_due or (addresses, ports) != self._checked_servers:
-            self._found = await self._check(addresses, ports)
+            found = await self._check(addresses, ports)
+            if found is None:
+                return self._keep_confirmed()
+            self._found = found
             self._failing_since = min(self._failing_since, now) if self._found else math.inf
             self._checked_at = now
             self._checked_servers = (addresses, ports)
             self._is_outdated = False
         return self._found
 
-    async def _check(self, addresses: Sequence[str], ports: Sequence[int]) -> Sequence[Problem]:
+    def _keep_confirmed(self) -> Sequence[Problem]:
+        """Return what is known during an outage, and arrange to check it again afterward."""
+        self._is_outdated |= bool(self._found)
+        # A single failed check may have seen only the start of this outage.
+        if self._checked_at - self._failing_since < GRACE_SECONDS:
+            self._found = ()
+            self._failing_since = math.inf
+        return self._found
+
+    async def _check(self, addresses: Sequence[str], ports: Sequence[int]) -> Sequence[Problem] | None:
+        """Return the problems, or None if the node seems to be offline."""
         results = await gather(*(self._reach_two(addresses, port) for port in ports))
-        reached = dict(zip(ports, results, strict=True))
-        # If no port is open, the node may be offline, or use a forwarded port or a proxy that chooses the
-        # server. Otherwise, it has only a connection that is older than a firewall rule.
-        if ports and not any(reached.values()):
-            is_direct = self._broker_host() in addresses
-            if not (is_direct and await self._link.requests.is_answered()):
-                return ()
-        return merged(plan_problems(addresses, reached))
+        if ports and not any(results):
+            broker = self._broker_address()
+            if broker and broker not in addresses:
+                return ()  # The node uses a forwarded port or a proxy, which chooses the server.
+            # A connection that is older than a firewall rule still works.
+            if not broker or not await self._link.requests.is_answered():
+                return None
+        return merged(plan_problems(addresses, dict(zip(ports, results, strict=True))))
 
     def _servers(self) -> tuple[list[str], list[int]]:
         """Return the addresses of all servers, including those that are offline, and the ports to check."""

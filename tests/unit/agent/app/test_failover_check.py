@@ -29,13 +29,13 @@ class Node:
         self.blocked = set()
         self.connections = 0
         self.timeout_seconds = 0
-        self.broker = "router.example"
+        self.broker = "192.0.2.1"
         self.tasks = []
         self.set_servers(SERVERS)
 
     def start(self):
         with Supervisor(self.problems).supervising():
-            check = FailoverCheck(self.link, "pi", broker_host=lambda: self.broker, accepts=self.accepts)
+            check = FailoverCheck(self.link, "pi", broker_address=lambda: self.broker, accepts=self.accepts)
             self.tasks.append(asyncio.create_task(check.run()))
 
     def set_servers(self, addresses):
@@ -141,7 +141,21 @@ async def test_node_whose_only_working_connection_is_older_than_the_firewall_is_
     (message,) = await node.messages_after(100)
     assert "port 8883 on 10.0.0.1 or 10.0.0.2 or 10.0.0.3" in message
     node.link.requests.is_answered.return_value = False
-    assert await node.messages_after(60) == [], "this is an outage that the node has not noticed yet"
+    assert await node.messages_after(120) == [message], "a server that does not reply proves no repair"
+    node.broker = ""
+    assert await node.messages_after(120) == [message], "the connection can end during a check"
+
+
+@pytest.mark.looptime
+async def test_outage_that_the_node_has_not_noticed_is_not_reported_and_postpones_the_check(node):
+    node.set_metered()
+    node.broker = SERVERS[0]
+    node.blocked = {(address, port) for address in SERVERS for port in (8883, 6443)}
+    node.link.requests.is_answered.return_value = False
+    node.start()
+    assert await node.messages_after(100) == []
+    node.link.requests.is_answered.return_value = True
+    assert await node.messages_after(60) != []
 
 
 @pytest.mark.looptime
@@ -151,13 +165,13 @@ async def test_problem_stays_while_the_node_resynchronizes_and_is_then_checked_a
     node.start()
     await asyncio.sleep(1000)
     connections = node.connections
-    while node.connections == connections:
-        await asyncio.sleep(1)
     node.link.in_sync = False
     assert await node.messages_after(30) != []
     node.blocked = set()
     node.link.in_sync = True
     assert await node.messages_after(16) == []
+    await asyncio.sleep(3000)
+    assert node.connections == connections + 4, "the next check is due after an hour"
 
 
 @pytest.mark.looptime

@@ -18,6 +18,7 @@ def test_each_cause_is_listed_once_and_hides_its_effects():
     reported = problems("NotConnected", "SwapOnFlash")
     assert machine.plan_problems(problems("SwapOnFlash"), reported) == reported[::-1]
     assert machine.plan_problems(problems("NotAdmitted"), reported) == problems("SwapOnFlash", "NotAdmitted")
+    assert machine.plan_problems([], problems("FailoverBlocked", "NotConnected")) == problems("NotConnected")
 
 
 def test_gate_of_an_upgrade_fails_only_for_what_a_new_version_can_cause():
