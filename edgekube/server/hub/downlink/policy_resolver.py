@@ -308,4 +308,12 @@ def _node_name(pod: core_v1.Pod) -> str:
 
 def _relevant_fields(pod: core_v1.Pod) -> tuple[object, ...]:
     """Return the fields of a pod that affect network policies."""
-    return _node_name(pod), pod.metadata.labels, pod.metadata.uid, addresses_of(pod), is_policy_target(pod)
+    ports = [each.ports for each in (*pod.spec.init_containers, *pod.spec.containers)]
+    return (
+        _node_name(pod),
+        pod.metadata.labels,
+        pod.metadata.uid,
+        ports,
+        addresses_of(pod),
+        is_policy_target(pod),
+    )

@@ -298,6 +298,14 @@ def expected(informers, node):
         ("namespace", "y", "", {}),
     ]
 )
+@example(
+    # Only the named port of a pod changes.
+    [
+        ("pod", "x", "p", ({}, "n1", "10.0.0.1", False)),
+        ("policy", "x", "p", ({}, [{"podSelector": {}}], True)),
+        ("pod", "x", "p", ({}, "n1", "10.0.0.1", True)),
+    ]
+)
 def test_incremental_network_policy_resolution_matches_full_recomputation(steps):
     # The informers do not run. The test fills their caches directly.
     informers = Informers(Client(None))
