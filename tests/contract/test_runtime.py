@@ -54,7 +54,8 @@ class RuntimeHarness:
     def spec(self, *command: str, **changes: object) -> ContainerSpec:
         self.spec_count += 1
         spec = ContainerSpec(
-            name=f"c{self.spec_count}",
+            # A runtime could take a name that has only hexadecimal digits for the start of another ID.
+            name=f"k8s_{self.spec_count}",
             image=IMAGE,
             command=command or None,
             log_path=self.folder / f"c{self.spec_count}.log",
