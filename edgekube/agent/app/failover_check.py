@@ -85,7 +85,7 @@ class FailoverCheck:
         return self._found
 
     def _keep_confirmed(self) -> Sequence[Problem]:
-        """Return what is known during an outage, and arrange to check it again afterward."""
+        """Return the confirmed problems during an outage, and check again after it."""
         self._is_outdated |= bool(self._found)
         # A single failed check may have seen only the start of this outage.
         if self._checked_at - self._failing_since < GRACE_SECONDS:

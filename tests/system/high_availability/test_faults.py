@@ -53,12 +53,21 @@ def follower_serving_node1(control_plane, leader):
     return eventually(lambda: control_plane.brokers_of("node1"), "node1 has a broker")[0]
 
 
+def allowed_log_breaks(kind):
+    """Return how often one fault of this kind may interrupt a log stream.
+
+    When a frozen Raft leader resumes, etcd sometimes revokes the leases of the healthy servers too (etcd's
+    issue 15247). The servers then elect a leader again, which ends the stream a second time.
+    """
+    return 2 if kind == "frozen" else 1
+
+
 def one_round(workload, kind, victim, seconds):
     """Inject one fault, wait for recovery, and print the measurements.
 
     Returns:
-        The seconds until another server held the virtual IP (None if it did not move), and the number of
-        times that the log stream was interrupted.
+        The seconds until another server took the virtual IP from the victim (None if none did), and the
+        number of times that the log stream was interrupted.
     """
     control_plane = workload.control_plane
     before = time.monotonic()
@@ -74,7 +83,7 @@ def one_round(workload, kind, victim, seconds):
         (
             each.started_at - started_at
             for each in leader_terms
-            if each.started_at > started_at and each.holder != leader
+            if victim == leader and each.started_at > started_at and each.holder != leader
         ),
         None,
     )
@@ -142,7 +151,7 @@ def test_three_server_cluster_stays_consistent_and_available_under_randomly_time
     assert not violations(history), "\n".join(violations(history))
     assert ready_conditions(control_plane) == ready
     assert control_plane.containers() == control_plane.first_containers
-    assert [each for each in rounds if each[2] > 1] == []
+    assert [(kind, breaks) for kind, _, breaks in rounds if breaks > allowed_log_breaks(kind)] == []
     history.stored.remove(lost := rng.choice(history.created))
     assert violations(history) == [f"lost: {lost}"], (
         "the checker must detect a write that was removed from this history"

@@ -6,6 +6,9 @@ when the lease expires. Lease renewals are never written to disk.
 
 Two rules prevent two servers from leading at once. A server treats its lease as expired before etcd does, and
 each write of a leader is conditional on LEADER_KEY (fencing).
+
+etcd may also revoke a lease early, when its own Raft leader resumes after a pause (etcd's issue 15247).
+Fencing still applies then. The leader's term ends when it sees the deletion or fails to renew the lease.
 """
 
 import asyncio
