@@ -150,9 +150,10 @@ class EventHandlers:
         if old is None or not old.spec.node_name:
             self._update_nomination(old, new)
             self._queue.on_cluster_event(ClusterEvent.POD_ADDED)
-        elif old.metadata.labels != new.metadata.labels:
+            return
+        if old.metadata.labels != new.metadata.labels:
             self._queue.on_cluster_event(ClusterEvent.POD_LABELS)
-        elif resources_changed(old, new):
+        if resources_changed(old, new):
             self.storage_changed.set()
             self._queue.on_cluster_event(ClusterEvent.POD_GONE)
 

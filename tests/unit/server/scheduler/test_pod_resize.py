@@ -1,8 +1,13 @@
 """Tests for the resources that the scheduler counts for a pod during an in-place resize."""
 
-import pytest
+from unittest.mock import Mock, call
 
+import pytest
+from msgspec.structs import replace
+
+from edgekube.server.scheduler.event_handlers import EventHandlers
 from edgekube.server.scheduler.node_info import pod_info
+from edgekube.server.scheduler.plugins import ClusterEvent
 from edgekube.server.scheduler.pod_resize import resources_changed
 from tests.support.pods import build_pod
 
@@ -46,3 +51,11 @@ def test_scheduler_detects_when_pod_resize_releases_resources():
     assert resources_changed(pod("1", "2"), pod("1", "1"))
     assert not resources_changed(pod("1", "1"), pod("1", "1"))
     assert not resources_changed(pod("1", generation=1), pod("1", "1", generation=1))
+
+
+def test_waiting_pods_are_retried_when_one_event_changes_labels_and_releases_resources():
+    relabeled = pod("1", "1")
+    relabeled = replace(relabeled, metadata=replace(relabeled.metadata, labels={"size": "small"}))
+    queue = Mock()
+    EventHandlers(Mock(), Mock(), queue, bool)._on_pod(pod("1", "2"), relabeled)
+    assert queue.on_cluster_event.mock_calls == [call(ClusterEvent.POD_LABELS), call(ClusterEvent.POD_GONE)]
