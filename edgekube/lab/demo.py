@@ -19,7 +19,14 @@ from edgekube.config.options import UpOptions
 from edgekube.config.paths import ServerPaths
 from edgekube.host.network.own_address import own_address
 from edgekube.install.local import sandbox
-from edgekube.install.local.up import Api, ProgressReporter, UpError, agent_paths
+from edgekube.install.local.up import (
+    Api,
+    OutageError,
+    ProgressReporter,
+    UpError,
+    agent_paths,
+    pause_after_poll,
+)
 from edgekube.lib.architecture import goarch
 from edgekube.lib.net.hosts import socket_family, url_host
 
@@ -104,10 +111,29 @@ def run_in_lab(lab: "Lab", report: ProgressReporter) -> DemoEndpoint:
 
 
 def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_address: str) -> DemoEndpoint:
-    """Apply the manifests of the demo application.
+    """Deploy the demo application, and wait until it is ready.
 
     `host_address` is the IP address at which the host can reach NodePorts, or "" if it cannot reach them.
+
+    A server that has just started on a slow board may fail to respond in time. Each step can safely be
+    repeated, so an outage starts them again.
     """
+    deadline = time.monotonic() + READY_TIMEOUT_SECONDS
+    while True:
+        started_at = time.monotonic()
+        try:
+            port = _apply_manifests(api, host_address)
+            _wait_until_ready(api, report, deadline=deadline)
+        except OutageError:
+            if time.monotonic() >= deadline:
+                raise
+            pause_after_poll(started_at)
+        else:
+            return DemoEndpoint(address=host_address or node_address, port=port)
+
+
+def _apply_manifests(api: Api, host_address: str) -> int:
+    """Create or update the demo's Deployment and Service, and return the Service's NodePort."""
     services = api.json("GET", "/api/v1/services")["items"]
     port = _choose_node_port(services, host_address)
     exposed = service()
@@ -118,8 +144,7 @@ def _deploy(api: Api, report: ProgressReporter, *, host_address: str, node_addre
     del workload["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
     apply(api, "/apis/apps/v1/namespaces/default/deployments", workload)
     apply(api, "/api/v1/namespaces/default/services", exposed)
-    wait(api, report)
-    return DemoEndpoint(address=host_address or node_address, port=port)
+    return port
 
 
 def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
@@ -179,11 +204,10 @@ def apply(api: Api, collection: str, manifest: dict[str, Any]) -> None:
     api.json("PATCH", path, manifest, content_type="application/apply-patch+yaml")
 
 
-def wait(api: Api, report: ProgressReporter) -> None:
+def _wait_until_ready(api: Api, report: ProgressReporter, *, deadline: float) -> None:
     """Wait until both replicas of the demo's Deployment are ready."""
-    deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     reported = -1
-    while time.monotonic() < deadline:
+    while (started_at := time.monotonic()) < deadline:
         ready = (
             api.json("GET", f"/apis/apps/v1/namespaces/default/deployments/{NAME}")
             .get("status", {})
@@ -194,7 +218,7 @@ def wait(api: Api, report: ProgressReporter) -> None:
             reported = ready
         if ready == 2:
             return
-        time.sleep(0.1)
+        pause_after_poll(started_at)
     raise UpError(
         f"Deployment {NAME} is not ready after {READY_TIMEOUT_SECONDS:.0f} seconds. "
         "To see why, run: edgekube status"
@@ -209,6 +233,7 @@ def _fetch(url: str, enter: Enter) -> str:
     command = enter([sys.executable, "-I", "-c", _FETCH, url])
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while True:
+        started_at = time.monotonic()
         result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if result.returncode == 0:
             return result.stdout.strip()
@@ -217,7 +242,7 @@ def _fetch(url: str, enter: Enter) -> str:
             raise UpError(
                 f"{url} does not respond: {reason}\nTo see why, run: kubectl describe service {NAME}"
             )
-        time.sleep(0.1)
+        pause_after_poll(started_at)
 
 
 def deployment() -> dict[str, Any]:

@@ -22,7 +22,7 @@ import msgspec
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.client import kubeconfig
-from edgekube.client.errors import Unreachable
+from edgekube.client.errors import OUTAGE_ERRORS, Unreachable
 from edgekube.client.rest import RestClient
 from edgekube.config import saved_options
 from edgekube.config.cluster_name import check_name, stored_name
@@ -57,6 +57,10 @@ class UpError(EdgekubeError):
 
 class NotFoundError(UpError):
     """The API server has no such object."""
+
+
+class OutageError(UpError):
+    """The API server is unreachable or unavailable, so the same request may succeed later."""
 
 
 def up(options: UpOptions, report: ProgressReporter) -> None:
@@ -312,14 +316,21 @@ def wait_ready(options: UpOptions, report: ProgressReporter, *, supervised: bool
                 # the Node was deleted.
                 if api.node_missing(name) and forget_membership(agent_paths(options), machine):
                     report(f"node {name} was deleted from the cluster, so it is joining again")
-        # Poll less often on a slow board, where the checks would take CPU time from the starting cluster.
-        time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - poll_started_at), MAX_POLL_SECONDS))
+        pause_after_poll(poll_started_at)
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
     problems = "".join(f"{each}\n" for each in health.problems_of(health.check(services)))
     raise UpError(
         f"the cluster is not ready after {options.timeout_seconds:.0f} s\n{problems}{logs}",
         problem_reason="NotStarted",
     )
+
+
+def pause_after_poll(started_at: float) -> None:
+    """Sleep after a check that began at `started_at`, in seconds of `time.monotonic`.
+
+    The pause is longer on a slow board, where the checks would take CPU time from the starting cluster.
+    """
+    time.sleep(min(POLL_SECONDS + 3 * (time.monotonic() - started_at), MAX_POLL_SECONDS))
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, timeout_seconds: float = 120.0) -> None:
@@ -404,7 +415,8 @@ class Api:
             content_type: The media type of the request body.
 
         Raises:
-            UpError: The server is unreachable or returned an error. A 404 raises the subclass NotFoundError.
+            UpError: The request failed. A 404 raises the subclass NotFoundError, and an unreachable or
+                unavailable server raises OutageError.
         """
         resource, _, query = path.partition("?")
         parameters = parse_qsl(query, keep_blank_values=True)
@@ -414,10 +426,14 @@ class Api:
                     method, resource, parameters, body=body, accept="*/*", content_type=content_type
                 )
         except StatusError as error:
-            kind = NotFoundError if isinstance(error, NotFound) else UpError
+            kind = UpError
+            if isinstance(error, NotFound):
+                kind = NotFoundError
+            elif isinstance(error, OUTAGE_ERRORS):
+                kind = OutageError
             raise kind(f"API request failed: {method} {path}: {error.code} {error}") from error
         except Unreachable as error:
-            raise UpError(f"cannot reach the API server for {method} {path}: {error}") from error
+            raise OutageError(f"cannot reach the API server for {method} {path}: {error}") from error
 
 
 def agent_paths(options: UpOptions) -> AgentPaths:
