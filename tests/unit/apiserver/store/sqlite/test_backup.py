@@ -69,6 +69,17 @@ async def test_snapshot_is_synced_in_small_steps_and_omits_writes_between_the_st
     assert len(backup.read_all(tmp_path / "copy").records) == 24
 
 
+async def test_snapshot_is_a_single_file_that_needs_no_wal(tmp_path):
+    store = SqliteStore(tmp_path / "state.db")
+    try:
+        await store.put("/a/b", b"1", expected=0)
+        await store.snapshot(tmp_path / "copy")
+    finally:
+        await store.close()
+    with closing(sqlite3.connect(tmp_path / "copy")) as connection:
+        assert connection.execute("PRAGMA journal_mode").fetchall() == [("delete",)]
+
+
 def test_new_file_is_synced_before_its_rename_and_its_folder_afterward(tmp_path, monkeypatch):
     path = tmp_path / "state.db"
     synced = []

@@ -52,6 +52,7 @@ async def test_pod_stops_only_for_the_final_pass(node):
     assert node.running()
     assert node.operations[node.operations.index("rename new-image image") - 1] == "fsync data"
     assert sorted(each.name for each in node.private.iterdir()) == ["identity", "image"]
+    assert not node.harness.loop_failures.has_repairs, "a conversion is not a failed image"
 
 
 @pytest.mark.parametrize(("fails", "stops"), [("first", 0), ("final", 1)])
