@@ -53,13 +53,8 @@ def follower_serving_node1(control_plane, leader):
     return eventually(lambda: control_plane.brokers_of("node1"), "node1 has a broker")[0]
 
 
-def allowed_log_breaks(kind):
-    """Return how often one fault of this kind may interrupt a log stream.
-
-    When a frozen Raft leader resumes, etcd sometimes revokes the leases of the healthy servers too (etcd's
-    issue 15247). The servers then elect a leader again, which ends the stream a second time.
-    """
-    return 2 if kind == "frozen" else 1
+def count_elections(control_plane):
+    return sum(control_plane.log(name).count("is now the leader") for name in control_plane.names)
 
 
 def one_round(workload, kind, victim, seconds):
@@ -67,7 +62,7 @@ def one_round(workload, kind, victim, seconds):
 
     Returns:
         The seconds until another server took the virtual IP from the victim (None if none did), and the
-        number of times that the log stream was interrupted.
+        number of times that the fault interrupted the log stream.
     """
     control_plane = workload.control_plane
     before = time.monotonic()
@@ -76,6 +71,8 @@ def one_round(workload, kind, victim, seconds):
     with FAULTS[kind](control_plane, victim):
         started_at = time.monotonic()
         time.sleep(seconds)
+        elections = count_elections(control_plane)
+        ended_at = time.monotonic()
     control_plane.wait_healthy()
     control_plane.wait_logs()
     leader_terms = workload.history.leader_terms["the virtual IP"]
@@ -100,6 +97,12 @@ def one_round(workload, kind, victim, seconds):
         f"any client {max(paused.values()):.1f} s; recovered after {time.monotonic() - started_at:.0f} s",
         flush=True,
     )
+    # When a frozen Raft leader resumes, etcd sometimes revokes the leases of the healthy servers too (etcd's
+    # issue 15247). The election that follows ends the stream once more. No other interruption is excused.
+    was_elected_again = kind == "frozen" and count_elections(control_plane) > elections
+    if was_elected_again and any(each > ended_at for each in workload.log_breaks):
+        print("  one of these interruptions came with an election after the server had resumed")
+        return takeover, breaks - 1
     return takeover, breaks
 
 
@@ -151,7 +154,7 @@ def test_three_server_cluster_stays_consistent_and_available_under_randomly_time
     assert not violations(history), "\n".join(violations(history))
     assert ready_conditions(control_plane) == ready
     assert control_plane.containers() == control_plane.first_containers
-    assert [(kind, breaks) for kind, _, breaks in rounds if breaks > allowed_log_breaks(kind)] == []
+    assert [each for each in rounds if each[2] > 1] == []
     history.stored.remove(lost := rng.choice(history.created))
     assert violations(history) == [f"lost: {lost}"], (
         "the checker must detect a write that was removed from this history"
