@@ -99,6 +99,11 @@ def read_mirrored(path: Path, is_valid: Validator = bool) -> bytes:
     """
     with suppress(OSError, DamagedFile):
         return read_checked(copy_of(path))
+    return _read_original(path, is_valid)
+
+
+def _read_original(path: Path, is_valid: Validator) -> bytes:
+    """Return the content of a file whose second copy is unusable, or raise the errors of `read_mirrored`."""
     try:
         data = path.read_bytes()
         if is_valid(data):
@@ -118,6 +123,7 @@ def write_mirrored(path: Path, data: bytes, *, mode: int = 0o600, erase: bool = 
 
     Args:
         path: The file to write. Missing parent directories are created.
+        data: The content. If it needs a checksum of its own, use `write_checked_mirror` and its reader.
         mode: The permissions of the written files.
         erase: Whether to overwrite the previous content on the disk. See `write_erasing`.
     """
@@ -153,7 +159,11 @@ def read_checked_mirror(path: Path) -> bytes:
         DamagedFile: Neither of them is intact.
         PermissionError: The caller may not read the file.
     """
-    content = read_mirrored(path, lambda content: without_checksum(content) is not None)
+    # The copy has two checksums. Verify both, because it looks intact if it is cut off after the first.
+    with suppress(OSError, DamagedFile):
+        if (data := without_checksum(read_checked(copy_of(path)))) is not None:
+            return data
+    content = _read_original(path, lambda content: without_checksum(content) is not None)
     return without_checksum(content) or b""
 
 

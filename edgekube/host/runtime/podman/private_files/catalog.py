@@ -9,13 +9,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.host.runtime.podman.private_files.index import Index
-from edgekube.lib.filesystem.checked import (
-    DamagedFile,
-    read_mirrored,
-    with_checksum,
-    without_checksum,
-    write_mirrored,
-)
+from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror, write_checked_mirror
 from edgekube.lib.json_types import JsonObject
 
 DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.EIO, errno.EBADMSG, errno.EUCLEAN})
@@ -73,7 +67,7 @@ def read_catalog(path: Path) -> Catalog | None:
         OSError: The catalog cannot be read for a reason that may be temporary.
     """
     try:
-        data = without_checksum(read_mirrored(path, without_checksum))
+        data = read_checked_mirror(path)
     except FileNotFoundError:
         return None
     except DamagedFile as error:
@@ -81,9 +75,9 @@ def read_catalog(path: Path) -> Catalog | None:
         if isinstance(cause, OSError) and cause.errno not in DAMAGE_ERRORS:
             raise OSError(cause.errno, cause.strerror, str(path)) from error
         return None
-    return None if data is None else msgspec.json.decode(data, type=Catalog)
+    return msgspec.json.decode(data, type=Catalog)
 
 
 def write_catalog(path: Path, catalog: Catalog) -> bool:
     """Durably write each outdated or damaged copy of the catalog, and return whether there was one."""
-    return bool(write_mirrored(path, with_checksum(msgspec.json.encode(catalog, order="deterministic"))))
+    return bool(write_checked_mirror(path, msgspec.json.encode(catalog, order="deterministic")))
