@@ -21,3 +21,19 @@ def flip_bit(path, offset=None):
 
 
 DAMAGES = (empty, truncate, delete, flip_bit)
+
+
+def each_damage(path):
+    """Cut a file to every length and flip a bit in every byte, one at a time, and finally restore it.
+
+    Yields a description of each damage while it is in place. A format can have a single offset at which
+    damage goes unnoticed, and `DAMAGES` would miss it.
+    """
+    intact = path.read_bytes()
+    for offset in range(len(intact)):
+        path.write_bytes(intact[:offset])
+        yield f"{path} was cut to {offset} bytes"
+        path.write_bytes(intact)
+        flip_bit(path, offset)
+        yield f"{path} has a flipped bit in byte {offset}"
+    path.write_bytes(intact)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.config.joining.authority_history import history_file
 from edgekube.config.paths import AgentPaths
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.filesystem.checked import DamagedFile, repair_checked_mirror
@@ -51,7 +52,7 @@ def repair_credentials(paths: AgentPaths) -> RepairResult:
         paths.broker_certificate,
         paths.membership,
     )
-    for path in (*required, paths.key_serial):
+    for path in (*required, paths.key_serial, history_file(paths.api_authority)):
         try:
             restored += filter(None, [repair_checked_mirror(path)])
         except (FileNotFoundError, DamagedFile):

@@ -23,7 +23,6 @@ from edgekube.lib.filesystem.checked import (
     remove_mirrored,
     write_checked,
     write_checked_mirror,
-    write_mirrored,
 )
 
 NODES = "system:nodes"
@@ -145,7 +144,7 @@ class Applicant:
             remove_mirrored(paths.membership)
             write_checked_mirror(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
         if len(authorities) > 1:
-            write_mirrored(history_file(paths.api_authority), b"".join(authorities), mode=0o644)
+            write_checked_mirror(history_file(paths.api_authority), b"".join(authorities), mode=0o644)
         write_checked_mirror(paths.api_authority, authorities[0], mode=0o644)
         # These steps also complete an earlier attempt that a power cut ended while it saved the key.
         write_checked_mirror(paths.key, self.key)

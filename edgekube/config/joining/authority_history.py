@@ -8,7 +8,7 @@ import hashlib
 import re
 from pathlib import Path
 
-from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored, without_checksum
 from edgekube.lib.net.tls import certificate_der
 
 CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----\n[A-Za-z0-9+/=\n]+-----END CERTIFICATE-----\n")
@@ -48,6 +48,11 @@ def cross_certificates(ca_file: Path) -> bytes:
 
 def _read(file: Path) -> list[bytes]:
     try:
-        return CERTIFICATE.findall(read_mirrored(file, is_certificate_list))
+        return CERTIFICATE.findall(read_mirrored(file, _is_intact))
     except (OSError, DamagedFile):
         return []
+
+
+def _is_intact(content: bytes) -> bool:
+    # A node's files end with a checksum, and a server's do not.
+    return is_certificate_list(without_checksum(content) or content)

@@ -37,14 +37,6 @@ TOKEN_REQUIRED = (
 )
 
 
-def stored_ca_hash(certificate: Path) -> str:
-    """Return the hash of a PEM certificate file as used in join tokens, or "" if it is unreadable."""
-    try:
-        return hashlib.sha256(certificate_der(certificate.read_bytes())).hexdigest()
-    except (OSError, ValueError):
-        return ""
-
-
 def known_authority(paths: AgentPaths) -> str:
     """Return the CA hash of the cluster that a node has joined, or "" if no intact file records it."""
     with contextlib.suppress(FileNotFoundError, DamagedFile):
@@ -102,9 +94,10 @@ def token_mismatch(token: JoinToken, certificate: Path) -> Problem | None:
     Returns:
         A fatal error if the token is for a different cluster, or else None.
     """
-    if token.authority in authority_hashes(certificate):
+    hashes = authority_hashes(certificate)
+    if not hashes or token.authority in hashes:
         return None  # The token may be from before a CA rotation.
-    return hash_mismatch(token, stored_ca_hash(certificate))
+    return hash_mismatch(token, hashes[0])
 
 
 def hash_mismatch(token: JoinToken, stored: str) -> Problem | None:

@@ -1,10 +1,12 @@
 """Tests of what a board keeps from its earlier identity when it joins."""
 
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from edgekube.agent.joining import identity
+from edgekube.agent.joining.credential_repair import repair_credentials
 from edgekube.config import membership
 from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import JoinToken
@@ -13,6 +15,7 @@ from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.problems import ProblemError
+from tests.support.file_damage import DAMAGES, flip_bit
 from tests.support.join_objects import AUTHORITY, NOW
 
 ROTATED = pki.new_authority("rotated", NOW)
@@ -82,6 +85,28 @@ def test_node_that_has_switched_to_a_new_ca_accepts_its_old_token_but_not_the_ol
     assert trust.pinned_authority(token, paths) == pki.fingerprint(ROTATED.certificate)
     assert trust.token_mismatch(token, paths.api_authority) is None
     assert identity.read_credential(paths.broker_authority) == ROTATED.certificate
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_no_single_damaged_file_makes_a_node_trust_its_old_ca_or_accept_a_foreign_token(paths, join, damage):
+    join()
+    join(authority=ROTATED, former=[AUTHORITY])
+    old_token = JoinToken.new(pki.fingerprint(AUTHORITY.certificate))
+    for file in list(filter(Path.is_file, paths.root.rglob("*"))):
+        intact = file.read_bytes()
+        damage(file)
+        assert trust.pinned_authority(old_token, paths) == pki.fingerprint(ROTATED.certificate), file
+        assert trust.token_mismatch(old_token, paths.api_authority) is None, file
+        assert trust.token_mismatch(JoinToken.new("0" * 64), paths.api_authority), file
+        file.write_bytes(intact)
+
+
+def test_node_repairs_every_file_that_it_saves_when_it_joins(paths, join):
+    join()
+    join(authority=ROTATED, former=[AUTHORITY])
+    for file in list(filter(Path.is_file, paths.root.rglob("*"))):
+        flip_bit(file)
+        assert repair_credentials(paths).restored == (file,)
 
 
 def test_each_key_replacement_creates_a_new_key(join):

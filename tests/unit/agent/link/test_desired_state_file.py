@@ -12,7 +12,7 @@ from edgekube.agent.link.desired_state_file import DesiredStateFile, Record
 from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.filesystem.key_value_log import COMPACTION_SLACK_BYTES
 from edgekube.protocol.wire import ObjectDelta
-from tests.support.file_damage import DAMAGES, flip_bit
+from tests.support.file_damage import DAMAGES, each_damage, flip_bit
 
 
 def delta(name, version="1", raw=b"{}", path="v1/pods"):
@@ -88,6 +88,17 @@ def test_any_one_damaged_file_is_restored_from_its_other_copy(folder, damage):
         found = DesiredStateFile(folder).load()
         assert (found.deltas, found.complete) == ((secret(b"value"), delta("a")), True)
         assert {each: each.read_bytes() for each in intact} == intact
+
+
+def test_state_survives_damage_at_any_offset_of_any_one_file(folder):
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("deleted"), secret(b"value")), complete=True))
+    state_file.append(Record((delta("a"), delta("deleted", raw=b""))))
+    expected = ((secret(b"value"), delta("a")), True, True)
+    for path in list(filter(Path.is_file, folder.rglob("*"))):
+        for damage in each_damage(path):
+            found = DesiredStateFile(folder).load()
+            assert (found.deltas, found.complete, found.has_all_secrets) == expected, damage
 
 
 def test_no_flipped_bit_in_both_files_yields_a_wrong_state_that_counts_as_complete(folder):

@@ -5,11 +5,13 @@ import pytest
 from edgekube.lib.filesystem.checked import (
     DamagedFile,
     copy_of,
+    read_checked_mirror,
     read_mirrored,
     remove_mirrored,
+    write_checked_mirror,
     write_mirrored,
 )
-from tests.support.file_damage import DAMAGES
+from tests.support.file_damage import DAMAGES, each_damage, flip_bit
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -46,3 +48,12 @@ def test_removed_file_is_missing_but_a_file_with_only_a_damaged_copy_is_damaged(
     remove_mirrored(path)
     with pytest.raises(FileNotFoundError):
         read_mirrored(path)
+
+
+def test_checked_mirror_with_a_damaged_file_and_damage_at_any_offset_of_its_copy_is_damaged(tmp_path):
+    path = tmp_path / "key"
+    write_checked_mirror(path, b"content")
+    flip_bit(path)
+    for _ in each_damage(copy_of(path)):
+        with pytest.raises(DamagedFile):
+            read_checked_mirror(path)

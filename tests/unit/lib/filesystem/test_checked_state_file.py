@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.lib.filesystem.checked import StateFile, copy_of
-from tests.support.file_damage import DAMAGES, delete, flip_bit
+from tests.support.file_damage import DAMAGES, delete, each_damage, flip_bit
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -24,15 +24,13 @@ def test_mirrored_value_survives_damage_to_either_file(tmp_path, damage):
         assert file.load() == "value"
 
 
-def test_mirrored_value_survives_truncation_of_either_file_to_any_length(tmp_path):
+def test_damage_at_any_offset_of_either_file_is_repaired(tmp_path):
     file = StateFile(tmp_path / "owner", str, is_mirrored=True)
     file.save("value")
     for path in (file.path, copy_of(file.path)):
         intact = path.read_bytes()
-        for length in range(len(intact)):
-            path.write_bytes(intact[:length])
-            assert file.load(repairs=False) == "value", f"{path} was cut to {length} bytes"
-        path.write_bytes(intact)
+        for damage in each_damage(path):
+            assert (file.load(), path.read_bytes()) == ("value", intact), damage
 
 
 def test_flipped_bit_in_both_files_is_detected(tmp_path):

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from edgekube.host.network.base import AddressesExhausted
 from edgekube.host.network.pods import ipam
 from edgekube.host.network.pods.ipam import PodAddressAllocator
-from edgekube.lib.filesystem.checked import remove_mirrored
-from tests.support.file_damage import DAMAGES
+from edgekube.lib.filesystem.checked import copy_of, remove_mirrored
+from tests.support.file_damage import DAMAGES, each_damage
 
 UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])
 STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "crash"]), UIDS), max_size=30)
@@ -100,3 +100,11 @@ def test_pods_keep_their_addresses_when_either_file_is_damaged(tmp_path, damage)
     for file in (*tmp_path.rglob(path.name), path):
         damage(file)
         assert PodAddressAllocator("10.244.1.0/24", path).all() == allocated
+
+
+def test_pods_keep_their_addresses_after_damage_at_any_offset(tmp_path):
+    path = tmp_path / "addresses.json"
+    address = open_allocator(path).allocate("a")
+    for file in (path, copy_of(path)):
+        for damage in each_damage(file):
+            assert open_allocator(path).all() == {"a": address}, damage
