@@ -9,6 +9,7 @@ from edgekube.config.joining import trust
 from edgekube.config.joining.join_tokens import InvalidToken, JoinToken
 from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.install.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.problems import Problem
 
 
@@ -21,9 +22,9 @@ def stored_token(settings: Settings, root: Path = Path("/")) -> JoinToken | None
 def is_member(settings: Settings, root: Path = Path("/")) -> bool:
     """Return True if the installed agent or server already belongs to a cluster."""
     if SERVER not in settings.services:
-        return _agent_paths(settings, root).api_authority.exists()
+        return mirror_exists(_agent_paths(settings, root).api_authority)
     server = _server_paths(settings, root)
-    return server.member.exists() or server.store.exists()
+    return mirror_exists(server.member) or server.store.exists()
 
 
 def conflicts(settings: Settings, token: JoinToken | None, *, root: Path = Path("/")) -> list[Problem]:
@@ -41,11 +42,11 @@ def conflicts(settings: Settings, token: JoinToken | None, *, root: Path = Path(
     server = _server_paths(settings, root)
     url = str(settings.values.get("server", ""))
     found = []
-    if settings.role == AGENT and agent.membership.exists():
+    if settings.role == AGENT and mirror_exists(agent.membership):
         found.append(_conflict(token, url, certificate=agent.api_authority, root=root))
     if SERVER in settings.services and url and is_member(settings, root):
         found.append(_conflict(token, url, certificate=server.api_authority, root=root))
-    if settings.role == BOTH and agent.membership.exists():
+    if settings.role == BOTH and mirror_exists(agent.membership):
         # This agent joins its own machine's server, which may be about to join the token's cluster.
         own_token = _read_if_valid(server.node_token) or (token if url else None)
         found.append(_conflict(own_token, "", certificate=agent.api_authority, root=root))

@@ -23,6 +23,7 @@ from edgekube.lab.machine_links import SWITCH, MachineLinks
 from edgekube.lab.machines import DISKS, MAX_PARALLEL, Machines
 from edgekube.lab.state import MachineState, StateFile
 from edgekube.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.net.hosts import url_host
 
@@ -387,17 +388,17 @@ class Lab:
             return ()
         address = virtual_ip(self.options)
         token = self._machines.folder(name) / SERVER_TOKEN
-        if name == FIRST_SERVER_NAME and (self.server_paths.member.exists() or not token.exists()):
+        if name == FIRST_SERVER_NAME and (mirror_exists(self.server_paths.member) or not token.exists()):
             return "--cluster-init", "--virtual-ip", address
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
     def _must_join(self, server: str) -> bool:
         """Return whether a server has no membership yet, and is not the one that creates the cluster."""
         self._machines.mount_disk(server)
-        if self.paths_of(server).member.exists():
+        if mirror_exists(self.paths_of(server).member):
             return False
         return server != FIRST_SERVER_NAME or any(
-            self.paths_of(each).member.exists() for each in self.servers
+            mirror_exists(self.paths_of(each).member) for each in self.servers
         )
 
     def _create_server_tokens(self, machines: Sequence[str]) -> None:

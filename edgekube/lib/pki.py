@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, ObjectIdentifier
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import DamagedFile, read_mirrored
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.formats.certificate_request import CertificateRequestInfo
 
@@ -355,8 +356,8 @@ def validity_periods(files: Iterable[Path]) -> dict[str, tuple[float, float]]:
     """Return the start and the end of each readable certificate's validity in Unix seconds, by path."""
     found = {}
     for file in sorted(files):
-        with suppress(OSError, ValueError):
-            pem = file.read_bytes()
+        with suppress(OSError, ValueError, DamagedFile):
+            pem = read_mirrored(file)
             found[str(file)] = not_before(pem).timestamp(), not_after(pem).timestamp()
     return found
 

@@ -26,7 +26,7 @@ from edgekube.host.board.system_files import SystemFiles
 from edgekube.lib.aio import race, run_until_event, wait_for_event
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import FatalError
-from edgekube.lib.filesystem.checked import DamagedFile, read_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, mirror_exists, read_checked_mirror
 from edgekube.lib.net.hosts import is_loopback, url_host
 from edgekube.lib.problems import Problem, ProblemError
 from edgekube.lib.process.children import die_with_parent
@@ -69,7 +69,7 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
     if options.token_file is None:
         if not (trust.required_authority(paths) or options.insecure_join):
             raise NotJoined(trust.TOKEN_REQUIRED)
-    elif options.token_file.exists() or not paths.membership.exists():
+    elif options.token_file.exists() or not mirror_exists(paths.membership):
         command += ["--token-file", str(options.token_file)]
     if options.await_token_file:
         command.append("--await-token-file")
@@ -322,7 +322,7 @@ class ServerSearch:
 
     def _prepare_command(self, server: str) -> list[str]:
         """Return the command line of the subprocess. Raise NotJoined if the membership was deleted."""
-        if not self._paths.membership.exists():
+        if not mirror_exists(self._paths.membership):
             raise NotJoined(f"{self._paths.membership} was deleted. Restart the agent to join again")
         # The running agent still knows its membership, even if both files were damaged since it started.
         with contextlib.suppress(NotJoined):

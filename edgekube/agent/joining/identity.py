@@ -19,6 +19,7 @@ from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.checked import (
     DamagedFile,
+    mirror_exists,
     read_checked_mirror,
     remove_mirrored,
     write_checked,
@@ -148,7 +149,7 @@ class Applicant:
         write_checked_mirror(paths.api_authority, authorities[0], mode=0o644)
         # These steps also complete an earlier attempt that a power cut ended while it saved the key.
         write_checked_mirror(paths.key, self.key)
-        if self.key_file != paths.key or not paths.key_serial.exists():
+        if self.key_file != paths.key or not mirror_exists(paths.key_serial):
             write_checked_mirror(paths.key_serial, self.serial.encode())
         paths.pending_key(self.serial).unlink(missing_ok=True)
         remove_mirrored(paths.next_key)

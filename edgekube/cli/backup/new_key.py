@@ -15,6 +15,7 @@ from edgekube.cli.parsing import UsageError, describe
 from edgekube.cli.progress import Progress, poll
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.filesystem.files import write_atomic
 
 TIMEOUT_SECONDS = 600.0
@@ -60,7 +61,7 @@ def run_new_key(options: argparse.Namespace) -> None:
     write_file(paths.root, BACKUP_KEY, SECRET_FILES[BACKUP_KEY]())
     print(f"Created a new key. Earlier backups of the server still need the old one.\n{KEY_REMINDER}")
     print("If the old key was stolen, run this command again.")
-    if paths.member.exists():
+    if mirror_exists(paths.member):
         print("To give all servers the same key again, run: sudo edgekube admin certificate rotate-ca")
 
 

@@ -34,6 +34,7 @@ from edgekube.cli.terminal import warn
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.filesystem.files import write_atomic
 
 FROM_HINT = "To read a destination without a running server, add --from DESTINATION"
@@ -316,7 +317,7 @@ def _restore_file(
     print(f"restored {source} into {paths.root}.")
     if snapshot.key and restore.has_backup_key(paths) and snapshot.key != archive.read_key(paths.backup_key):
         print(f"This server uses another key for new backups. {KEY_REMINDER}")
-    if paths.member.exists():
+    if mirror_exists(paths.member):
         print("Do not restore on any other server. The other servers copy their state from this one.")
     if restore.pre_restore_file(paths).exists():
         print(
@@ -329,14 +330,14 @@ def _restore_file(
 def _require_other_servers(paths: ServerPaths, options: argparse.Namespace) -> None:
     from edgekube.server.ha import superseding
 
-    if paths.member.exists() and not options.force:
+    if mirror_exists(paths.member) and not options.force:
         asyncio.run(superseding.require_reachable(paths))
 
 
 def _stop_other_servers(paths: ServerPaths) -> None:
     from edgekube.server.ha import superseding
 
-    if not paths.member.exists():
+    if not mirror_exists(paths.member):
         return
     with Progress("Stopping the other servers"):
         remaining = asyncio.run(superseding.stop_other_servers(paths))
@@ -404,7 +405,7 @@ def _start_server(paths: ServerPaths, options: argparse.Namespace) -> None:
         with Progress("Starting the server"):
             systemd.RestartUnit(units.unit_name(settings.SERVER)).apply()
         print("The server is running again.")
-    elif root.name != settings.SERVER or not (data_dir / saved_options.FILE).exists():
+    elif root.name != settings.SERVER or not mirror_exists(data_dir / saved_options.FILE):
         print("Now start the server, unless a supervisor restarts it.")
     else:
         up.run(build_parser(BY_NAME["up"]).parse([f"--data-dir={data_dir}"]))

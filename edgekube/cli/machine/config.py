@@ -25,6 +25,7 @@ from edgekube.install import service_settings, settings, systemd, units
 from edgekube.install.local import sandbox, up
 from edgekube.install.settings import BOTH, SANDBOX, Settings
 from edgekube.install.steps import Action, Step
+from edgekube.lib.filesystem.checked import mirror_exists
 
 SUBCOMMANDS = (
     Command("get", "show the settings of this machine", needs=LINUX, aliases=("list",)),
@@ -189,7 +190,7 @@ def _load(options: argparse.Namespace) -> tuple[UpOptions | None, Settings]:
         cluster, installed = local_installation(options.data_dir)
         if installed.role not in {"", SANDBOX}:
             return None, settings.load()
-        if (cluster.data_dir / saved_options.FILE).exists():
+        if mirror_exists(cluster.data_dir / saved_options.FILE):
             return cluster, Settings(BOTH, cluster.settings)
     raise UsageError(
         "no server or agent is installed here. Run this command with sudo on the node or the server. "

@@ -14,6 +14,7 @@ from edgekube.install import service_settings, settings, systemd
 from edgekube.install.install import plan_install
 from edgekube.install.local import installation, preflight, sandbox, up
 from edgekube.install.settings import BOTH, SANDBOX, Settings
+from edgekube.lib.filesystem.checked import mirror_exists
 
 
 def is_managed(cluster: UpOptions) -> bool:
@@ -42,7 +43,7 @@ def start(cluster: UpOptions) -> UpOptions:
             "that installation, run: sudo edgekube install\nTo run another cluster beside it, "
             "add: --data-dir DIR --sandbox"
         )
-    if previous.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
+    if previous.role == BOTH and not mirror_exists(cluster.data_dir / saved_options.FILE):
         # The cluster was created by `edgekube install`, so its settings take precedence.
         name = str(previous.values.get("node-name") or socket.gethostname().lower())
         cluster = replace(cluster, sandbox=False, node_name=name)

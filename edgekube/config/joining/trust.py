@@ -22,7 +22,7 @@ from edgekube.config.joining.authority_history import authority_hashes
 from edgekube.config.joining.join_tokens import JoinToken
 from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths, ServerPaths
-from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked_mirror
+from edgekube.lib.filesystem.checked import DamagedFile, mirror_exists, read_checked_mirror
 from edgekube.lib.net.tls import certificate_der, ignore_dates, verifying_context
 from edgekube.lib.problems import Problem, ProblemError
 
@@ -55,7 +55,7 @@ def required_authority(paths: AgentPaths) -> str:
     """
     authority = known_authority(paths)
     files = (paths.api_authority, paths.key, paths.membership)
-    if authority or not any(each.exists() for file in files for each in (file, copy_of(file))):
+    if authority or not any(map(mirror_exists, files)):
         return authority
     raise ProblemError(
         Problem(

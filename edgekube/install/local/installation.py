@@ -19,6 +19,7 @@ from edgekube.install import fixed_settings, systemd, units
 from edgekube.install.install import DesiredInstallation, ObservedServices, fingerprint
 from edgekube.install.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, as_text, below, local_url
 from edgekube.install.steps import ProvisionError, content_of
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.filesystem.files import write_unsynced
 from edgekube.lib.version import package_version
 
@@ -123,7 +124,7 @@ def check_change(before: Settings, after: Settings) -> None:
         ProvisionError: The change would have no effect, split the cluster, or orphan pods and data.
     """
     joined = member(before) if AGENT in before.services else None
-    has_cluster = SERVER in before.services and ServerPaths(before.data_dir / SERVER).name.exists()
+    has_cluster = SERVER in before.services and mirror_exists(ServerPaths(before.data_dir / SERVER).name)
     if (joined or has_cluster) and before.data_dir != after.data_dir:
         raise ProvisionError(
             f"data-dir: the data is in {before.data_dir}, and volumes depend on that path. To "

@@ -22,7 +22,7 @@ from edgekube.install.install import plan_removal
 from edgekube.install.local import installation, sandbox, user_kubeconfig
 from edgekube.install.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.install.steps import Action, ProvisionError, Step, output_of
-from edgekube.lib.filesystem.checked import COPIES
+from edgekube.lib.filesystem.checked import COPIES, mirror_exists
 from edgekube.lib.filesystem.mounts import unmount_below
 
 PURGED = ".purged"
@@ -92,7 +92,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         and _run_dir(settings).is_dir()
     ):
         steps.insert(0, Action("signal the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
-    started_by_up = (settings.data_dir / saved_options.FILE).exists()
+    started_by_up = mirror_exists(settings.data_dir / saved_options.FILE)
     if started_by_up and not steps:
         steps += _plan_stop_without_systemd(settings.data_dir)
     paths = [installation.FINGERPRINTS, health_socket.FOLDER]

@@ -37,7 +37,7 @@ from edgekube.install.settings import AGENT, BOTH, SERVER, Settings
 from edgekube.install.systemd import RestartUnit
 from edgekube.install.units import unit_name
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import remove_mirrored
+from edgekube.lib.filesystem.checked import mirror_exists, remove_mirrored
 from edgekube.lib.problems import ProblemError
 from edgekube.lib.process.liveness import children_of
 
@@ -99,7 +99,7 @@ def check_start(options: UpOptions) -> sandbox.MachineRef | None:
             f"in {logs.parent}. Choose another --name"
         )
     # A server that was not started by `up` has no saved options.
-    if stored_name(paths) and (options.data_dir / saved_options.FILE).exists():
+    if stored_name(paths) and mirror_exists(options.data_dir / saved_options.FILE):
         saved = saved_options.load_options(options.data_dir)
         handle = handle or sandbox.find(Path(saved.run_dir), options.name)
         saved_options.check_options(options, saved, is_running=handle is not None)
@@ -454,7 +454,7 @@ def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
     Returns:
         True if the record existed.
     """
-    if not paths.membership.exists():
+    if not mirror_exists(paths.membership):
         return False
     remove_mirrored(paths.membership)
     if machine is None:

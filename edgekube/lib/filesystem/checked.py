@@ -85,6 +85,11 @@ def copy_of(path: Path) -> Path:
     return path.parent / COPIES / path.name
 
 
+def mirror_exists(path: Path) -> bool:
+    """Return whether a mirrored file or its second copy exists. `Path.exists` would overlook the copy."""
+    return path.exists() or copy_of(path).exists()
+
+
 def read_mirrored(path: Path, is_valid: Validator = bool) -> bytes:
     """Return the content of a file that `write_mirrored` wrote, without repairing anything.
 

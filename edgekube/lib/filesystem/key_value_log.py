@@ -1,12 +1,13 @@
-"""Stores keys and values in an append-only file, so that a batch of changes costs one write and one fsync(2).
+"""Stores keys and values in an append-only file, so that a batch of changes can share its fsync(2) calls.
 
 Each batch is a record, which consists of a length, a CRC-32 and a msgpack body. It counts as stored only
 after the fsync. A power cut can leave at most one partial record at the end. That record was never
 acknowledged, and it is truncated at the next start.
 
-Each record is also appended to a second, identical file, without waiting for the disk. A record that is
-damaged or missing in one file is read from the other. If a record is damaged in both, it and all later
-records are lost. The files are compacted when most of their content is outdated.
+Each record is then appended to a second, identical file. That file is synced too, because an SD card is most
+likely to lose data during a power cut. A record that is damaged or missing in one file is read from the
+other. If a record is damaged in both, it and all later records are lost. The files are compacted when most of
+their content is outdated.
 """
 
 import contextlib
@@ -108,6 +109,7 @@ class KeyValueLog(Generic[T]):
             # If this fails, the next call finds that the length differs and rewrites the copy.
             with contextlib.suppress(OSError), self._copy.open("ab", buffering=0) as file:
                 _write_all(file, frame)
+                os.fsync(file.fileno())
         self._length += len(frame)
         for key, value in changes.items():
             self._sizes.pop(key, None)

@@ -21,6 +21,7 @@ from edgekube.host.service.full_disks import find_endangered_audit_log, find_ful
 from edgekube.host.service.health_socket import FOLDER, HealthFiles
 from edgekube.host.service.upgrade_status import find_rollbacks
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.health_checks import keep_reporting_from_thread
 from edgekube.lib.problems import Problem, Problems, merged
 
@@ -88,7 +89,7 @@ def _find_address_problems(options: ServerOptions) -> Iterator[Problem]:
 
     paths = ServerPaths(options.data_dir)
     member_address = ""
-    if paths.member.exists():
+    if mirror_exists(paths.member):
         from edgekube.server.ha.state import MembershipError, load_state  # noqa: PLC0415 - needs several servers
 
         with suppress(MembershipError, OSError):  # The server reports a damaged file when it starts.

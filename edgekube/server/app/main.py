@@ -22,6 +22,7 @@ from edgekube.config.paths import ServerPaths, create_private_directories
 from edgekube.host.service.health_socket import HealthFiles, HealthPublisher
 from edgekube.host.service.service_notify import ServiceNotifier, is_listening
 from edgekube.lib.aio import race
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.filesystem.files import write_changed
 from edgekube.lib.filesystem.reserve import DiskReserve
 from edgekube.lib.health_checks import keep_reporting
@@ -116,7 +117,12 @@ async def _serve(
         # Reject an invalid URL now, not only when this server becomes the leader.
         open_cloud(options.cloud_url)
     _publish_ports(options, paths)
-    if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
+    if (
+        mirror_exists(paths.member)
+        or options.cluster_init
+        or options.server
+        or options.store.startswith("etcd:")
+    ):
         from edgekube.server.app.ha import startup  # noqa: PLC0415 - only for several servers
 
         await startup.serve(options, problems, ingress=ingress)

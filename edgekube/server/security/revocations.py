@@ -28,6 +28,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
 from edgekube.lib.filesystem.checked import (
     DamagedFile,
+    mirror_exists,
     read_checked,
     remove_mirrored,
     write_checked,
@@ -85,7 +86,7 @@ class Revocations(Generic[T]):
     @property
     def has_pending_revocations(self) -> bool:
         """Whether restored Nodes or join tokens must still be deleted when the server next starts."""
-        return self._pending_file.exists()
+        return mirror_exists(self._pending_file)
 
     def revoke_at_next_start(self, names: Sequence[str]) -> None:
         """Schedule the objects with these names for deletion when the server next starts.

@@ -27,7 +27,7 @@ from edgekube.apiserver.cache.store_keys import prefix_of
 from edgekube.apiserver.store.base import Store, StoreDamaged, StoreError
 from edgekube.apiserver.store.encryption import KEY_BYTES, EncryptedStore, ValueCipher
 from edgekube.apiserver.store.sqlite.database_file import WAL_SUFFIX, sibling
-from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_mirrored, write_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, copy_of, mirror_exists, read_mirrored, write_mirrored
 from edgekube.lib.filesystem.files import erase, erase_leftovers
 from edgekube.lib.problems import retry_in
 
@@ -123,7 +123,7 @@ class SecretsEncryption:
         self._config = config
         self._pre_restore_state = pre_restore_state
         self._rotating = asyncio.Lock()
-        if not config.exists():
+        if not mirror_exists(config):
             write_mirrored(config, encode_configuration(new_key()))
         for folder in (config.parent, copy_of(config).parent):
             erase_leftovers(folder)

@@ -55,8 +55,9 @@ CONSTANT_FILES: Mapping[str, Validator] = {
     **IDENTITY_FILES,
     BACKUP_KEY: lambda data: re.fullmatch(rb"\s*[0-9a-fA-F]{64}\s*", data),
     "admin-token": re.compile(rb"[\w-]{43}\s*").fullmatch,
+    "node-token": lambda data: PATTERN.fullmatch(data.decode().strip()),
 }
-"""The files that a running server never changes."""
+"""The files that a server changes only while it starts."""
 REVOCATION_FILES: Mapping[str, Validator] = {
     "mosquitto/boards.json": json.loads,
     "mosquitto/deleted-nodes.json": lambda data: isinstance(json.loads(data), dict),
@@ -71,7 +72,6 @@ FILES: Mapping[str, Validator] = {
     **CONSTANT_FILES,
     **REVOCATION_FILES,
     ENCRYPTION_CONFIG: decode_configuration,
-    "node-token": lambda data: PATTERN.fullmatch(data.decode().strip()),
     "member.json": json.loads,
     ROTATION: json.loads,
     SUCCESSION: json.loads,

@@ -8,7 +8,7 @@ import msgspec
 
 from edgekube.apiserver.store.base import StoreError
 from edgekube.config.paths import ServerPaths
-from edgekube.lib.filesystem.checked import DamagedFile, copy_of, remove_mirrored
+from edgekube.lib.filesystem.checked import DamagedFile, mirror_exists, remove_mirrored
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.lib.problems import Problem, ProblemError, Problems
 from edgekube.server.security import ca_rotation, server_files
@@ -89,14 +89,16 @@ async def keep_files_repaired(paths: ServerPaths, problems: Problems) -> None:
     """Repair the keys of a running server until canceled, so that damage does not accumulate."""
     while True:
         await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+        # The other files can be written by a thread at any time, and a repair could undo such a write.
         server_files.repair_files(paths.root, server_files.CONSTANT_FILES, problems=problems)
 
 
 def _required_files(paths: ServerPaths) -> list[str]:
     """Return the names of the files that must not be created again. A new cluster has none."""
     has_etcd = (paths.etcd / "member").exists()
-    traces = (paths.name, copy_of(paths.name), paths.store)
-    if not (has_etcd or any(path.exists() for path in traces) or saved_snapshots(paths.snapshots)):
+    if not (
+        has_etcd or mirror_exists(paths.name) or paths.store.exists() or saved_snapshots(paths.snapshots)
+    ):
         return []
     identity = (name for name in server_files.IDENTITY_FILES if name not in REPLACEABLE_FILES)
     names = (*identity, server_files.ENCRYPTION_CONFIG)
@@ -126,7 +128,7 @@ def _key_lost(paths: ServerPaths, names: list[str]) -> Problem:
     variant = ""
     if saved_snapshots(paths.snapshots) and not has_backup_key(paths):
         variant = "SnapshotKeyLost"
-    elif names == [server_files.ENCRYPTION_CONFIG] and not paths.member.exists():
+    elif names == [server_files.ENCRYPTION_CONFIG] and not mirror_exists(paths.member):
         variant = "Empty"
     return Problem(
         reason="KeyLost",

@@ -26,7 +26,7 @@ from edgekube.apiserver.store.sqlite.database_file import check_unused, remove_l
 from edgekube.config.joining.authority_history import authorities
 from edgekube.config.paths import ServerPaths
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.filesystem.checked import DamagedFile, copy_of, read_checked, write_checked
+from edgekube.lib.filesystem.checked import DamagedFile, mirror_exists, read_checked, write_checked
 from edgekube.lib.filesystem.files import (
     ERASING_SUFFIX,
     erase,
@@ -127,10 +127,8 @@ def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
     """
     authority = "tls/client-ca.crt"
     is_same_cluster = snapshot.files.get(authority) in {None, read_identity_files(paths.root).get(authority)}
-    has_run = (paths.broker / "boards.json").exists() and not spent_tokens(
-        paths.broker
-    ).has_pending_revocations
-    return not (is_same_cluster and has_run)
+    has_run = mirror_exists(paths.broker / "boards.json")
+    return not (is_same_cluster and has_run) or spent_tokens(paths.broker).has_pending_revocations
 
 
 def predates_rotation(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
@@ -201,7 +199,7 @@ def decrypt_snapshot(
     if not file.is_file() or not _starts_with(file, SNAPSHOT_MAGIC):
         raise RestoreError(f"{file} is missing or damaged, or is not an encrypted snapshot of edgekube")
     key_file = key_file or paths.backup_key
-    if not (key_file.exists() or copy_of(key_file).exists()):
+    if not mirror_exists(key_file):
         raise RestoreError(
             f"{file} is encrypted, and {key_file} does not exist. Use --key-file FILE with the "
             "key that `edgekube backup key` printed on the old server"

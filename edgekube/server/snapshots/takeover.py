@@ -14,6 +14,7 @@ from edgekube.config.options import API_PORT
 from edgekube.config.paths import AgentPaths
 from edgekube.config.websocket import FORWARDED_API_URL
 from edgekube.lib import pki
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.net.hosts import url_host
 from edgekube.server.security.ca_rotation import SERVER_CA
 from edgekube.server.snapshots import restore
@@ -85,7 +86,7 @@ def restore_copy(
         raise RestoreError(
             f"--remove-node: these nodes are not in the snapshot: {', '.join(sorted(unknown))}"
         )
-    if paths.name.exists():
+    if mirror_exists(paths.name):
         raise RestoreError(f"{paths.root} holds the files of an earlier server. Move that directory away")
     revoked = restore.Admitted(
         [name for name in admitted.boards if name in {origin.node, *removed}],

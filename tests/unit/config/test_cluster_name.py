@@ -68,9 +68,15 @@ def test_down_command_rejects_an_api_server_port_that_the_cluster_was_not_starte
 @pytest.mark.parametrize(
     "args", [("--ip-families", "IPv4,IPv6"), ("--node-name", "b"), ("--network", "vxlan")]
 )
-def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(tmp_path, args):
+@pytest.mark.parametrize("has_only_copy", [False, True])
+def test_up_command_rejects_changes_to_options_fixed_at_cluster_creation(
+    tmp_path, monkeypatch, args, has_only_copy
+):
+    monkeypatch.setattr("edgekube.install.local.up.start_supervisor", pytest.fail)
     cluster_name.claim_name("x", ServerPaths(tmp_path / "server"))
     saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path))
+    if has_only_copy:
+        (tmp_path / saved_options.FILE).unlink()
     desired = up_options(options("up", "--data-dir", tmp_path, *args))
     with pytest.raises(EdgekubeError, match=f"^{' '.join(args)}: the cluster was created with the value"):
         up(desired, print)

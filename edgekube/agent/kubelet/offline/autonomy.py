@@ -17,7 +17,7 @@ from edgekube.api.types import core_v1
 from edgekube.config.kubelet import KubeletConfig
 from edgekube.host.board.base import BoardFacts
 from edgekube.lib.clock import Clock
-from edgekube.lib.filesystem.checked import copy_of
+from edgekube.lib.filesystem.checked import mirror_exists
 from edgekube.lib.supervisor import Component, supervise
 
 if TYPE_CHECKING:
@@ -41,8 +41,7 @@ class Autonomy:
             link, file=config.data_dir / "backlog", facts=facts, events=self._events, clock=clock
         )
         self._runs_file = config.data_dir / "cron-jobs.json"
-        has_runs = self._runs_file.exists() or copy_of(self._runs_file).exists()
-        self._runs = self._load_runs() if has_runs else None
+        self._runs = self._load_runs() if mirror_exists(self._runs_file) else None
         self._has_cron_pods = asyncio.Event()
         link.cache.cron_pods.subscribe(lambda _old, _new: self._has_cron_pods.set())
 

@@ -96,14 +96,15 @@ class PodAddressAllocator:
         return IPv4Address(address) in self._network and address not in self._reserved
 
     def sync(self) -> None:
-        """Flush the file of allocated pod addresses to disk, so that it survives a power cut.
+        """Flush the file of pod addresses and its copy to disk, so that both survive a power cut.
 
         Errors are ignored. This method can be called from any thread.
         """
         # The directory needs no second call. On ext4, XFS, btrfs and F2FS, syncing a file that has already
         # been renamed also commits its new name.
-        with contextlib.suppress(OSError), self._path.open("rb") as file:
-            os.fsync(file.fileno())
+        for path in (self._path, copy_of(self._path)):
+            with contextlib.suppress(OSError), path.open("rb") as file:
+                os.fsync(file.fileno())
 
     def _write(self, file: _File) -> None:
         # Update the in-memory copy only after the write, so that a failed write changes nothing.

@@ -29,7 +29,7 @@ def calls_by_file(paths, folder):
     return Counter(path.name for path in paths if path.is_relative_to(folder))
 
 
-async def test_node_syncs_each_of_three_files_once_to_start_a_pod_and_no_log_to_delete_it():
+async def test_node_syncs_three_files_and_their_copies_once_to_start_a_pod_and_no_log_to_delete_it():
     names = [f"pod-{number}" for number in range(PODS)]
     with cluster() as options:
         async with connected(options) as (client, watcher):
@@ -42,5 +42,5 @@ async def test_node_syncs_each_of_three_files_once_to_start_a_pod_and_no_log_to_
             with synced_paths([process.pid for process in processes_of(options)]) as deletions:
                 await delete_pods(client, watcher, names)
     files = ("objects.log", "addresses.json", "containers.log")
-    assert calls_by_file(starts, options.data_dir / "agent") == dict.fromkeys(files, PODS)
+    assert calls_by_file(starts, options.data_dir / "agent") == dict.fromkeys(files, 2 * PODS)
     assert calls_by_file(deletions, options.data_dir / "agent").keys() <= set(files)

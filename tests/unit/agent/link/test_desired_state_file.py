@@ -13,6 +13,7 @@ from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.filesystem.key_value_log import COMPACTION_SLACK_BYTES
 from edgekube.protocol.wire import ObjectDelta
 from tests.support.file_damage import DAMAGES, each_damage, flip_bit
+from tests.support.simulation.disks import PageCache, revert
 
 
 def delta(name, version="1", raw=b"{}", path="v1/pods"):
@@ -99,6 +100,18 @@ def test_state_survives_damage_at_any_offset_of_any_one_file(folder):
         for damage in each_damage(path):
             found = DesiredStateFile(folder).load()
             assert (found.deltas, found.complete, found.has_all_secrets) == expected, damage
+
+
+def test_state_survives_a_power_cut_that_also_destroys_any_one_file(folder, monkeypatch):
+    cache = PageCache()
+    monkeypatch.setattr(os, "fsync", cache.fsync)
+    state_file = DesiredStateFile(folder)
+    state_file.append(Record((delta("a"), secret(b"value")), complete=True))
+    state_file.append(Record((delta("a", "2"),)))
+    durable = cache.durable_contents(folder)
+    for path in durable:
+        revert(folder, durable | {path: b""})
+        assert stored(folder) == ({"v1/pods/default/a": "2", "v1/secrets/default/s": "1"}, True), path
 
 
 def test_no_flipped_bit_in_both_files_yields_a_wrong_state_that_counts_as_complete(folder):

@@ -12,6 +12,7 @@ from edgekube.install import settings
 from edgekube.install.local import up
 from edgekube.install.settings import Settings
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.checked import remove_mirrored
 from edgekube.lib.filesystem.files import write_atomic
 
 
@@ -78,7 +79,7 @@ def test_passwords_appear_neither_in_values_nor_in_differences(config, tmp_path)
 
 
 def test_machine_without_a_cluster_names_where_to_run_the_command(config, tmp_path):
-    (tmp_path / saved_options.FILE).unlink()
+    remove_mirrored(tmp_path / saved_options.FILE)
     with pytest.raises(EdgekubeError, match="on the node or the server"):
         config("get")
 

@@ -142,6 +142,16 @@ async def test_agent_warns_when_the_configured_server_belongs_to_another_cluster
     assert [each.reason for each in found] == ["ServerOfAnotherCluster"] * is_reported
 
 
+def test_installer_recognizes_the_cluster_of_a_node_by_its_second_copies(tmp_path):
+    paths = joined(tmp_path / "agent")
+    paths.membership.unlink()
+    paths.api_authority.unlink()
+    installed = Settings("agent", {"data-dir": tmp_path})
+    assert installed_trust.is_member(installed)
+    found = installed_trust.conflicts(installed, JoinToken.read(token_file(tmp_path, OTHER)))
+    assert [each.reason for each in found] == ["TokenForAnotherCluster"]
+
+
 @pytest.mark.parametrize(("authority", "is_refused"), [(OWN, False), (OTHER, True)], ids=["own", "other"])
 def test_node_with_a_damaged_membership_file_still_refuses_to_join_another_cluster(
     tmp_path, authority, is_refused

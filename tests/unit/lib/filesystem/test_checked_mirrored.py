@@ -1,5 +1,7 @@
 """Tests that a file with a second copy survives damage to either copy."""
 
+import re
+
 import pytest
 
 from edgekube.lib.filesystem.checked import (
@@ -12,6 +14,15 @@ from edgekube.lib.filesystem.checked import (
     write_mirrored,
 )
 from tests.support.file_damage import DAMAGES, each_damage, flip_bit
+from tests.support.paths import REPO_ROOT
+
+MIRRORED_PATHS = (
+    r"\.(member|membership|key|key_serial|next_key|backup_key|encryption_config|\w+_authority|\w+_certificate)",
+    r"(paths|\))\.name",
+    r"saved_options\.FILE\)",
+    r'"boards\.json"\)',
+)
+"""The ends of the expressions with which the package names a file that has a second copy."""
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
@@ -57,3 +68,9 @@ def test_checked_mirror_with_a_damaged_file_and_damage_at_any_offset_of_its_copy
     for _ in each_damage(copy_of(path)):
         with pytest.raises(DamagedFile):
             read_checked_mirror(path)
+
+
+def test_no_module_takes_a_mirrored_file_for_absent_without_looking_for_its_copy():
+    check = re.compile(rf"({'|'.join(MIRRORED_PATHS)})\.(exists|is_file)\(\)")
+    found = [each for each in (REPO_ROOT / "edgekube").rglob("*.py") if check.search(each.read_text())]
+    assert found == [], "use `mirror_exists`"

@@ -15,11 +15,12 @@ from edgekube.cli.main import run
 from edgekube.config import cluster_name, saved_options
 from edgekube.config.options import ServerOptions, UpOptions
 from edgekube.config.paths import ServerPaths
+from edgekube.lib import pki
 from edgekube.lib.filesystem.checked import copy_of
 from edgekube.lib.problems import ProblemError, Problems
 from edgekube.server.app.config import broker_options
 from edgekube.server.broker.mosquitto import Broker
-from edgekube.server.security import ca_rotation, credentials, server_files
+from edgekube.server.security import ca_rotation, credentials, rotation_service, server_files
 from edgekube.server.snapshots import restore
 from edgekube.server.snapshots.archive import read_key, seal_snapshot
 from edgekube.server.snapshots.folder import read_verified
@@ -157,13 +158,23 @@ async def test_remedy_restores_the_newest_snapshot_that_verifies_despite_a_damag
 
 
 @pytest.mark.looptime
-async def test_running_server_repairs_a_deleted_ca_instead_of_generating_one(tmp_path):
+async def test_running_server_repairs_its_ca_and_node_token_instead_of_generating_them(tmp_path):
     paths = ServerPaths(tmp_path)
     authority = credentials.prepare(ServerOptions(), paths).authorities.server.certificate
+    token = paths.node_token.read_bytes()
     delete(paths.api_authority)
+    flip_bit(paths.node_token)
     async with running(keep_files_repaired(paths, Problems())):
         await asyncio.sleep(601)
-    assert paths.api_authority.read_bytes() == authority
+    assert (paths.api_authority.read_bytes(), paths.node_token.read_bytes()) == (authority, token)
+
+
+def test_validity_of_a_damaged_ca_is_read_from_its_second_copy(tmp_path):
+    paths = ServerPaths(tmp_path)
+    credentials.prepare(ServerOptions(), paths)
+    before = (pki.validity_periods([paths.api_authority]), rotation_service._certificates(paths))
+    empty(paths.api_authority)
+    assert (pki.validity_periods([paths.api_authority]), rotation_service._certificates(paths)) == before
 
 
 @pytest.mark.parametrize("name", ["acl", "revoked.crl", "boards.json"])

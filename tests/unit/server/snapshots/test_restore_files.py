@@ -75,7 +75,11 @@ def test_machine_knows_the_revocations_only_of_a_cluster_that_it_has_run(paths, 
     if lacks == "applied revocations":
         spent_tokens(paths.broker).revoke_at_next_start(["token"])
     files = {"tls/client-ca.crt": b"other" if lacks == "the same CA" else AUTHORITY.certificate}
-    assert restore.is_new_machine(paths, restore.OpenedSnapshot(state, files=files)) == (lacks != "nothing")
+    snapshot = restore.OpenedSnapshot(state, files=files)
+    assert restore.is_new_machine(paths, snapshot) == (lacks != "nothing")
+    for original in list(paths.broker.glob("*.*")):
+        original.unlink()
+    assert restore.is_new_machine(paths, snapshot) == (lacks != "nothing"), "the second copies must suffice"
 
 
 def test_recovery_uses_the_newest_snapshot_of_this_cluster_and_leaves_no_decrypted_copy(paths, state):

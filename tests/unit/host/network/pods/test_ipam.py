@@ -1,5 +1,6 @@
 """Tests that the pod address allocator never assigns an address twice, even across crashes."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from edgekube.host.network.pods import ipam
 from edgekube.host.network.pods.ipam import PodAddressAllocator
 from edgekube.lib.filesystem.checked import copy_of, remove_mirrored
 from tests.support.file_damage import DAMAGES, each_damage
+from tests.support.simulation.disks import PageCache, revert
 
 UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])
 STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "crash"]), UIDS), max_size=30)
@@ -108,3 +110,16 @@ def test_pods_keep_their_addresses_after_damage_at_any_offset(tmp_path):
     for file in (path, copy_of(path)):
         for damage in each_damage(file):
             assert open_allocator(path).all() == {"a": address}, damage
+
+
+def test_synced_addresses_survive_a_power_cut_that_also_destroys_either_file(tmp_path, monkeypatch):
+    cache = PageCache()
+    monkeypatch.setattr(os, "fsync", cache.fsync)
+    path = tmp_path / "addresses.json"
+    allocator = open_allocator(path)
+    address = allocator.allocate("a")
+    allocator.sync()
+    durable = cache.durable_contents(tmp_path)
+    for file in durable:
+        revert(tmp_path, durable | {file: b""})
+        assert open_allocator(path).all() == {"a": address}, file

@@ -15,6 +15,8 @@ from edgekube.lib.problems import Problems
 from tests.support.file_damage import DAMAGES, flip_bit
 
 NAMES = [f"c{number}" for number in range(10)]
+FILES = 2
+"""The records are stored in a file and its second copy."""
 
 
 class FakePodman:
@@ -90,19 +92,19 @@ def fsyncs(containers, monkeypatch):
 
 
 @pytest.mark.parametrize("count", [1, 10])
-async def test_containers_that_start_together_cost_one_fsync(containers, fsyncs, count):
+async def test_containers_that_start_together_cost_one_fsync_per_file(containers, fsyncs, count):
     await asyncio.gather(*(run(containers, name) for name in NAMES[:count]))
-    assert len(fsyncs) == 1
+    assert len(fsyncs) == FILES
 
 
 @pytest.mark.parametrize("is_listed", [False, True], ids=["inspected", "listed"])
-async def test_containers_that_exit_together_cost_one_fsync(podman, containers, fsyncs, is_listed):
+async def test_containers_that_exit_together_cost_one_fsync_per_file(podman, containers, fsyncs, is_listed):
     for name in NAMES:
         await run(containers, name)
     fsyncs.clear()
     podman.exit_all()
     await (containers.list() if is_listed else asyncio.gather(*map(containers.inspect, podman.infos)))
-    assert len(fsyncs) == 1
+    assert len(fsyncs) == FILES
     assert await after_reboot(podman.file) == dict.fromkeys(podman.infos, 3)
 
 
@@ -118,7 +120,7 @@ async def test_exit_is_durable_before_a_second_caller_learns_of_it(podman, conta
 async def test_removal_of_a_container_is_written_together_with_the_next_start(podman, containers, fsyncs):
     await containers.remove("first")
     await run(containers, "second")
-    assert len(fsyncs) == 1
+    assert len(fsyncs) == FILES
     assert (await after_reboot(podman.file)).keys() == {"second"}
 
 
